@@ -1,6 +1,8 @@
-//! Several processes elect one that works. If it dies, another one takes over.
+//! Several processes elect a leader, which does the work. If the leader's process ends, another
+//! process becomes the leader.
 //!
-//! Start `cargo run -p kv-client --example elect_leader` in two terminals, and stop the one that leads.
+//! Start `cargo run -p kv-client --example elect_leader` in two terminals, and then stop the
+//! leader.
 
 use std::time::Duration;
 
@@ -17,7 +19,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let leading = client.campaign("example/leader", &name, Duration::from_secs(5)).await?;
         println!("{name} leads");
         while !leading.is_lost() {
-            // The fence stops a leader that was suspended and does not know yet that another one has replaced it.
+            // If this process was suspended, another leader may have replaced it. The fence then
+            // prevents the write.
             let work = Operation::Increment { key: b"example/work", delta: 1 };
             let done = client.transaction(Transaction::of(work).when(leading.fence())).await?;
             if !done.value.succeeded {

@@ -1,6 +1,7 @@
 //! Loads a configuration from the store, and loads it again after each change.
 //!
-//! `cargo run -p kv-client --example reload_config`, then in another terminal: `kvctl put app/color green`
+//! Start `cargo run -p kv-client --example reload_config`. Then run `kvctl put app/color green` in
+//! another terminal.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let (mut settings, revision) = load(&client).await?;
         println!("loaded {settings:?}");
         let mut watch = client.watch_prefix(PREFIX).since(revision + 1);
-        // The watch fails only if the history of this revision was removed. All settings are then loaded again.
+        // The watch fails only if the cluster has compacted this revision. The program then loads
+        // all settings again.
         while let Ok(update) = watch.next().await {
             for change in update.changes {
                 match change.new {

@@ -1,5 +1,6 @@
 //! The client, which finds the leader and sends requests to it.
 
+mod access;
 mod cluster;
 mod forward;
 mod leases;
@@ -26,30 +27,34 @@ use self::sessions::Sessions;
 use self::trial::Trial;
 use self::watching::Lines;
 pub(crate) use self::watching::Watcher;
-use crate::connector::{Connector, TcpConnector};
 use crate::error::{Error, NoEndpoints, NodeError};
 use crate::limit::Limit;
 use crate::options::Options;
 use crate::protocol::{Body, Member, NodeStatus};
 use crate::store::ReadOptions;
+use raft_net::connector::{Connector, TcpConnector};
 
-/// A client of a cluster. Clones share their connections and their session.
+/// A client of a cluster. All clones of a client share its connections and its session.
 ///
-/// The client opens one connection to each node that it needs, and sends many requests on it at the same time. To
-/// use more connections, create more clients.
+/// The client opens at most one connection to each node for reads and writes, and sends many
+/// requests on it at the same time. Watches use separate connections. To use more connections for
+/// reads and writes, create more clients.
 ///
-/// * **Linearizable reads and writes** go to the leader, and are repeated until the time limit of the call. While
-///   no leader is known, one caller searches for it, and the others wait for the result.
+/// * **Linearizable reads and writes** go to the leader. The client repeats a failed request until
+///   the time limit of the call. While the client knows no leader, one caller searches for the
+///   leader, and the other callers wait for the result.
 /// * **Serializable reads** are answered by the first endpoint from its own state. With
-///   [`Options::serializable_anywhere`], the client tries the next endpoint after an error, or after 100 ms
-///   without an answer. That endpoint may have an older state. Set [`ReadOptions::min_revision`] to prevent this.
-/// * **Writes** belong to a session, which the first write opens. All attempts of a write have the same tag, so it
-///   is applied only once. If the cluster has removed the session, the write is repeated in a new one, unless an
-///   earlier attempt may have been applied. In that case it fails with
-///   [`Cause::SessionLost`](crate::Cause::SessionLost).
+///   [`Options::serializable_anywhere`], the client tries the next endpoint after an error, or
+///   after 100 ms without an answer. The next endpoint may have an older state. To refuse states
+///   that are too old, set [`ReadOptions::min_revision`].
+/// * **Writes** belong to a session, which the first write opens. All attempts of a write have the
+///   same tag, so the store applies the write only once. If the cluster has removed the session,
+///   the client repeats the write in a new session. If an earlier attempt may have been applied,
+///   the write fails with [`Cause::SessionLost`](crate::Cause::SessionLost) instead.
 ///
-/// Call [`close`](Self::close) at the end. The number of sessions is limited, and a new session can replace the
-/// one that was idle for the longest time. The client needs a tokio runtime with I/O and time.
+/// Call [`close`](Self::close) when the client is no longer needed. The number of sessions in a
+/// cluster is limited, and a new session can replace the session that was idle for the longest
+/// time. The client needs a tokio runtime with I/O and time enabled.
 #[derive(Clone, Debug)]
 pub struct Client {
     cluster: Arc<Cluster>,
@@ -60,8 +65,9 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client for a cluster. The endpoints are the client addresses (`host:port`) of some nodes. One
-    /// reachable node is enough, because it knows the others. The client connects with the first request.
+    /// Creates a client for a cluster. The endpoints are the client addresses (`host:port`) of some
+    /// nodes. One reachable node is enough, because each node returns the addresses of all members.
+    /// The client opens a connection when it sends the first request.
     ///
     /// # Errors
     /// [`NoEndpoints`] if the list is empty.
@@ -72,7 +78,8 @@ impl Client {
         Self::with_connector(endpoints, options, TcpConnector)
     }
 
-    /// Like [`new`](Self::new), with other streams than TCP.
+    /// Creates a client like [`new`](Self::new), but uses the streams of `connector` instead of
+    /// TCP.
     ///
     /// # Errors
     /// [`NoEndpoints`] if the list is empty.
@@ -106,8 +113,8 @@ impl Client {
         self
     }
 
-    /// Requests the status of the node with this client address (`host:port`). Sends one request, and only to this
-    /// node.
+    /// Requests the status of the node with this client address (`host:port`). The client sends one
+    /// request, and only to this node.
     ///
     /// # Errors
     /// The reason why the node did not answer.
@@ -121,7 +128,8 @@ impl Client {
         status.map_err(|problem| node.failure(problem))
     }
 
-    /// Returns the members of the cluster, as the first node that answers knows them.
+    /// Returns the members of the cluster. The first node that answers sends its list, which can be
+    /// outdated.
     ///
     /// # Errors
     /// [`Error::NotApplied`]: no node answered in time.
@@ -131,10 +139,10 @@ impl Client {
     }
 
     /// Waits for the writes in flight and closes the session. Later writes fail with
-    /// [`Cause::Closed`](crate::Cause::Closed). Reads are still possible.
+    /// [`Cause::Closed`](crate::Cause::Closed). A closed client can still read.
     ///
     /// # Errors
-    /// No node closed the session in time. It stays open until the cluster needs its place for another session.
+    /// No node closed the session in time. The session stays open until the cluster removes it.
     pub async fn close(&self) -> Result<(), Error> {
         self.close_session(self.trial()).await
     }

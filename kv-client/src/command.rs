@@ -1,12 +1,13 @@
 //! Commands and their format in the log.
 //!
-//! The client encodes a command once. The server checks it with [`Command::validate`], adds an [`Envelope`] before
-//! it, and proposes both. The same bytes go to the disk and to other nodes, and are never encoded again.
+//! The client encodes a command once. The server checks the encoded command with
+//! [`Command::validate`], adds an [`Envelope`] before it, and proposes both as one log entry. The
+//! nodes write these bytes to disk and send them to other nodes without encoding them again.
 //!
 //! ```text
-//! entry          envelope (34 bytes, see `Envelope`) | command
+//! entry          envelope (36 bytes, see `Envelope`) | command
 //! command        version u8 = 1 | kind u8 | body
-//!   1 operation      operation (a transaction that consists only of this operation, which is not a transaction itself)
+//!   1 operation      operation (short form of a transaction with one operation, not a nested one)
 //!   2 transaction    transaction
 //!   3 compact        revision u64
 //!   4 open session   (empty)
@@ -14,6 +15,10 @@
 //!   6 grant lease    lease u64 (0: the store chooses it) | time to live u64 (ms)
 //!   7 revoke lease   lease u64
 //!   8 expire leases  term u64 | for each lease, to the end: lease u64, index of its grant u64
+//!   9 set deadlines  term u64 | for each lease, to the end: lease u64, index of its grant u64, deadline u64 (µs)
+//!  10 end sessions   time u64 (µs)
+//!  11 change access  secret [u8; 32] | change (kv_client::command::AccessChange, encoded by postcard)
+//!  12 skip revisions  revision u64
 //! transaction    comparisons | then: operations | else: operations, each list after its length u16
 //! comparison     keys | relation u8 | target u8 | number u64 or value
 //! operation      kind u8 | body
@@ -27,14 +32,17 @@
 //! key            length u16 | bytes
 //! value          length u32 | bytes
 //! ```
-//! All numbers are little-endian. The meaning of these values never changes, and new versions only add values.
+//! All numbers are little-endian. The meaning of a kind, a flag or a tag never changes. New
+//! versions only add kinds, flags and tags.
 //!
-//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure. The client and the
-//! server check the limits of a command before it is proposed, and no node checks them when it applies the entry.
-//! Otherwise two versions with different limits could apply the same entry differently. Some limits do affect how
-//! an entry is applied: the session window, the maximum length of an appended value, and the number of sessions.
-//! They change only with the cluster version.
+//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure. The
+//! client and the server check the limits of a command before the server proposes it. No node
+//! checks these limits when it applies the entry, because two versions with different limits could
+//! then apply the same entry differently. Some other limits affect how an entry is applied, for
+//! example the session window, the maximum length of an appended value, and the number of sessions.
+//! Such limits change only with the cluster version.
 
+mod access;
 mod change;
 mod codec;
 mod envelope;
@@ -50,6 +58,10 @@ mod transaction;
 
 use std::ops::RangeInclusive;
 
+pub use access::{
+    AccessChange, AccessError, AccessList, MAX_NAME_BYTES, MAX_PASSWORD_BYTES, PasswordHash, Permission,
+    ROOT, Secret, UserId,
+};
 pub use change::{ChangeRecord, ChangeRecords};
 pub use envelope::{ENVELOPE_BYTES, Envelope, SessionTag};
 pub use error::{CommandError, Field};
@@ -63,40 +75,56 @@ pub use transaction::{Comparison, Delete, Operation, Put, Relation, Target, Tran
 /// The maximum length of a key in bytes. The minimum is 1.
 pub const MAX_KEY_BYTES: usize = 4096;
 
-/// The maximum length of a value in bytes. It also limits values that grow by appending.
-pub const MAX_VALUE_BYTES: usize = 1 << 20;
+/// The maximum length of a value in bytes, also of a value that grows by appending. etcd has the
+/// same limit for a request.
+pub const MAX_VALUE_BYTES: usize = 3 << 19;
 
-/// The maximum number of comparisons and operations in one transaction, including its nested transactions.
+/// The maximum number of comparisons and operations in one transaction, including its nested
+/// transactions.
 pub const MAX_OPERATIONS: usize = 1024;
 
-/// The maximum number of ranges that one transaction compares, reads and deletes. Each of them can contain all keys.
+/// The maximum number of ranges that one transaction compares, reads and deletes. Each range can
+/// contain all keys of the store.
 pub const MAX_RANGES: usize = 32;
 
-/// One transaction copies at most this many bytes of existing values, because appending to a value or changing only its
-/// lease copies the value.
+/// The maximum number of bytes of existing values that one transaction copies. An operation copies
+/// a value if it appends to it, or if it changes only the lease of the key.
 pub const MAX_COPIED_BYTES: u64 = 4 << 20;
 
 /// The maximum depth of nested transactions. A transaction without nested ones has the depth 1.
 pub const MAX_DEPTH: usize = 8;
 
-/// The maximum length of a command in bytes. It allows a comparison and a put with two maximum values.
+/// The maximum length of a command in bytes. A comparison and a put with values of the maximum
+/// length fit into one command.
 pub const MAX_COMMAND_BYTES: usize = 2 * MAX_VALUE_BYTES + 4 * MAX_KEY_BYTES;
 
-/// The maximum length of the results of one transaction in bytes. Longer results are dropped, see
-/// [`Outcome::Ran`].
+/// The maximum length of the results of one transaction in bytes. The store drops longer results,
+/// see [`Outcome::Ran`].
 pub const MAX_RESULT_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
-/// The size of a session's window: the maximum number of its requests in flight, and of the replies that the store
-/// keeps for it. A sequence number must be lower than the lowest unacknowledged one plus this size.
+/// The maximum number of requests that a session can have in flight. The store keeps at most this
+/// many replies for a session. A sequence number must be less than the lowest unacknowledged
+/// sequence number plus this size.
 pub const SESSION_WINDOW: u64 = 1024;
+
+/// The maximum length of the results of one request that the store keeps for its session, in bytes.
+/// If the results are longer, a repeated request gets the outcome without the results.
+pub const KEPT_RESULT_BYTES: usize = 1024;
+
+/// The maximum total length of the results that the store keeps for one session, in bytes.
+pub const KEPT_SESSION_BYTES: usize = 64 << 10;
+
+/// The greatest revision to which a command can skip. Clients of etcd use signed numbers, and many
+/// changes must be possible after this revision.
+const MAX_SKIPPED: u64 = 1 << 62;
 
 /// The shortest and the longest time to live of a lease, in milliseconds.
 pub const LEASE_TTL_MS: RangeInclusive<u64> = 500..=MAX_TTL_MS;
 
-/// Ten years, in milliseconds.
-const MAX_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
+/// The longest time to live of a lease, in milliseconds. The limit is about 285 years, as in etcd.
+const MAX_TTL_MS: u64 = 9_000_000_000 * 1000;
 
-/// A change of the store. It borrows its keys and values.
+/// A change of the store. The command borrows its keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command<'a> {
     /// Runs a transaction.
@@ -106,7 +134,7 @@ pub enum Command<'a> {
         /// The oldest revision that can still be read.
         revision: u64,
     },
-    /// Opens a session. Its id is the index of this entry. `[Ongaro §6.3]`
+    /// Opens a session. The id of the session is the index of this log entry. `[Ongaro §6.3]`
     OpenSession,
     /// Closes a session and removes its stored replies.
     CloseSession {
@@ -125,14 +153,60 @@ pub enum Command<'a> {
         /// The id of the lease.
         lease: u64,
     },
-    /// Removes leases that were not renewed in time, and deletes their keys at one revision. Only a leader proposes this
-    /// command. In a log entry of another term it has no effect, because that term's leader may have renewed the leases.
+    /// Removes leases that were not renewed in time, and deletes their keys at one revision. Only a
+    /// leader proposes this command. The command has no effect in a log entry of another term,
+    /// because the leader of that term may have renewed the leases.
     ExpireLeases {
-        /// The term of the leader that decided this.
+        /// The term in which the leader created the command.
         term: u64,
-        /// The id of each lease, and the index of the entry that granted it. The id may have been used again since.
+        /// The id of each lease, and the index of the entry that granted it. The index
+        /// distinguishes a lease from a later lease with the same id.
         leases: Vec<(u64, u64)>,
     },
+    /// Stores the times at which leases end. Without these times, the next leader would give each
+    /// lease its full time to live again. Only a leader proposes this command. The command has no
+    /// effect in a log entry of another term.
+    SetDeadlines {
+        /// The term in which the leader created the command.
+        term: u64,
+        /// The leases with their new deadlines. A command with an empty list only advances the
+        /// cluster time.
+        deadlines: Vec<Deadline>,
+    },
+    /// Removes the sessions whose last request is older than a cluster time. Only a leader proposes
+    /// this command.
+    EndSessions {
+        /// The oldest allowed cluster time of the last request, in microseconds.
+        idle_since: u64,
+    },
+    /// Skips revisions, so that the next change gets a later revision. Removes the history. A program
+    /// that copies another store uses this command, so that its clients never see revisions that
+    /// have another meaning.
+    SkipRevisions {
+        /// The new revision. The command has no effect if the store has reached it.
+        to: u64,
+    },
+    /// Changes the users and roles. Only a leader proposes this command.
+    ChangeAccess {
+        /// Random bytes. The store keeps those of the first change, and the nodes sign their tokens
+        /// with them.
+        secret: Box<[u8; 32]>,
+        /// The change.
+        change: Box<AccessChange<PasswordHash>>,
+    },
+}
+
+/// The time at which a lease ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Deadline {
+    /// The id of the lease.
+    pub lease: u64,
+    /// The index of the entry that granted the lease. The index distinguishes the lease from a
+    /// later lease with the same id.
+    pub granted: u64,
+    /// The cluster time at which the lease ends, in microseconds. The value 0 removes the stored
+    /// time.
+    pub at: u64,
 }
 
 /// One key, or a range of keys.
@@ -158,9 +232,10 @@ impl Keys<'_> {
 /// The keys from `start` to `end` (exclusive).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange<'a> {
-    /// The first key. If it is empty, the range starts with the first key of the store.
+    /// The first key of the range. An empty `start` means the first key of the store.
     pub start: &'a [u8],
-    /// The end of the range (exclusive). If it is empty, the range includes the last key of the store.
+    /// The end of the range (exclusive). With an empty `end`, the range includes the last key of
+    /// the store.
     pub end: &'a [u8],
 }
 
@@ -172,9 +247,9 @@ impl KeyRange<'_> {
     }
 }
 
-/// Returns the `end` of the range of all keys that start with `prefix`. It is the prefix without trailing `0xff`
-/// bytes, and with its last byte increased by 1. If no byte is left, the result is empty, which means the end of
-/// the store.
+/// Returns the `end` of the range of all keys that start with `prefix`. The result is the prefix
+/// without trailing `0xff` bytes, and with its last byte increased by 1. If no byte remains, the
+/// result is empty, which means the end of the store.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let kept = prefix.iter().rposition(|&byte| byte != u8::MAX).map_or(0, |at| at + 1);

@@ -1,33 +1,37 @@
-//! One connection to one node. It carries many requests at the same time, and replies arrive in any order.
+//! One connection to one node. A connection carries many requests at the same time, and replies
+//! arrive in any order.
 //!
-//! A [`Connection`] is the handle, and a task, the [driver](driver::Driver), owns the stream. Callers pass their
-//! requests to the driver and wait for the results. The driver combines all requests that arrive during a write
-//! into the next write. It also ends requests that have reached their time limit.
+//! A [`Connection`] is only a handle. A separate task, the [driver](driver::Driver), owns the
+//! stream. Callers pass their requests to the driver and wait for the results. The driver combines
+//! all requests that arrive during a write into the next write. The driver also ends requests that
+//! have reached their time limit.
 //!
-//! Invariant (sent is known): Only the driver sends requests and ends them. For each failed request it therefore
-//! knows whether the request may have been sent. A request that ended before it was sent is never sent later.
+//! Invariant (sent is known): Only the driver sends requests and ends them. For each failed
+//! request, the driver therefore knows whether the request may have been sent. A request that ended
+//! before it was sent is never sent later.
 //!
-//! Invariant (bounded in flight): Each request holds one of [`SLOTS`] slots until it ends. The unbounded channel
-//! to the driver therefore never contains more requests than that.
+//! Invariant (bounded in flight): Each request holds one of [`SLOTS`] slots until it ends. The
+//! unbounded channel to the driver therefore never contains more than [`SLOTS`] requests.
 
 mod driver;
 mod handshake;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use raft_net::frame::FrameLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::command::MAX_COMMAND_BYTES;
-use crate::connector::BoxStream;
+use crate::command::{MAX_COMMAND_BYTES, UserId};
 use crate::error::Problem;
 use crate::limit::Limit;
 use crate::protocol::{Body, ClientHello, Reply, Welcome};
+use raft_net::connector::BoxStream;
 
-/// The maximum size of frames in both directions. A head can contain three keys, or the members. The longest tail
-/// is a command.
+/// The maximum size of frames in both directions. The head of a frame can contain three keys, or
+/// the list of members. The longest tail is a command.
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
@@ -40,11 +44,15 @@ pub(crate) struct Connection {
     welcome: Welcome,
     slots: Arc<Semaphore>,
     calls: mpsc::UnboundedSender<Call>,
+    /// Whether the node has refused a request because the login is no longer valid.
+    is_logged_out: AtomicBool,
 }
 
 /// A request that was passed to the driver.
 #[derive(Debug)]
 struct Call {
+    /// The user of the request, if this program forwards it.
+    user: Option<UserId>,
     body: Body,
     tail: Bytes,
     ticket: Ticket,
@@ -55,7 +63,7 @@ struct Call {
 struct Ticket {
     limit: Limit,
     end: oneshot::Sender<Result<Answered, Failed>>,
-    /// Released when the request ends.
+    /// The slot of the request, which becomes free when the request ends.
     _slot: OwnedSemaphorePermit,
 }
 
@@ -66,29 +74,31 @@ pub(crate) struct Answered {
     pub(crate) tail: Bytes,
 }
 
-/// A request without a reply.
+/// The result of a request that got no valid reply.
 #[derive(Debug)]
 pub(crate) struct Failed {
-    /// Whether the request may have been sent. If this is false, it never will be.
+    /// Whether the request may have been sent. If this is false, the request will never be sent.
     pub(crate) sent: bool,
     pub(crate) problem: Problem,
 }
 
 impl Failed {
-    /// The error for a request that was never sent.
+    /// Creates the error for a request that was never sent.
     pub(crate) const fn unsent(problem: Problem) -> Self {
         Self { sent: false, problem }
     }
 }
 
 impl Connection {
-    /// Performs the handshake on `stream` and starts the driver. The caller must limit the time.
+    /// Performs the handshake on `stream` and starts the driver. The method has no time limit, so
+    /// the caller must set one.
     pub(crate) async fn open(mut stream: BoxStream, hello: &ClientHello) -> Result<Self, Problem> {
         let began = Instant::now();
         let (welcome, incoming) = handshake::greet(&mut stream, hello).await?;
         let (calls, queue) = mpsc::unbounded_channel();
         tokio::spawn(driver::Driver::new(stream, incoming, queue, began.elapsed()).run());
-        Ok(Self { welcome, slots: Arc::new(Semaphore::new(SLOTS)), calls })
+        let slots = Arc::new(Semaphore::new(SLOTS));
+        Ok(Self { welcome, slots, calls, is_logged_out: AtomicBool::new(false) })
     }
 
     /// The node's part of the handshake.
@@ -98,11 +108,23 @@ impl Connection {
 
     /// Whether the connection can still serve requests.
     pub(crate) fn is_open(&self) -> bool {
-        !self.calls.is_closed()
+        !self.calls.is_closed() && !self.is_logged_out.load(Ordering::Relaxed)
     }
 
-    /// Sends a request and waits for the reply within `limit`.
-    pub(crate) async fn call(&self, body: Body, tail: Bytes, limit: Limit) -> Result<Answered, Failed> {
+    /// Makes the client open a new connection for its next requests, so that it logs in again.
+    pub(crate) fn log_out(&self) {
+        self.is_logged_out.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends a request and waits for the reply within `limit`. Only a node sends requests for another
+    /// user.
+    pub(crate) async fn call(
+        &self,
+        user: Option<UserId>,
+        body: Body,
+        tail: Bytes,
+        limit: Limit,
+    ) -> Result<Answered, Failed> {
         let slot = match Arc::clone(&self.slots).try_acquire_owned() {
             Ok(slot) => slot,
             Err(_all_taken) => timeout_at(limit.ends_at, Arc::clone(&self.slots).acquire_owned())
@@ -113,10 +135,10 @@ impl Connection {
         let (end, ended) = oneshot::channel();
         let ticket = Ticket { limit, end, _slot: slot };
         self.calls
-            .send(Call { body, tail, ticket })
+            .send(Call { user, body, tail, ticket })
             .map_err(|_driver_gone| Failed::unsent(Problem::Closed))?;
-        // The driver answers each call that it has received. The channel closes only when the runtime is shut
-        // down.
+        // The driver answers each call that it has received. The channel closes without an answer
+        // only when the runtime is shut down.
         ended.await.unwrap_or(Err(Failed { sent: true, problem: Problem::Closed }))
     }
 }

@@ -1,30 +1,33 @@
-//! Errors of calls. They state whether a write may have been applied.
+//! Errors of calls. The error of a write states whether the write may have been applied.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_net::frame::FrameError;
+use raft_net::frame::{FrameError, TooLong};
 use raft_net::preamble::PreambleError;
 
 use crate::command::{CommandError, Outcome, PageError, ResultsError};
 use crate::protocol::{HeadError, HelloRefusal, Reason, Refusal};
 
-/// Why a call failed. The three variants need different reactions.
+/// The reason why a call failed. Each variant requires a different reaction of the caller.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The call was not applied, and will not be. It can be repeated. Reads always fail with this variant.
+    /// The call was not applied and never will be, so the caller can repeat it. A failed read
+    /// always returns this variant.
     #[error("not applied: {0}")]
     NotApplied(Cause),
-    /// The write may be applied, now or a little later, but at most once. Check the key before you write again.
+    /// The write may be applied, now or a little later, but at most once. Read the key before you
+    /// repeat the write.
     #[error("outcome unknown: {0}")]
     Unknown(Cause),
     /// The store has refused the command. Nothing has changed.
     #[error("{0}")]
     Rejected(Rejection),
-    /// The transaction was applied, but its results are lost. They were too long, or the first reply was lost and
-    /// the store does not keep long results for repeated requests.
+    /// The transaction was applied, but its results are lost. The results were too long for a
+    /// reply, or the first reply was lost. The store does not keep long results for repeated
+    /// requests.
     #[error("applied at revision {revision}, but the results are lost: read the keys")]
     ResultsLost {
         /// The revision after the transaction.
@@ -35,7 +38,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the same call may succeed if it is repeated later. The call was not applied.
+    /// Whether the same call may succeed if the caller repeats it later. A retryable call was not
+    /// applied.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::NotApplied(Cause::DeadlinePassed { .. }))
@@ -54,14 +58,14 @@ pub enum Cause {
         /// The last error that explains the failure.
         last: Option<Box<NodeError>>,
     },
-    /// A key, a value or a number exceeds its limit.
+    /// The command is invalid, for example because a key or a value exceeds its maximum length.
     #[error("{0}")]
     Invalid(CommandError),
-    /// A node has refused the request, and would refuse it again.
+    /// A node has refused the request, and further attempts would fail too.
     #[error("{0}")]
     Refused(Box<NodeError>),
-    /// The cluster has removed the session of the write, so it no longer knows whether the write was applied.
-    /// Later calls open a new session.
+    /// The cluster has removed the session of the write, so it no longer knows whether the write
+    /// was applied. The next write opens a new session.
     #[error("session {session} has ended, so the cluster no longer knows whether the write was applied")]
     SessionLost {
         /// The id of the session.
@@ -79,7 +83,8 @@ pub enum Cause {
     /// A node has sent an answer that does not match the request. The client or the node has a bug.
     #[error("{0}")]
     InvalidAnswer(Problem),
-    /// The lease of this process has ended, or may have ended, because it was not renewed in time.
+    /// The lease of this process has ended, or may have ended, because the client could not renew
+    /// it in time.
     #[error("lease {lease:x} was not renewed in time")]
     LeaseLost {
         /// The id of the lease.
@@ -90,7 +95,7 @@ pub enum Cause {
     Closed,
 }
 
-/// Why the store has refused a command.
+/// The reason why the store has refused a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Rejection {
@@ -100,7 +105,7 @@ pub enum Rejection {
         /// The current `mod_revision` of the key, or 0 if the key does not exist.
         mod_revision: u64,
     },
-    /// The value or the lease of a key was to be kept, but the key does not exist.
+    /// The command keeps the value or the lease of a key, but the key does not exist.
     #[error("the key does not exist, so its value or lease cannot be kept")]
     KeyMissing,
     /// The revision was already compacted.
@@ -126,7 +131,16 @@ pub enum Rejection {
     ValueTooLong {
         /// The length that the value would have, in bytes.
         length: u64,
-        /// The maximum length.
+        /// The maximum length of a value, in bytes.
+        most: u64,
+    },
+    /// The transaction would copy too many bytes of existing values. Divide the transaction into
+    /// several smaller ones.
+    #[error("the transaction would copy {bytes} bytes of existing values (at most {most}): divide it")]
+    CopiesTooMuch {
+        /// The number of bytes that the transaction would copy.
+        bytes: u64,
+        /// The maximum number of copied bytes.
         most: u64,
     },
     /// The lease does not exist.
@@ -153,7 +167,7 @@ pub struct NodeError {
     pub problem: Problem,
 }
 
-/// Why a request to a node failed.
+/// The reason why a request to a node failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Problem {
@@ -166,7 +180,7 @@ pub enum Problem {
     /// The node has refused the connection.
     #[error("{0}")]
     HelloRefused(HelloRefusal),
-    /// The node belongs to another cluster than the first node that was reached.
+    /// The node belongs to another cluster than the first node that the client has reached.
     #[error("it belongs to cluster {found:032x} (expected {expected:032x}): remove it from the endpoints")]
     WrongCluster {
         /// The cluster of the node.
@@ -180,13 +194,17 @@ pub enum Problem {
     /// The node has closed the connection.
     #[error("the node closed the connection")]
     Closed,
-    /// The node owes a reply and has sent no signs of life. It hangs, or is partitioned.
+    /// A reply is missing, and the node has sent nothing for this time. The node hangs, or the
+    /// network does not deliver its messages.
     #[error("the node has sent nothing for {0:?}")]
     Silent(Duration),
     /// The node has not answered this request in time.
     #[error("no reply within {0:?}")]
     NoReply(Duration),
-    /// Another program answers at this address.
+    /// The node uses TLS, and the client does not.
+    #[error("the node uses TLS: connect with the certificate of its authority")]
+    NeedsTls,
+    /// The program that answers at this address is not a node.
     #[error("not a node's client port: {0}")]
     Preamble(PreambleError),
     /// The node has sent an invalid frame.
@@ -201,6 +219,9 @@ pub enum Problem {
     /// The node has sent an invalid status.
     #[error("cannot decode the node's status: {0}")]
     Status(Arc<serde_json::Error>),
+    /// The request does not fit into a frame, so the client has not sent it.
+    #[error("the request is too long: {0}")]
+    TooLong(TooLong),
     /// The answer does not match the request. The client or the node has a bug.
     #[error("unexpected answer (expected {expected}): the versions of client and node are incompatible")]
     Unexpected {
@@ -213,7 +234,17 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Whether the request only ran out of time.
+    /// Whether the request needs a revision that was compacted.
+    pub(crate) const fn is_compacted(&self) -> bool {
+        matches!(self, Self::Refused(Refusal::Compacted { .. }))
+    }
+
+    /// Whether the node has refused the request because the login is no longer valid.
+    pub(crate) const fn needs_login(&self) -> bool {
+        matches!(self, Self::Refused(Refusal::Access(error)) if error.needs_login())
+    }
+
+    /// Whether the request failed because of its time limit.
     pub(crate) const fn is_timeout(&self) -> bool {
         matches!(
             self,
@@ -224,11 +255,25 @@ impl Problem {
         )
     }
 
+    /// Whether the client treats the node as unusable, so that a watch fails if it finds only such
+    /// nodes.
+    pub(crate) const fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            Self::HelloRefused(HelloRefusal::Protocol { .. } | HelloRefusal::Credentials { .. })
+                | Self::WrongCluster { .. }
+                | Self::NeedsTls
+                | Self::Preamble(_)
+                | Self::Head(_)
+                | Self::Frame(_)
+        )
+    }
+
     pub(crate) fn broken(error: io::Error) -> Self {
         Self::Broken(Arc::new(error))
     }
 
-    /// The error of a read that needed a certain number of bytes.
+    /// Converts the error of a read that needs a fixed number of bytes.
     pub(crate) fn ended(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Closed,
@@ -242,7 +287,7 @@ impl Problem {
 #[error("no endpoint given (expected at least one host:port)")]
 pub struct NoEndpoints;
 
-/// Formats the last failure.
+/// Formats the last failure, if there is one.
 struct Last<'a>(Option<&'a NodeError>);
 
 impl std::fmt::Display for Last<'_> {

@@ -1,6 +1,8 @@
-//! Reads binary formats: little-endian numbers, and byte strings after their length.
+//! Reads binary formats, which consist of little-endian numbers and of byte strings with their
+//! length.
 //!
-//! The methods return `Option`, because the caller knows which field is missing and reports it in its own error.
+//! The methods return `Option`, because the caller knows which field is missing and reports it in
+//! its own error.
 
 /// Takes fields from the start of a byte slice. The returned slices borrow from the original one.
 #[derive(Clone, Debug)]
@@ -15,13 +17,13 @@ impl<'a> Reader<'a> {
         Self { rest: bytes }
     }
 
-    /// The remaining bytes.
+    /// Returns the remaining bytes.
     #[must_use]
     pub const fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// The next `length` bytes. Returns `None` and takes nothing if fewer are left.
+    /// Returns the next `length` bytes. If fewer bytes remain, returns `None` and takes nothing.
     pub fn bytes(&mut self, length: usize) -> Option<&'a [u8]> {
         self.rest.split_off(..length)
     }
@@ -63,13 +65,13 @@ impl<'a> Reader<'a> {
         self.array().map(u128::from_le_bytes)
     }
 
-    /// A byte string after its length, which has two bytes.
+    /// The next byte string, whose length comes first, as a number of two bytes.
     pub fn bytes_u16(&mut self) -> Option<&'a [u8]> {
         let length = self.u16()?;
         self.bytes(usize::from(length))
     }
 
-    /// A byte string after its length, which has four bytes.
+    /// The next byte string, whose length comes first, as a number of four bytes.
     pub fn bytes_u32(&mut self) -> Option<&'a [u8]> {
         let length = self.u32()?;
         self.bytes(usize::try_from(length).ok()?)

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::client::Client;
 use crate::command::{Operation, Put, Transaction};
@@ -14,22 +14,25 @@ use crate::store::Response;
 /// The pause after a failed renewal.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A lease that is renewed until this guard is dropped. The store deletes the keys of a lease when it ends.
-/// [`Client::lease`] creates it.
+/// A guard that renews a lease in the background. When the guard is dropped, the lease ends, and
+/// the store deletes the keys of the lease. [`Client::lease`] creates the guard.
 ///
-/// The guard notices the loss of the lease before the store does, because it counts from the moment when it sent the last
-/// successful renewal. A process that was suspended notices it late. To be safe in that case too, add a comparison to each
-/// write, as [`Lock::fence`](crate::Lock::fence) does.
+/// The guard counts the time to live from the moment at which it sent the last successful renewal.
+/// The guard therefore reports the loss of the lease before the store ends the lease. After a
+/// suspension of the process, the report can be late. To prevent late writes, add a comparison to
+/// each write, as [`Lock::fence`](crate::Lock::fence) does.
 #[derive(Debug)]
 pub struct Lease {
     id: u64,
     client: Client,
     lost: watch::Receiver<bool>,
     renewing: AbortHandle,
+    is_released: bool,
 }
 
 impl Client {
-    /// Creates a lease and renews it in the background. If this process ends, the lease expires after `ttl`.
+    /// Creates a lease and renews it in the background. If this process ends, the lease expires
+    /// after `ttl`.
     ///
     /// # Errors
     /// See [`Error`].
@@ -39,37 +42,40 @@ impl Client {
         let (lose, lost) = watch::channel(false);
         let client = self.clone();
         let renewing = tokio::spawn(async move {
-            renew(&client, id, ttl, began + ttl).await;
+            renew(&client, id, ttl, began).await;
             lose.send_replace(true);
         });
-        Ok(Lease { id, client: self.clone(), lost, renewing: renewing.abort_handle() })
+        Ok(Lease { id, client: self.clone(), lost, renewing: renewing.abort_handle(), is_released: false })
     }
 }
 
-/// Renews a lease until that fails for too long. `end` is the time at which the lease may end.
-async fn renew(client: &Client, id: u64, ttl: Duration, mut end: Instant) {
-    sleep(ttl / 3).await;
-    while let began = Instant::now()
-        && began < end
+/// Renews a lease until it may have ended. `began` is the start of the request that has created the
+/// lease. The store cannot end the lease within the time to live after that.
+async fn renew(client: &Client, id: u64, mut ttl: Duration, mut began: Instant) {
+    while let end = began + ttl
+        && let Ok(Some(renewed)) = timeout_at(end, renewal(client, id, began + ttl / 3, end)).await
     {
-        let renewal = client.clone().with_deadline(end - began);
-        let renewed = tokio::select! {
-            renewed = renewal.renew_lease(id) => renewed,
-            () = sleep_until(end) => return,
-        };
-        match renewed {
-            Ok(ttl) => {
-                end = began + ttl;
-                sleep_until(began + ttl / 3).await;
-            }
-            Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => return,
+        (began, ttl) = renewed;
+    }
+}
+
+/// Renews a lease at the time `due`, and repeats failed requests. Returns the start of the successful
+/// request and the time to live, or `None` if the lease has ended.
+async fn renewal(client: &Client, id: u64, due: Instant, end: Instant) -> Option<(Instant, Duration)> {
+    sleep_until(due).await;
+    loop {
+        let began = Instant::now();
+        let client = client.clone().with_deadline(end.saturating_duration_since(began));
+        match client.renew_lease(id).await {
+            Ok(ttl) => return Some((began, ttl)),
+            Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => return None,
             Err(_) => sleep(PAUSE).await,
         }
     }
 }
 
 impl Lease {
-    /// The id of the lease. Operations can use it to add keys to the lease.
+    /// The id of the lease. A [`Put`] with this id adds its key to the lease.
     #[must_use]
     pub const fn id(&self) -> u64 {
         self.id
@@ -89,16 +95,18 @@ impl Lease {
     /// Whether the lease has ended, or may have ended.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        *self.lost.borrow()
+        // The task that renews the lease also ends if its runtime is shut down.
+        *self.lost.borrow() || self.renewing.is_finished()
     }
 
     /// Returns when the lease has ended, or may have ended.
     pub async fn lost(&self) {
-        // The channel closes only when the runtime is shut down. The lease is not renewed then.
+        // The channel closes only when the runtime is shut down. After the shutdown, no task renews
+        // the lease.
         _ = self.lost.clone().wait_for(|lost| *lost).await;
     }
 
-    /// The error after the loss of the lease.
+    /// Returns the error for an operation after the loss of the lease.
     pub(crate) const fn error(&self) -> Error {
         Error::NotApplied(Cause::LeaseLost { lease: self.id })
     }
@@ -110,20 +118,25 @@ impl Lease {
     /// Ends the lease, and deletes its keys.
     ///
     /// # Errors
-    /// See [`Error`]. The lease then expires after its time to live.
-    pub async fn release(self) -> Result<(), Error> {
+    /// See [`Error`]. After an error, the client tries once more in the background. If this also fails,
+    /// the lease expires when its time to live has passed.
+    pub async fn release(mut self) -> Result<(), Error> {
         self.renewing.abort();
         match self.client.revoke_lease(self.id).await {
-            Ok(_) | Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => Ok(()),
+            Ok(_) | Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => {
+                self.is_released = true;
+                Ok(())
+            }
             Err(error) => Err(error),
         }
     }
 }
 
 impl Drop for Lease {
-    /// Ends the lease in the background. If that fails, the lease expires.
+    /// Ends the lease in the background. If the request fails, the lease expires after its time to
+    /// live.
     fn drop(&mut self) {
-        if self.renewing.is_finished() {
+        if self.is_released || *self.lost.borrow() {
             return;
         }
         self.renewing.abort();

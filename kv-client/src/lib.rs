@@ -13,27 +13,44 @@
 //! # }
 //! ```
 //!
-//! * [`Client`] finds the leader and repeats requests until their time limit. Each write is applied exactly once,
-//!   however often it was sent. The [`Error`] of a failed write states whether it may have been applied.
-//! * [`Client::transaction`] runs a [`Transaction`](command::Transaction): comparisons, and the operations that depend
-//!   on them. [`Client::prefix`] reads all keys with a prefix, as a [`Scan`].
-//! * [`Client::watch`] waits for changes, as a [`Watch`] that continues after failures.
-//! * [`Client::lock`] takes a [`Lock`], [`Client::campaign`] elects a leader, and [`Client::lease`] creates keys that
-//!   disappear with their owner.
-//! * [`command`] and [`protocol`] define the messages. They are useful for writing a server or another client.
+//! * [`Client`] sends requests to the leader, and repeats a failed request until its time limit.
+//!   Each write is applied exactly once, even if the client sends it several times. The [`Error`]
+//!   of a failed write states whether the write may have been applied.
+//! * [`Client::transaction`] runs a [`Transaction`](command::Transaction), which consists of
+//!   comparisons and of the operations that depend on the comparisons. [`Client::prefix`] returns a
+//!   [`Scan`], which reads all keys with a prefix.
+//! * [`Client::watch`] returns a [`Watch`], which receives the changes of a key and continues after
+//!   failures.
+//! * [`Client::lock`] takes a [`Lock`], and [`Client::campaign`] elects a leader. [`Client::lease`]
+//!   creates a [`Lease`], whose keys the store deletes when the client stops.
+//! * The modules [`command`] and [`protocol`] define the messages, for programs that implement a
+//!   server or another client.
 //!
-//! The feature `cli` adds the program `kvctl` and its dependencies. It does not change the library. The feature
-//! `testing` adds [`model`](https://docs.rs/kv-client), a simple implementation of the store.
+//! The feature `tls` adds encrypted connections: pass a [`TlsConnector`](tls::TlsConnector) to
+//! [`Client::with_connector`]. The feature `cli` adds the program `kvctl` and its dependencies. The
+//! feature `format` adds the output formats that `kvctl` and `kvd` share, as the modules `format` and
+//! `jsonl`. The feature `manual` adds the module `manual`, which writes the man pages of both programs.
+//! The feature `etcd` adds the messages of the etcd API, and the feature `grpc` a client for them. The
+//! feature `testing` adds the module `model`, a simple implementation of the store.
 
 mod client;
 pub mod command;
 mod connection;
-mod connector;
 mod error;
+#[cfg(feature = "etcd")]
+pub mod etcd;
+#[cfg(feature = "format")]
+pub mod format;
+#[cfg(feature = "grpc")]
+pub mod grpc;
+#[cfg(feature = "format")]
+pub mod jsonl;
 pub mod layout;
 mod lease;
 mod limit;
 mod lock;
+#[cfg(feature = "manual")]
+pub mod manual;
 #[cfg(any(test, feature = "testing"))]
 pub mod model;
 mod options;
@@ -44,11 +61,13 @@ mod watch;
 
 pub use client::Client;
 pub use connection::FRAME_LIMITS;
-pub use connector::{BoxStream, ByteStream, Connector, TcpConnector};
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
 pub use lease::Lease;
 pub use lock::Lock;
 pub use options::Options;
+pub use raft_net::connector::{BoxStream, ByteStream, Connector, TcpConnector};
+#[cfg(feature = "tls")]
+pub use raft_net::tls;
 pub use scan::Scan;
 pub use store::{Expect, Page, ReadOptions, Record, Response, Versioned};
 pub use watch::{Change, Update, Watch};

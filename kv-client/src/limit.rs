@@ -1,10 +1,13 @@
-//! A time limit, which keeps its original length for error messages.
+//! The time limits of calls and attempts.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A time limit. Errors contain its full length, and not the remaining time.
+/// The longest time limit. The client shortens a longer limit to this length.
+const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// A time limit. Errors contain the full length of a time limit, and not the remaining time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limit {
     pub(crate) ends_at: Instant,
@@ -12,9 +15,10 @@ pub(crate) struct Limit {
 }
 
 impl Limit {
-    /// A time limit that starts now.
+    /// Creates a time limit that starts now.
     pub(crate) fn of(length: Duration) -> Self {
-        Self { ends_at: Instant::now() + length, length }
+        // An `Instant` in the more distant future might not be representable.
+        Self { ends_at: Instant::now() + length.min(LONGEST), length }
     }
 
     pub(crate) fn is_over(&self) -> bool {

@@ -1,25 +1,28 @@
 //! Locks and elections.
 //!
-//! Each candidate creates a key below the name of the lock, with a lease. The key with the lowest create revision holds the
-//! lock. The others wait for the deletion of the key just before their own, so a release wakes only one of them.
+//! Each candidate creates a key below the name of the lock, with a lease. The candidate whose key
+//! has the lowest create revision holds the lock. Each other candidate waits for the deletion of
+//! the key just before its own, so a release notifies only one candidate.
+//!
+//! The key of a candidate is `NAME/ID`, where `ID` is its lease in hexadecimal digits. The clients
+//! of etcd use the same keys, so a lock also excludes the candidates of etcd clients.
 
 use std::time::Duration;
 
 use crate::client::Client;
 use crate::command::{
-    Comparison, Operation, Order, Put, RangeQuery, RevisionBounds, SortBy, Target, Transaction, prefix_end,
+    Comparison, Operation, Order, Put, RangeQuery, SortBy, Target, Transaction, prefix_end,
 };
 use crate::error::{Cause, Error};
 use crate::lease::Lease;
-use crate::store::{ReadOptions, Record};
+use crate::store::{ReadOptions, Record, Response};
 
-/// The length of a lease's id in a key, in hexadecimal digits.
-const ID_DIGITS: usize = 16;
-
-/// A lock that this process holds, or an election that it has won. [`Client::lock`] and [`Client::campaign`] create it.
+/// A lock that this process holds, or an election that it has won. [`Client::lock`] and
+/// [`Client::campaign`] create it.
 ///
-/// At most one process holds a lock, but a process that was suspended may not know yet that it has lost it. Add
-/// [`fence`](Self::fence) to the transactions that the lock protects: they then fail after the loss of the lock.
+/// At most one process holds a lock. A process that was suspended can detect the loss of its lock
+/// late. To prevent late writes, add the comparison [`fence`](Self::fence) to the transactions that
+/// the lock protects. This comparison does not hold after the loss of the lock.
 #[derive(Debug)]
 pub struct Lock {
     lease: Lease,
@@ -28,8 +31,9 @@ pub struct Lock {
 }
 
 impl Client {
-    /// Waits for a lock and takes it. If this process ends, the lock is free after `ttl`. Candidates get the lock in the
-    /// order of their calls. To stop waiting, drop the future.
+    /// Waits for a lock and takes it. If this process ends, the lock is free after `ttl`.
+    /// Candidates get the lock in the order in which the store has created their keys. To stop
+    /// waiting, drop the future.
     ///
     /// # Errors
     /// See [`Error`].
@@ -37,8 +41,10 @@ impl Client {
         self.campaign(name, [], ttl).await
     }
 
-    /// Like [`lock`](Self::lock). The value tells others who has won, for example its address. [`winner`](Self::winner)
-    /// returns it.
+    /// Waits until this process wins an election. `value` describes this candidate, for example by
+    /// its address. [`winner`](Self::winner) returns the value of the candidate that has won.
+    /// Candidates win in the order in which the store has created their keys. If the winner's
+    /// process ends, another candidate can win after `ttl`.
     ///
     /// # Errors
     /// See [`Error`].
@@ -49,7 +55,7 @@ impl Client {
         ttl: Duration,
     ) -> Result<Lock, Error> {
         let (name, lease) = (name.as_ref(), self.lease(ttl).await?);
-        let key = [name, format!("/{:016x}", lease.id()).as_bytes()].concat();
+        let key = candidate_key(name, lease.id());
         let put = Put { key: &key, value: Some(value.as_ref()), lease: Some(lease.id()), previous: false };
         let token = self.transaction(Transaction::of(Operation::Put(put))).await?.revision;
         let lock = Lock { lease, key, token };
@@ -60,65 +66,101 @@ impl Client {
         Ok(lock)
     }
 
-    /// The key and the value of the process that holds a lock or has won an election.
+    /// Returns the key and the value of the process that holds a lock or has won an election.
+    /// Returns `None` if no process holds the lock.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn winner(&self, name: impl AsRef<[u8]>) -> Result<Option<Record>, Error> {
         let (name, client) = (name.as_ref(), self.clone().with_reads(ReadOptions::default()));
-        let order = Order { by: SortBy::CreateRevision, descending: false };
-        let page = client.range(RangeQuery { order, ..candidates(name) }).await?;
-        Ok(page.value.records.into_iter().find(|record| is_candidate(name, &record.key)))
+        let (_, mut found) = candidates(&client, name, Search::Oldest, 1).await?;
+        Ok(found.pop())
     }
 }
 
-/// The keys of all candidates.
-fn candidates(name: &[u8]) -> RangeQuery {
-    let start = [name, b"/"].concat();
-    RangeQuery { end: prefix_end(&start), start, ..RangeQuery::default() }
+/// Returns the key of the candidate with this lease.
+fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
+    [name, format!("/{lease:x}").as_bytes()].concat()
 }
 
-/// Whether a key belongs to this lock, and not to another one whose name continues with a slash.
-const fn is_candidate(name: &[u8], key: &[u8]) -> bool {
-    key.len() == name.len() + 1 + ID_DIGITS
+/// The order in which candidates are searched.
+#[derive(Clone, Copy)]
+enum Search {
+    /// Starts with the oldest candidate.
+    Oldest,
+    /// Starts with the candidate that was created at this revision, and continues with older ones.
+    Before(u64),
+}
+
+/// Returns the first `count` candidates, and a revision at which they existed. Ignores the other keys
+/// below the name of the lock.
+async fn candidates(
+    client: &Client,
+    name: &[u8],
+    search: Search,
+    count: usize,
+) -> Result<(u64, Vec<Record>), Error> {
+    let start = [name, b"/"].concat();
+    let mut query = RangeQuery { end: prefix_end(&start), start, ..RangeQuery::default() };
+    query.order = Order { by: SortBy::CreateRevision, descending: matches!(search, Search::Before(_)) };
+    if let Search::Before(revision) = search {
+        query.bounds.most_create = revision;
+    }
+    let mut found = Vec::new();
+    loop {
+        let Response { value: page, revision, .. } = client.range(query.clone()).await?;
+        let last = page.records.last().map(|record| record.meta.create_revision);
+        let is_candidate = |record: &Record| record.key == candidate_key(name, record.meta.lease);
+        found.extend(page.records.into_iter().filter(is_candidate).take(count - found.len()));
+        // Each candidate has its own create revision, so the next page can start after the last
+        // revision of this page.
+        match (last, search) {
+            (Some(last), Search::Oldest) if page.more && found.len() < count => {
+                query.bounds.least_create = last + 1;
+            }
+            (Some(last @ 2..), Search::Before(_)) if page.more && found.len() < count => {
+                query.bounds.most_create = last - 1;
+            }
+            _ => return Ok((revision, found)),
+        }
+    }
 }
 
 impl Lock {
     /// Waits until no earlier candidate exists.
     async fn wait_for_turn(&self, name: &[u8]) -> Result<(), Error> {
         let client = self.lease.client().clone().with_reads(ReadOptions::default());
-        let order = Order { by: SortBy::CreateRevision, descending: true };
-        let bounds = RevisionBounds { most_create: self.token, ..RevisionBounds::default() };
-        let query = RangeQuery { order, bounds, keys_only: true, ..candidates(name) };
         loop {
-            let found = client.range(query.clone()).await?;
-            let mut queue = found.value.records.iter().filter(|record| is_candidate(name, &record.key));
-            if queue.next().is_none_or(|own| own.key != self.key) {
-                return Err(self.lease.error());
-            }
-            let Some(before) = queue.next() else { return Ok(()) };
-            match client.watch(&before.key).since(found.revision + 1).only_deletes().next().await {
-                // If the history of this revision is gone, the queue is read again.
-                Err(Error::NotApplied(Cause::Refused(_))) | Ok(_) => {}
+            let (revision, found) = candidates(&client, name, Search::Before(self.token), 2).await?;
+            let before = match &found[..] {
+                [own, before @ ..] if own.key == self.key => before.first(),
+                _ => return Err(self.lease.error()),
+            };
+            let Some(before) = before else { return Ok(()) };
+            match client.watch(&before.key).since(revision + 1).only_deletes().next().await {
+                Ok(_) => {}
+                // The loop reads the keys again, at a later revision.
+                Err(Error::NotApplied(Cause::Refused(failure))) if failure.problem.is_compacted() => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// The key of this process. It exists as long as the process holds the lock.
+    /// The key of this process. The key exists as long as the process holds the lock.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.key
     }
 
-    /// The fencing token: the create revision of the key. Later holders have greater tokens. A resource outside of the
-    /// store can refuse requests with a lower token than the greatest one that it has seen.
+    /// The fencing token: the create revision of the key. Each later holder of the lock has a
+    /// greater token. A resource outside of the store can refuse requests with a lower token than
+    /// the greatest one that it has seen.
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
     }
 
-    /// A comparison that holds only while this process holds the lock.
+    /// Returns a comparison that holds only while this process holds the lock.
     #[must_use]
     pub fn fence(&self) -> Comparison<'_> {
         Comparison::equal(&self.key, Target::CreateRevision(self.token))
@@ -130,15 +172,16 @@ impl Lock {
         self.lease.is_lost()
     }
 
-    /// Returns when the lock is lost, or may be lost. Stop the protected work then.
+    /// Returns when the lock is lost, or may be lost. The caller must then stop the work that the
+    /// lock protects.
     pub async fn lost(&self) {
         self.lease.lost().await;
     }
 
-    /// Releases the lock. The next candidate gets it at once.
+    /// Releases the lock. The next candidate gets the lock at once.
     ///
     /// # Errors
-    /// See [`Error`]. The lock is then free after its time to live.
+    /// See [`Error`]. After an error, the lock becomes free when its time to live has passed.
     pub async fn release(self) -> Result<(), Error> {
         self.lease.release().await
     }

@@ -1,6 +1,8 @@
-//! A simple and slow implementation of all commands, for tests. It keeps a list of all versions of each key.
+//! A simple and slow implementation of all commands, for tests. The model keeps a list of all
+//! versions of each key.
 //!
-//! The tests compare the real store with it, and the tests of clients use it as the store of a fake cluster.
+//! Tests compare the real store with the model. The tests of the client use the model as the store
+//! of a fake cluster.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,20 +10,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::command::{
-    Command, Comparison, Delete, KeyMeta, KeyRange, KeyValue, MAX_COPIED_BYTES, MAX_PAGE_BYTES,
-    MAX_PAGE_KEYS, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation, Outcome, Put, Query, RangeQuery,
-    ResultWriter, SessionTag, SortBy, Transaction,
+    Command, Comparison, Delete, KEPT_RESULT_BYTES, KEPT_SESSION_BYTES, KeyMeta, KeyRange, KeyValue,
+    MAX_COPIED_BYTES, MAX_PAGE_BYTES, MAX_PAGE_KEYS, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation, Order,
+    Outcome, Put, Query, RangeQuery, ResultWriter, SessionTag, SortBy, Transaction,
 };
 use crate::protocol::Answer;
 
 /// The metadata and the value of a key.
 pub type Versioned = (KeyMeta, Vec<u8>);
-
-/// Results of up to this length are kept for repeated requests.
-const KEPT_RESULT_BYTES: usize = 1024;
-
-/// A session keeps results up to this total length.
-const KEPT_SESSION_BYTES: usize = 64 << 10;
 
 /// The reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,14 +37,26 @@ pub struct Session {
     pub lowest: u64,
     /// The cluster time of the last request in microseconds.
     pub last_active: u64,
-    /// The kept replies, by sequence number.
+    /// The replies that the store keeps for repeated requests, by sequence number.
     pub replies: BTreeMap<u64, Reply>,
 }
 
-/// The state after some commands.
+/// A lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// The time to live in milliseconds.
+    pub ttl_ms: u64,
+    /// The index of the entry that granted the lease.
+    pub granted: u64,
+    /// The cluster time at which the lease ends in microseconds, or 0 if no command has stored this
+    /// time.
+    pub deadline: u64,
+}
+
+/// The state of the store after some commands.
 #[derive(Clone, Debug)]
 pub struct Model {
-    /// The number of applied commands. It is also the index of the last one.
+    /// The number of applied commands, which is also the log index of the last one.
     pub applied: u64,
     /// The cluster time in microseconds.
     pub time: u64,
@@ -56,13 +64,14 @@ pub struct Model {
     pub oldest: u64,
     /// The current revision.
     pub revision: u64,
-    /// All versions of each key with their revisions, in ascending order. `None` means that the key was deleted.
+    /// All versions of each key with their revisions, in ascending order. `None` means that the key
+    /// was deleted.
     pub versions: BTreeMap<Vec<u8>, Vec<(u64, Option<Versioned>)>>,
     /// The open sessions.
     pub sessions: BTreeMap<u64, Session>,
-    /// The leases, with their time to live in milliseconds and the index of the entry that granted them.
-    pub leases: BTreeMap<u64, (u64, u64)>,
-    /// The bytes of existing values that the current transaction has copied.
+    /// The leases, by their ids.
+    pub leases: BTreeMap<u64, Lease>,
+    /// The number of bytes of existing values that the current transaction has copied.
     pub copied: u64,
 }
 
@@ -74,25 +83,29 @@ impl Default for Model {
 }
 
 impl Model {
-    /// All keys that exist at a revision.
+    /// Returns all keys that exist at a revision.
     pub fn pairs(&self, revision: u64) -> impl Iterator<Item = (&[u8], &Versioned)> {
         self.versions.keys().filter_map(move |key| Some((&key[..], self.get(key, revision)?)))
     }
 
-    /// The version of a key at a revision.
+    /// Returns the version of a key at a revision, or `None` if the key does not exist at that
+    /// revision.
     #[must_use]
     pub fn get(&self, key: &[u8], revision: u64) -> Option<&Versioned> {
         let earlier = self.versions.get(key)?.iter().rev().find(|(changed_at, _)| *changed_at <= revision);
         earlier?.1.as_ref()
     }
 
-    /// The current value of a key.
+    /// Returns the current value of a key.
     #[must_use]
     pub fn value(&self, key: &[u8]) -> Option<&[u8]> {
         self.get(key, self.revision).map(|(_, value)| &value[..])
     }
 
     /// Applies a command that was proposed at this cluster time, in microseconds.
+    ///
+    /// # Panics
+    /// If the command changes the users and roles. The model does not know them.
     pub fn apply(&mut self, tag: Option<SessionTag>, time: u64, command: &Command<'_>) -> Reply {
         self.applied += 1;
         self.time = self.time.max(time);
@@ -118,12 +131,32 @@ impl Model {
             Command::RevokeLease { lease } => (self.end_leases(&[*lease]), Bytes::new()),
             // All entries of the model have the term 1.
             Command::ExpireLeases { term: 1, leases } => {
-                let granted = |lease| self.leases.get(lease).map(|(_, granted)| granted);
-                let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(entry));
+                let granted = |lease| self.leases.get(lease).map(|lease| lease.granted);
+                let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
                 let same: Vec<_> = same.map(|(lease, _)| *lease).collect();
                 (self.end_leases(&same), Bytes::new())
             }
-            Command::ExpireLeases { .. } => (Outcome::Done, Bytes::new()),
+            Command::SetDeadlines { term: 1, deadlines } => {
+                for deadline in deadlines {
+                    match self.leases.get_mut(&deadline.lease) {
+                        Some(lease) if lease.granted == deadline.granted => lease.deadline = deadline.at,
+                        _ => {}
+                    }
+                }
+                (Outcome::Done, Bytes::new())
+            }
+            Command::ExpireLeases { .. } | Command::SetDeadlines { .. } => (Outcome::Done, Bytes::new()),
+            Command::SkipRevisions { to } => {
+                if *to > self.revision {
+                    (self.revision, self.oldest) = (*to, *to);
+                }
+                (Outcome::Done, Bytes::new())
+            }
+            Command::ChangeAccess { .. } => panic!("the model has no users"),
+            Command::EndSessions { idle_since } => {
+                self.sessions.retain(|_, session| session.last_active >= *idle_since);
+                (Outcome::Done, Bytes::new())
+            }
         };
         let reply = Reply { outcome, results, revision: self.revision };
         if let Some(session) = tag.and_then(|tag| self.sessions.get_mut(&tag.session)) {
@@ -177,7 +210,7 @@ impl Model {
         if self.leases.contains_key(&lease) {
             return Outcome::LeaseExists { lease };
         }
-        self.leases.insert(lease, (ttl_ms, self.applied));
+        self.leases.insert(lease, Lease { ttl_ms, granted: self.applied, deadline: 0 });
         Outcome::LeaseGranted { lease }
     }
 
@@ -230,7 +263,8 @@ impl Model {
         Ok(succeeded)
     }
 
-    /// Comparisons see the state before the transaction, and operations also see the changes of the earlier ones.
+    /// Runs one operation. An operation sees the changes of earlier operations. Comparisons see
+    /// only the state before the transaction.
     fn operate(&mut self, operation: &Operation<'_>, results: &mut ResultWriter) -> Result<(), Outcome> {
         let next = self.revision + 1;
         match operation {
@@ -300,7 +334,7 @@ impl Model {
     fn copy(&mut self, bytes: u64) -> Result<(), Outcome> {
         self.copied += bytes;
         let (length, most) = (self.copied, MAX_COPIED_BYTES);
-        if length > most { Err(Outcome::ValueTooLong { length, most }) } else { Ok(()) }
+        if length > most { Err(Outcome::CopiesTooMuch { bytes: length, most }) } else { Ok(()) }
     }
 
     fn read_into(&self, query: &Query, results: &mut ResultWriter) -> Result<(), Outcome> {
@@ -335,12 +369,12 @@ impl Model {
         found.iter().all(|(_, (meta, value))| comparison.holds(Some((*meta, value))))
     }
 
-    /// The value of a key, including the changes of the current transaction.
+    /// Returns the value of a key, including the changes of the current transaction.
     fn draft(&self, key: &[u8]) -> Option<&[u8]> {
         self.get(key, self.revision + 1).map(|(_, value)| &value[..])
     }
 
-    /// Sets a key. Without a lease, the key keeps its own.
+    /// Sets a key. If `lease` is `None`, the key keeps its current lease.
     fn write(&mut self, key: &[u8], value: Vec<u8>, lease: Option<u64>) {
         let revision = self.revision + 1;
         let new = KeyMeta { create_revision: revision, mod_revision: revision, version: 0, lease: 0 };
@@ -364,7 +398,9 @@ struct Page {
 
 fn page<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a Versioned)>, query: &RangeQuery) -> Page {
     let range = KeyRange { start: &query.start, end: &query.end };
-    let all: Vec<_> = pairs.filter(|(key, _)| range.contains(key) && *key > &query.after[..]).collect();
+    let is_sorted = query.order == Order::default();
+    let follows = |key: &[u8]| !is_sorted || key > &query.after[..];
+    let all: Vec<_> = pairs.filter(|(key, _)| range.contains(key) && follows(key)).collect();
     let total = if query.total { all.len() as u64 } else { 0 };
     let mut found: Vec<_> = all.into_iter().filter(|(_, (meta, _))| query.bounds.admit(meta)).collect();
     let property = |(key, (meta, value)): &(&[u8], &Versioned)| match query.order.by {
@@ -378,6 +414,10 @@ fn page<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a Versioned)>, query: &Rang
         found.sort_by_key(|pair| Reverse(property(pair)));
     } else {
         found.sort_by_key(property);
+    }
+    if !is_sorted && !query.after.is_empty() {
+        let last = found.iter().position(|(key, _)| *key == &query.after[..]);
+        found.drain(..last.map_or(found.len(), |last| last + 1));
     }
     let limit = if query.limit == 0 { MAX_PAGE_KEYS } else { query.limit.min(MAX_PAGE_KEYS) };
     let mut page = Page { records: Vec::new(), count: 0, more: false, total };

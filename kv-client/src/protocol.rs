@@ -1,5 +1,6 @@
 //! The client protocol: the messages between a client and a node.
 
+mod durations;
 mod hello;
 mod lease;
 mod membership;
@@ -16,19 +17,23 @@ use raft_net::preamble::{PREAMBLE_BYTES, Preamble};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use hello::{ClientHello, HelloRefusal, ProtocolRange, ServerHello, Token, Welcome};
+pub use durations::Durations;
+pub use hello::{ClientHello, Credentials, HelloRefusal, ProtocolRange, ServerHello, Welcome};
 pub use lease::LeaseStatus;
 pub use membership::{ChangeRefusal, MemberChange, MoveRefusal, WishedMember, WishedRole};
 pub use reply::{Answer, BadRequest, Leader, Member, Reason, Refusal, Reply};
 pub use request::{Body, Consistency, Request};
-pub use status::{LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus};
+pub use status::{
+    DiskStatus, LogStatus, MemberRole, MemberStatus, NodeStatus, Role, StateHash, StoreStatus, times,
+};
 pub use watch::WatchQuery;
 
-/// The first bytes of a connection in both directions. A node uses them to recognise other protocols on its port.
-/// A client uses them to recognise other programs at an address.
+/// The first bytes of a connection in both directions. A node uses these bytes to recognise other
+/// protocols on its port. A client uses these bytes to recognise other programs at an address.
 pub const PREAMBLE: [u8; PREAMBLE_BYTES] = Preamble::Client.bytes();
 
-/// A node that owes a reply sends something at least this often.
+/// The maximum time between two frames of a node that has not answered all requests yet. If no
+/// reply is ready, the node sends an empty frame.
 pub const SIGN_OF_LIFE: Duration = Duration::from_millis(150);
 
 /// The head of a frame is invalid. The connection must be closed.
@@ -45,7 +50,7 @@ pub enum HeadError {
         /// The error of the decoder.
         source: postcard::Error,
     },
-    /// There are additional bytes after the message.
+    /// The head continues after the end of the message.
     #[error("frame head: {found} bytes after the {expected} (expected none)")]
     TrailingBytes {
         /// The name of the expected type.

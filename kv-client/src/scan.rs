@@ -9,8 +9,8 @@ use crate::store::{Page, Record};
 
 /// Reads the keys of a range in ascending order, one page at a time.
 ///
-/// All pages show the store at the revision of the first page. A scan fails if that revision is compacted before it
-/// ends.
+/// All pages show the store at the revision of the first page. A scan fails if the cluster compacts
+/// that revision before the scan ends.
 #[derive(Debug)]
 pub struct Scan {
     client: Client,
@@ -27,7 +27,7 @@ impl Scan {
     /// Returns the next key, or `None` after the last one.
     ///
     /// # Errors
-    /// The errors of [`Client::range`]. The next call then requests the same page again.
+    /// The errors of [`Client::range`]. After an error, the next call requests the same page again.
     pub async fn next(&mut self) -> Result<Option<Record>, Error> {
         loop {
             if let Some(record) = self.records.next() {
@@ -40,11 +40,11 @@ impl Scan {
         }
     }
 
-    /// Returns the next page, or `None` after the last one. Skips the rest of a page that [`next`](Self::next) has
-    /// started.
+    /// Returns the next page, or `None` after the last one. Skips the rest of a page that
+    /// [`next`](Self::next) has started.
     ///
     /// # Errors
-    /// The errors of [`Client::range`]. The next call then requests the same page again.
+    /// The errors of [`Client::range`]. After an error, the next call requests the same page again.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
         if !self.more {
             return Ok(None);

@@ -1,20 +1,22 @@
-//! The types of requests and answers.
+//! The types that calls of the client take and return.
 
 use bytes::Bytes;
 
 use crate::command::{Comparison, KeyMeta, KeyValue, Target};
 use crate::protocol::Consistency;
 
-/// An answer of the store, and the state that it refers to.
+/// An answer of the store, with the revision, the term and the index to which the answer refers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Response<T> {
     /// The answer.
     pub value: T,
-    /// The revision of the store after the write, or at the time of the read.
+    /// The revision of the store after the write or at the time of the read.
     pub revision: u64,
-    /// The term of the applied entry, or the current term of the node that answered.
+    /// For a write, the term of the applied log entry. For a read, the current term of the node
+    /// that answered.
     pub term: u64,
-    /// The index of the applied entry, or the last one that the node had applied.
+    /// For a write, the index of the applied log entry. For a read, the index of the last entry
+    /// that the node had applied.
     pub index: u64,
 }
 
@@ -31,17 +33,17 @@ impl<T> Response<T> {
 pub struct ReadOptions {
     /// The required consistency.
     pub consistency: Consistency,
-    /// The lowest revision that the answering node must have applied, or 0 for any. With the revision of an
-    /// earlier response, a caller never sees an older state.
+    /// The lowest revision that the answering node must have applied, or 0 for any. A caller that
+    /// sets this field to the revision of an earlier response never reads an older state.
     pub min_revision: u64,
-    /// Reads the state at this revision. The value 0 means the newest one.
+    /// The client reads the state at this revision. The value 0 means the newest revision.
     pub revision: u64,
 }
 
 /// A condition on the current state of a key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Expect {
-    /// There is no condition.
+    /// The key can have any state.
     #[default]
     Anything,
     /// The key does not exist.
@@ -74,7 +76,7 @@ pub struct Versioned {
 pub struct Record {
     /// The key.
     pub key: Bytes,
-    /// The value. It is empty if only keys were requested.
+    /// The value, which is empty if the query requests only keys.
     pub value: Bytes,
     /// The metadata of the key.
     pub meta: KeyMeta,
@@ -87,13 +89,16 @@ impl Record {
     }
 }
 
-/// A page of a range. Its records share memory, so keeping one of them keeps the whole page in memory.
+/// A page of a range. The records of a page share memory, so a single record keeps the whole page
+/// in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// The records in the requested order.
     pub records: Vec<Record>,
-    /// Whether the range contains more keys after these. A page without records is always the last one.
+    /// Whether the range contains more keys after this page. A page without records is always the
+    /// last page.
     pub more: bool,
-    /// The number of all keys from the start of the page to the end of the range, or 0 if it was not requested.
+    /// The number of all keys from the start of the page to the end of the range, or 0 if the query
+    /// does not request this number.
     pub total: u64,
 }

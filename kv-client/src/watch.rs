@@ -1,4 +1,4 @@
-//! Watches: the changes of keys, as they happen.
+//! Watches, which return the changes of keys.
 
 use std::collections::VecDeque;
 
@@ -26,21 +26,22 @@ pub struct Change {
     pub key: Bytes,
     /// The new version, or `None` if the key was deleted.
     pub new: Option<Versioned>,
-    /// The version before, if the watch requests it and the key existed.
+    /// The previous version, if the watch requests previous versions and the key existed.
     pub previous: Option<Versioned>,
 }
 
-/// Receives the changes of one key or a range. [`Client::watch`] creates it.
+/// Receives the changes of one key or a range. [`Client::watch`] creates a watch.
 ///
-/// A watch returns each revision once, whole and in order. It continues after lost connections and leader changes. It
-/// needs no memory on the cluster while the caller is busy, because a node reads missed changes from its history.
+/// A watch returns each revision that changes a watched key once, complete and in order. A watch
+/// continues after lost connections and leader changes. While the caller is busy, a watch needs no
+/// memory on the nodes, because a node reads missed changes from its history.
 #[derive(Debug)]
 pub struct Watch {
     watcher: Watcher,
     query: WatchQuery,
-    /// Complete revisions.
+    /// The updates that contain all changes of their revision.
     ready: VecDeque<Update>,
-    /// The first changes of a revision that is too long for one answer.
+    /// The first changes of a revision whose changes do not fit into one answer.
     begun: Option<Update>,
 }
 
@@ -49,9 +50,10 @@ impl Watch {
         Self { watcher: Watcher::new(client), query, ready: VecDeque::new(), begun: None }
     }
 
-    /// Starts with the changes of this revision. Pass the revision that follows the one of a read, to miss nothing after
-    /// it. Without this call, the watch starts when a node has answered the first call of [`next`](Self::next). Call this
-    /// method before `next`.
+    /// Starts the watch with the changes of this revision (inclusive). To get all changes after a
+    /// read, pass the revision of the read's response plus 1. Call this method before
+    /// [`next`](Self::next). Without a call of `since`, the watch starts with the next revision of
+    /// the node that answers the first request.
     #[must_use]
     pub const fn since(mut self, revision: u64) -> Self {
         self.query.revision = revision;
@@ -65,26 +67,27 @@ impl Watch {
         self
     }
 
-    /// Leaves out deletions.
+    /// Makes the watch leave out deletions.
     #[must_use]
     pub const fn only_puts(mut self) -> Self {
         self.query.skip_deletes = true;
         self
     }
 
-    /// Leaves out changes that set a key.
+    /// Makes the watch leave out changes that set a key.
     #[must_use]
     pub const fn only_deletes(mut self) -> Self {
         self.query.skip_puts = true;
         self
     }
 
-    /// Waits for the next revision that changes a watched key. Waits without a time limit, also while no node can be
-    /// reached. The call can be cancelled, and loses nothing.
+    /// Waits for the next revision that changes a watched key. `next` has no time limit, and also
+    /// waits while the client can reach no node. The call can be cancelled without losing changes.
     ///
     /// # Errors
-    /// [`Refusal::Compacted`](crate::protocol::Refusal::Compacted) in [`Cause::Refused`]: the history no longer
-    /// contains the next change. Read the keys again, and start a new watch after that revision.
+    /// [`Refusal::Compacted`](crate::protocol::Refusal::Compacted) in [`Cause::Refused`]: the
+    /// history no longer contains the next change. Read the keys again, and start a new watch after
+    /// the revision of that read.
     pub async fn next(&mut self) -> Result<Update, Error> {
         loop {
             if let Some(update) = self.ready.pop_front() {
@@ -94,14 +97,17 @@ impl Watch {
         }
     }
 
-    /// The revision through which all changes were returned. It also grows without changes, every few seconds.
+    /// Returns a revision up to which (inclusive) the watch has returned all changes. While
+    /// [`next`](Self::next) waits, this revision increases every few seconds, even if no watched
+    /// key changes.
     #[must_use]
     pub fn seen(&self) -> u64 {
         let next = self.ready.front().or(self.begun.as_ref()).map(|update| update.revision);
         next.unwrap_or(self.query.revision).saturating_sub(1)
     }
 
-    /// Waits until a node answers, with or without changes. [`next`](Self::next) returns them.
+    /// Waits until a node answers, with or without changes. [`next`](Self::next) then returns the
+    /// changes.
     pub(crate) async fn poll(&mut self) -> Result<(), Error> {
         let Response { value: (answer, tail), .. } = self.watcher.ask(&self.query).await?;
         let unexpected = || Problem::Unexpected { expected: "changes" };
@@ -115,7 +121,7 @@ impl Watch {
         for change in changes {
             self.add(change, &tail);
         }
-        // The last revision is complete if the next query starts with a later one.
+        // The last revision is complete if the next query starts with a later revision.
         if self.begun.as_ref().is_some_and(|begun| begun.revision < next) {
             self.ready.extend(self.begun.take());
         }
@@ -140,7 +146,7 @@ impl Watch {
     }
 }
 
-/// The error for an answer that the client does not understand.
+/// Returns the error for an answer that does not match the request.
 const fn invalid(problem: Problem) -> Error {
     Error::NotApplied(Cause::InvalidAnswer(problem))
 }

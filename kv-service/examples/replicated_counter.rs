@@ -1,4 +1,4 @@
-//! Raft as a library: a durable counter, replicated over TCP by three replicas that live in one process for once.
+//! Replicates a counter over TCP. For simplicity, all three replicas run in this process.
 //!
 //! `cargo run -p kv-service --example replicated_counter`
 
@@ -26,7 +26,7 @@ impl Application for Counter {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    // Replicas on machines of their own use fixed addresses.
+    // Replicas on different machines use fixed addresses.
     let free = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("there is a free port"));
     let addresses = free.map(|port| port.local_addr().expect("it is bound").to_string());
     let mut replicas = Vec::new();
@@ -49,7 +49,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Asks one replica after the other until one leads.
+/// Sends the command to one replica after the other until the leader has executed the command.
 async fn add(replicas: &[Replica<Simple<Counter>>], delta: i64) -> Result<i64, ProposeError> {
     loop {
         for replica in replicas {

@@ -1,7 +1,10 @@
-//! How long the state machine takes to apply a command and to answer a get: one thread, neither log nor network.
+//! Measures the time that the state machine needs to apply a command and to read a key. The program
+//! uses one thread, and neither a log nor a network.
 //!
-//! `cargo run --release -p kv-service --example store_bench [KEYS]` prints nanoseconds per operation over KEYS
-//! keys (1,000,000 if left out) of 16 bytes with values of 256 bytes, touched in random order.
+//! `cargo run --release -p kv-service --example store_bench [KEYS]` prints nanoseconds per
+//! operation. The store has KEYS keys (default 1,000,000) of 16 bytes, with values of 256 bytes.
+//! The first test uses the keys in ascending order of their numbers, and all other tests use them
+//! in random order.
 
 use std::error::Error;
 use std::hint::black_box;
@@ -16,7 +19,8 @@ use raft_core::types::{LogIndex, Term};
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Entries in a block: about what one sync carries under load.
+/// The number of entries in a block. Under load, one sync of a real node covers about the same
+/// number of entries.
 const BATCH: u64 = 64;
 
 fn main() -> Outcome<()> {
@@ -58,7 +62,8 @@ fn print(what: &str, operations: u64, time: Duration) {
     println!("{what:26} {:>9.0} ns", time.as_nanos() as f64 / operations as f64);
 }
 
-/// In which order keys are touched. Their bytes are scattered in either case.
+/// The order in which the numbers of the keys are used. The bytes of a key are the hash of its
+/// number.
 #[derive(Clone, Copy)]
 enum Keys {
     Ascending,
@@ -73,7 +78,8 @@ struct Bench {
 }
 
 impl Bench {
-    /// Applies `count` commands and says how long that took, without making them.
+    /// Applies `count` commands. Returns the time for the commands, without the time to create
+    /// them.
     fn apply(
         &mut self,
         count: u64,
@@ -110,7 +116,7 @@ impl Bench {
             command(&key).encode(&mut bytes)?;
             let lowest_unacknowledged = number.saturating_sub(BATCH);
             let tag = session.map(|session| SessionTag { session, sequence: number, lowest_unacknowledged });
-            let envelope = Envelope { tag, cluster_time_micros: number };
+            let envelope = Envelope { tag, cluster_time_micros: number, ..Envelope::default() };
             builder.push(EntryKind::Normal, &[&envelope.to_bytes(), &bytes]);
         }
         let block = builder.finish(self.applied.next(), Term(1)).ok_or("a block without entries")?;

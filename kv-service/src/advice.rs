@@ -1,18 +1,20 @@
-//! Texts that tell the operator what to do about a node that has lost data. Several error messages share them.
+//! Advice for the operator of a node that has lost data. Several error messages contain these
+//! texts.
 
-/// For a missing data folder. An older copy of the folder is dangerous: the node could vote twice in one term, and
-/// would lack entries that it has acknowledged. If the log is damaged, its own error message explains this.
+/// The advice for a missing data folder. An older copy of the folder is dangerous: the node could
+/// vote twice in one term, and would lack entries that it has acknowledged. If only the log is
+/// damaged, the error message of the log contains this warning.
 pub(crate) const PUT_BACK: &str = "\
     put back this folder in its latest state, never an older copy: an older copy lacks votes and acknowledged writes. \
     Otherwise,";
 
-/// For a data folder that cannot be restored.
+/// The advice for a data folder that cannot be restored.
 pub(crate) const REPLACE: &str = "\
     if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
-/// For a node that belongs to the old cluster after another node was recovered with `kvd recover`. The text
-/// follows a description of the problem.
+/// The advice for a node of the old cluster after `kvd recover` has created a new cluster from
+/// another node. The text follows a description of the problem.
 pub(crate) const LEFT_BEHIND: &str = "\
     a node of the old cluster can return: empty its data folder, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";

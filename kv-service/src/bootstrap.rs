@@ -1,12 +1,14 @@
-//! A new node becomes a member of a cluster. It contacts the nodes of its `--join` list, and creates a cluster
-//! with them or waits.
+//! Makes a new node a member of a cluster. The node contacts the nodes of its `--join` list. The
+//! node then creates a cluster with the listed nodes, or waits until it is added to an existing
+//! cluster.
 //!
-//! The module [`decision`] decides this without any I/O. This module keeps a connection to each listed node, and
-//! calls it after each change. A node closes its connection when its own description has changed. This module also
-//! logs the reason for the wait.
+//! The module [`decision`] decides whether the node creates a cluster, and performs no I/O. This
+//! module keeps a connection to each listed node, and evaluates the decision again after each
+//! change. A listed node closes this connection when its own description has changed. This module
+//! also logs the reason why the node waits.
 //!
-//! It ends when the node belongs to a cluster. Either the node has created the cluster, or a member of an existing
-//! cluster has contacted it.
+//! The task ends when the node belongs to a cluster. Either the node has created the cluster, or a
+//! member of an existing cluster has contacted it.
 
 mod decision;
 
@@ -29,16 +31,17 @@ use decision::{Contact, Decision, Introduction, Reason, decide};
 
 /// The time limit for a connection to a listed node, including its introduction.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before the next attempt to contact a node that did not answer.
+/// The pause before the next attempt to contact a listed node.
 const GREETING_PAUSE: Duration = Duration::from_millis(250);
 /// The interval at which a node logs again that it waits.
 const REMINDER: Duration = Duration::from_secs(5);
 
-/// The reason why this node does not serve requests, for its status. `None` while it does.
+/// The reason why this node does not serve requests, for its status. The value is `None` while the
+/// node serves requests.
 pub(crate) type Note = watch::Sender<Option<String>>;
 
-/// Contacts the nodes of the `--join` list, and creates a cluster if the rule in [`decision`] requires it. Returns
-/// when this node belongs to a cluster, or has stopped.
+/// Contacts the nodes of the `--join` list, and creates a cluster if the rule in [`decision`]
+/// requires it. Returns when this node belongs to a cluster, or has stopped.
 pub(crate) async fn join_cluster<M: StateMachine>(
     local: Local,
     connector: Arc<dyn Connector>,
@@ -79,15 +82,15 @@ pub(crate) async fn join_cluster<M: StateMachine>(
     }
 }
 
-/// Writes the first configuration. Returns when this node belongs to the cluster. The configuration may not be
-/// committed yet.
+/// Writes the first configuration of a new cluster. Returns when this node belongs to a cluster,
+/// even if the configuration is not committed yet.
 async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configuration) {
     tracing::info!(members = configuration.members().len(), "creating a cluster");
     let mut observed = node.observe();
     tokio::select! {
         founded = node.initialize(configuration) => match founded {
-            // A member of another cluster has contacted this node in the meantime. The node then belongs to that
-            // cluster.
+            // A member of another cluster has contacted this node in the meantime. The node then
+            // belongs to that cluster.
             Ok(_) | Err(ProposeError::AlreadyInitialized { .. }) => {}
             Err(error) => tracing::warn!(%error, "cannot create a cluster"),
         },
@@ -95,7 +98,8 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
     }
 }
 
-/// Logs each new reason for the wait once. Repeats it at intervals if another node or the operator must act.
+/// Logs the reason why this node waits when the reason changes. Most reasons are logged again at
+/// intervals.
 struct Herald<'a> {
     note: &'a Note,
     last: Option<Reason>,
@@ -114,8 +118,8 @@ impl Herald<'_> {
         self.last = Some(reason);
     }
 
-    /// Repeats the last reason. A node that is not a member can wait for a long time, so that reason is not
-    /// repeated.
+    /// Logs the last reason again. The reason [`Reason::Stranger`] is not logged again, because a
+    /// node that is not a member can wait for a long time.
     fn remind(&self) {
         match &self.last {
             None | Some(Reason::Stranger { .. }) => {}
@@ -131,7 +135,7 @@ impl Herald<'_> {
     }
 }
 
-/// Keeps a connection to the node at `address`, and connects again when it breaks.
+/// Keeps a connection to the node at `address`, and connects again when the connection ends.
 async fn keep_greeting(
     connector: Arc<dyn Connector>,
     address: String,
@@ -143,7 +147,7 @@ async fn keep_greeting(
             Ok(mut greeting) => {
                 let objection = greeting.objection.as_ref().map(|refused| refused.refusal.to_string());
                 let introduction = said(&greeting.hello);
-                // The channel is closed only when this task is about to be dropped.
+                // The channel is closed only when this task is no longer needed.
                 drop(news.send((address.clone(), Contact::Met { introduction, objection })).await);
                 let ended = greeting.ended().await;
                 tracing::debug!(%address, %ended, "the greeting connection ended; connecting again");

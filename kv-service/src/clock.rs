@@ -1,45 +1,78 @@
-//! The cluster time. The leader writes it into its entries, so that leases and sessions expire at the same entry
-//! on every node.
+//! Calculates the cluster time, which sessions and leases use. The leader writes the cluster time
+//! into its log entries, so that all nodes have the same cluster time.
 //!
-//! A new leader reads the applied cluster time and its own `CLOCK_BOOTTIME` once its no-op entry is applied. This
-//! pair is the anchor of the term. From then on, each entry contains the cluster time of the anchor plus the time
-//! that has passed since. Earlier entries of the term contain 0. The store keeps the greater of its time and the
-//! entry's, so the cluster time never goes back. It stands still while there is no leader. The clocks of different
-//! machines are never compared.
+//! When a new leader has applied the first entry of its term, it reads the cluster time from the
+//! store. The cluster time from this read is the anchor of the term. Each later entry contains the
+//! anchor, plus the time for which the leader has run since it read the anchor. Entries of the term
+//! before the anchor contain the time 0. The store keeps the greatest time of all entries, so the
+//! cluster time never decreases. The cluster time does not advance while there is no leader. The
+//! clocks of different machines are never compared.
+//!
+//! If the leader's process is suspended, the cluster time advances by at most one election timeout
+//! during the suspension. So clients can still renew their leases after all nodes were suspended.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use raft_core::error::ReadError;
-use raft_core::node::{Clock, Consistency, NodeHandle};
+use kv_client::command::{Command, Envelope, UserId};
+use raft_core::driver::Applied;
+use raft_core::error::{ProposeError, ReadError};
+use raft_core::node::{self, Clock, Consistency, NodeHandle};
 use raft_core::time::Time;
 use raft_core::types::Term;
+use smallvec::SmallVec;
+use tokio::time::{sleep, timeout};
 
-use crate::store::Store;
+use crate::store::{self, Store};
 
 /// The pause before the next attempt to read the cluster time.
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// The interval between two calls of [`ClusterTime::tick`].
+const TICK: Duration = Duration::from_millis(100);
 
 /// The cluster time, as a leader calculates it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterTime {
     anchor: Option<Anchor>,
+    /// The time for which the process had run at the last tick.
+    run: Duration,
+    /// The local time of the last tick.
+    ticked_at: Time,
+    /// The maximum time between two ticks that counts as run time.
+    patience: Duration,
 }
 
-/// The cluster time and the local time of the same moment.
+/// The cluster time and the run time at the same moment of a term.
 #[derive(Clone, Copy, Debug)]
 struct Anchor {
     term: Term,
     cluster_micros: u64,
-    at: Time,
+    run: Duration,
 }
 
 impl ClusterTime {
-    /// Sets the anchor of `term`, unless it is already set. The cluster time was `cluster_micros` at the local
-    /// time `at`.
+    /// Creates a clock without an anchor. Between two calls of [`tick`](Self::tick), the clock
+    /// advances by at most `patience`.
+    #[must_use]
+    pub fn new(patience: Duration, now: Time) -> Self {
+        Self { patience, ticked_at: now, ..Self::default() }
+    }
+
+    /// Records that the process is running.
+    pub fn tick(&mut self, now: Time) {
+        (self.run, self.ticked_at) = (self.run_at(now), now);
+    }
+
+    fn run_at(&self, now: Time) -> Duration {
+        self.run + now.saturating_since(self.ticked_at).min(self.patience)
+    }
+
+    /// Sets the anchor of `term`, unless the term already has an anchor. The cluster time was
+    /// `cluster_micros` microseconds at the local time `at`.
     pub fn anchor(&mut self, term: Term, cluster_micros: u64, at: Time) {
         if self.anchor.is_none_or(|anchor| anchor.term < term) {
-            self.anchor = Some(Anchor { term, cluster_micros, at });
+            self.anchor = Some(Anchor { term, cluster_micros, run: self.run_at(at) });
         }
     }
 
@@ -49,16 +82,17 @@ impl ClusterTime {
         self.anchor.is_some_and(|anchor| anchor.term == term)
     }
 
-    /// The time for an entry of `term`, in microseconds. It is 0 while the term has no anchor.
+    /// The cluster time for an entry of `term`, in microseconds, or 0 while the term has no anchor.
     #[must_use]
     pub fn micros(&self, term: Term, now: Time) -> u64 {
         let Some(anchor) = self.anchor.filter(|anchor| anchor.term == term) else { return 0 };
-        let elapsed = now.saturating_since(anchor.at).as_micros();
+        let elapsed = self.run_at(now).saturating_sub(anchor.run).as_micros();
         anchor.cluster_micros.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
     }
 }
 
-/// A shared [`ClusterTime`]. The function [`keep`] sets its anchors, and the server reads it for each entry.
+/// A shared [`ClusterTime`]. The function [`keep`] sets its anchors, and the service uses it for
+/// each entry.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,
@@ -66,40 +100,64 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// The time for an entry that is proposed now in `term`, in microseconds.
+    /// The cluster time for an entry that is proposed now in `term`, in microseconds.
     #[must_use]
     pub fn micros(&self, term: Term) -> u64 {
         self.time().micros(term, self.clock.now())
     }
 
-    /// A panic cannot leave an incomplete value, so a poisoned lock is no problem.
+    /// Whether this node has applied all entries before `term`, which it leads.
+    #[must_use]
+    pub fn is_anchored(&self, term: Term) -> bool {
+        self.time().is_anchored(term)
+    }
+
+    /// A panic cannot leave an incomplete value, so a poisoned lock is safe to use.
     fn time(&self) -> MutexGuard<'_, ClusterTime> {
         self.time.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Proposes a command that the leader of `term` itself has created, without a request from a
+    /// client.
+    pub(crate) async fn propose(
+        &self,
+        node: &NodeHandle<Store>,
+        term: Term,
+        command: &Command<'_>,
+    ) -> Result<Applied<store::Applied>, ProposeError> {
+        let mut body = Vec::new();
+        command.encode(&mut body).expect("the commands of the leader are within the limits");
+        let envelope = Envelope { tag: None, user: UserId::CLUSTER, cluster_time_micros: self.micros(term) };
+        let head = SmallVec::from_slice(&envelope.to_bytes());
+        node.propose(node::Command { head, body: body.into() }).await
+    }
 }
 
-/// Sets the anchor each time this node becomes the leader. Returns when the node has stopped.
-pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>) {
+/// Updates the clock, and sets the anchor each time this node becomes the leader. Returns when the
+/// node has stopped.
+pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, patience: Duration) {
+    *clock.time() = ClusterTime::new(patience, clock.clock.now());
     let mut observed = node.observe();
     loop {
         let (term, leads) = {
             let observation = observed.borrow_and_update();
             (observation.term, observation.own_term_committed)
         };
+        clock.time().tick(clock.clock.now());
         if leads && !clock.time().is_anchored(term) {
             // This read waits until the no-op entry of the term is applied.
             match node.read(Consistency::Linearizable, |store| store.stats().cluster_time_micros).await {
                 Ok(micros) => clock.time().anchor(term, micros, clock.clock.now()),
                 Err(ReadError::Stopped) => return,
-                // Repeats the read until it succeeds or the term is over.
+                // The loop repeats the read until it succeeds or the term is over.
                 Err(error) => {
                     tracing::debug!(%term, %error, "cannot read the cluster time yet; retrying");
-                    tokio::time::sleep(PAUSE).await;
+                    sleep(PAUSE).await;
                     continue;
                 }
             }
         }
-        if observed.changed().await.is_err() {
+        if let Ok(Err(_stopped)) = timeout(TICK, observed.changed()).await {
             return;
         }
     }
@@ -109,13 +167,15 @@ pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>) {
 mod tests {
     use super::*;
 
+    const HOUR: Duration = Duration::from_secs(3600);
+
     fn at(millis: u64) -> Time {
         Time::ZERO + Duration::from_millis(millis)
     }
 
     #[test]
     fn the_time_of_an_entry_is_the_anchor_plus_the_elapsed_time() {
-        let mut time = ClusterTime::default();
+        let mut time = ClusterTime::new(HOUR, at(0));
         time.anchor(Term(3), 7_000_000, at(100));
         assert_eq!(time.micros(Term(3), at(100)), 7_000_000);
         assert_eq!(time.micros(Term(3), at(350)), 7_250_000);
@@ -124,7 +184,7 @@ mod tests {
 
     #[test]
     fn an_entry_has_the_time_zero_before_the_anchor_of_its_term() {
-        let mut time = ClusterTime::default();
+        let mut time = ClusterTime::new(HOUR, at(0));
         assert_eq!(time.micros(Term(1), at(100)), 0);
         time.anchor(Term(3), 7_000_000, at(100));
         assert_eq!(time.micros(Term(5), at(9_000)), 0, "the time without a leader must not count");
@@ -132,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_term_has_one_anchor_and_older_terms_do_not_replace_it() {
-        let mut time = ClusterTime::default();
+        let mut time = ClusterTime::new(HOUR, at(0));
         time.anchor(Term(3), 7_000_000, at(100));
         time.anchor(Term(3), 7_000_000, at(900));
         assert_eq!(time.micros(Term(3), at(1_100)), 8_000_000);
@@ -140,5 +200,18 @@ mod tests {
         assert!(time.is_anchored(Term(3)));
         time.anchor(Term(4), 8_000_000, at(2_000));
         assert_eq!((time.micros(Term(4), at(2_001)), time.micros(Term(3), at(2_001))), (8_001_000, 0));
+    }
+
+    #[test]
+    fn time_in_which_the_process_was_suspended_counts_only_for_the_patience() {
+        let mut time = ClusterTime::new(Duration::from_millis(500), at(0));
+        time.anchor(Term(3), 0, at(0));
+        for tick in 1..=10 {
+            time.tick(at(tick * 100));
+        }
+        assert_eq!(time.micros(Term(3), at(1_050)), 1_050_000);
+        assert_eq!(time.micros(Term(3), at(90_000)), 1_500_000);
+        time.tick(at(90_000));
+        assert_eq!(time.micros(Term(3), at(90_100)), 1_600_000);
     }
 }

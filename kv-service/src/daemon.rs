@@ -1,19 +1,22 @@
-//! Runs a node: starts its stores, its network, the consensus module and the client server, and stops them.
+//! Runs a node: starts its stores, its network, the consensus module and the client server, and
+//! stops them.
 //!
-//! A start first binds the ports, and only then changes the data folder. It then locks the folder, compares it
-//! with the other nodes, opens it, and compares it with the options. Threads and tasks start last. A start that
-//! fails therefore does not change the folder.
+//! A start first binds the ports. The node then locks the data folder, and checks that the listed
+//! nodes belong to the same cluster. After that, the node opens the folder, and compares its
+//! contents with the options. Threads and tasks start last. So a start that fails can create or
+//! repair the folder, but changes nothing else in it.
 //!
-//! The network, the consensus module and the store run on one thread. The log and the snapshots have their own
-//! threads.
+//! The network, the consensus module and the store run on one thread. The log and the snapshots
+//! have their own threads.
 
 mod error;
+mod notify;
 mod peers;
 mod signals;
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
-use std::path::PathBuf;
+use std::path::{PathBuf, absolute};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +25,7 @@ use raft_core::node::{self, NodeHandle, NodeTask};
 use raft_core::types::{ClusterId, NodeId};
 use raft_log::Reserve;
 use raft_net::Local;
-use raft_net::connector::{Connector, TcpConnector, TcpListener};
+use raft_net::connector::{Connector, Listener};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::sync::watch;
@@ -33,43 +36,67 @@ pub use crate::replica::StartError;
 pub use error::RunError;
 
 use crate::bootstrap::{Note, join_cluster};
-use crate::clock::{self, ClusterClock};
+use crate::clock;
 use crate::config::{Address, Config};
 use crate::data_folder::{DataFolder, Opened};
-use crate::leases::LeaseTimes;
+use crate::etcd::OPEN_BYTES;
+use crate::network::Network;
 use crate::replica::{Connected, Wired};
-use crate::retention::{self, Quota};
+use crate::retention;
 use crate::room;
-use crate::server::{self, Budget, Server, Service, Watches};
+use crate::server::{Front, Server};
+use crate::service::{self, Budget, Service, Shared};
 use crate::standing;
 use crate::store::Store;
+use crate::{CLUSTER_VERSION, upgrade};
+use notify::{State, Supervisor};
 use signals::Signals;
 
-/// The maximum time to wait for running requests when the node stops.
+/// The maximum time to wait for requests in progress when the node stops.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(2);
 /// The maximum time to wait until the clients have received the last answers.
 const FAREWELL_PATIENCE: Duration = Duration::from_millis(500);
-/// The maximum time to wait for background tasks after that.
+/// The maximum time to wait for background threads after the node has stopped.
 const BACKGROUND_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Runs a node until the process receives SIGTERM or SIGINT. A second signal ends the process at once.
+/// Runs a node until the process receives SIGTERM or SIGINT. A second signal ends the process
+/// immediately.
 ///
 /// # Errors
 /// [`RunError`] if the node could not start, or had to stop.
 pub fn run(config: Config) -> Result<(), RunError> {
-    let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Runtime)?;
-    let result = runtime.block_on(async {
-        let signals = Signals::new().map_err(StartError::Signals)?;
+    block_on(async {
+        let mut signals = Signals::new().map_err(StartError::Signals)?;
         raise_file_limit();
-        let ports = Ports::bind(&config).await?;
+        let network = Network::new(config.encryption.as_ref()).map_err(StartError::Tls)?;
+        let ports = Ports::bind(&config, network).await?;
         let daemon = Daemon::start(config, ports).await?;
-        daemon.serve(signals).await
-    });
+        let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
+        let stop = async {
+            let signal = signals.next().await;
+            supervisor.report(State::Stopping);
+            if let Err(error) = signals::end_at_the_next() {
+                tracing::warn!(%error, "cannot watch for a second signal, so it will not end the node at once");
+            }
+            tracing::info!("{signal}: stopping; a second signal ends the node at once");
+        };
+        supervisor.report(State::Ready);
+        tokio::select! {
+            ended = daemon.serve(stop) => ended,
+            never = supervisor.keep_watchdog(async || node.status().await.is_some()) => match never {},
+        }
+    })
+}
+
+/// Runs a node on this thread.
+pub(crate) fn block_on(node: impl Future<Output = Result<(), RunError>>) -> Result<(), RunError> {
+    let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Runtime)?;
+    let result = runtime.block_on(node);
     runtime.shutdown_timeout(BACKGROUND_PATIENCE);
     result
 }
 
-/// Raises the limit of open files to its maximum, because each client needs one.
+/// Raises the limit of open files to its maximum, because each client needs an open file.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
@@ -78,59 +105,59 @@ fn raise_file_limit() {
     }
 }
 
-/// The listening sockets.
-struct Ports {
-    client: TcpListener,
-    peer: TcpListener,
+/// The sockets on which the node listens.
+pub(crate) struct Ports {
+    pub(crate) client: Box<dyn Listener>,
+    pub(crate) peer: Box<dyn Listener>,
+    /// With which the node connects to others.
+    pub(crate) network: Network,
 }
 
 impl Ports {
-    async fn bind(config: &Config) -> Result<Self, StartError> {
-        let bind = |port: &'static str, address: &Address| {
+    pub(crate) async fn bind(config: &Config, network: Network) -> Result<Self, StartError> {
+        let failed = |port, address: &Address| {
             let address = address.clone();
-            async move {
-                let bound = TcpListener::bind(address.as_str()).await;
-                bound.map_err(|source| StartError::Listen { port, address, source })
-            }
+            move |source| StartError::Listen { port, address, source }
         };
+        let (client, peer) = (&config.client_listen, &config.peer_listen);
         Ok(Self {
-            client: bind("client", &config.client_listen).await?,
-            peer: bind("peer", &config.peer_listen).await?,
+            client: network.listen_for_clients(client).await.map_err(failed("client", client))?,
+            peer: network.listen_for_peers(peer).await.map_err(failed("peer", peer))?,
+            network,
         })
     }
 }
 
 /// A running node.
-struct Daemon {
+pub(crate) struct Daemon {
     node: NodeHandle<Store>,
     task: NodeTask,
     server: Server,
-    clients: TcpListener,
+    clients: Box<dyn Listener>,
     stopping: watch::Sender<bool>,
     duties: Duties,
-    /// The lock of the folder, which is released last.
+    /// The lock of the data folder, which is released last.
     _folder: DataFolder,
 }
 
-/// The data for the tasks that run in addition to the server.
+/// The data for the other tasks of the node, which [`attend`] runs.
 struct Duties {
     local: Local,
-    clock: ClusterClock,
+    connector: Arc<dyn Connector>,
     note: Note,
     election_timeout: Duration,
     dir: PathBuf,
     limits: retention::Limits,
-    quota: Quota,
     log_reserve: Reserve,
-    watches: Watches,
-    lease_times: LeaseTimes,
+    shared: Shared,
+    service: Arc<Service>,
 }
 
 impl Daemon {
-    async fn start(config: Config, ports: Ports) -> Result<Self, StartError> {
+    pub(crate) async fn start(config: Config, ports: Ports) -> Result<Self, StartError> {
         let folder = DataFolder::lock(&config.dir)?;
-        let connector: Arc<dyn Connector> = Arc::new(TcpConnector);
-        let ancestors = folder.ancestors()?;
+        let connector = ports.network.connector();
+        let mut ancestors = folder.ancestors()?;
         if let Some((node_id, cluster_id)) = DataFolder::identify(&config.dir)? {
             let local = local(&config, node_id, cluster_id);
             peers::refuse_other_cluster(&config.dir, &local, &ancestors, &connector).await?;
@@ -138,70 +165,76 @@ impl Daemon {
         let channels = node::channels();
         let opened = folder.open(&config.log, &channels.0)?;
         refuse_other_member(&config, &opened)?;
+        // After an interrupted `kvd recover`, the node still belongs to the old cluster, so this
+        // cluster is not an ancestor.
+        ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
         let local = local(&config, opened.node_id, opened.cluster_id());
         announce(&config, &opened, &local);
-        let election_timeout = config.raft.election_timeout;
+        let (election_timeout, shared_settings) = (config.raft.election_timeout, config.shared_settings());
         let (raft, snapshots, listener) = (config.raft, config.snapshots, ports.peer);
-        let connected = Connected { opened, local: local.clone(), listener, channels, raft, snapshots };
-        let Wired { node, task, log_stats, log_reserve } = connected.start(Store::new())?;
+        let (local_copy, connector_copy, shared) = (local.clone(), Arc::clone(&connector), Shared::default());
+        let connected = Connected {
+            opened,
+            local: local_copy,
+            connector: connector_copy,
+            listener,
+            channels,
+            raft,
+            snapshots,
+        };
+        let Wired { node, task, log_stats, log_reserve, traffic } =
+            connected.start(Store::sharing(shared.access.clone()))?;
 
         let (stopping, stop) = watch::channel(false);
         let (note, noted) = watch::channel(None);
-        let (clock, quota, watches) = (ClusterClock::default(), Quota::default(), Watches::default());
-        let lease_times = LeaseTimes::default();
-        let service = Service::new(server::Parts {
+        let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
             local: local.clone(),
+            connector: Arc::clone(&connector),
             log: log_stats,
+            traffic,
+            dir: config.dir.clone(),
             ancestors,
             note: noted,
-            clock: clock.clone(),
+            shared: shared.clone(),
             request_timeout: config.request_timeout,
-            max_clients: config.max_clients,
-            budget: Budget::new(config.request_memory),
-            quota: quota.clone(),
-            watches: watches.clone(),
-            lease_times: lease_times.clone(),
+            quota: config.limits.quota,
+            shared_settings,
             election_timeout,
             stopping: stop.clone(),
-        });
+            tls: ports.network.tls(),
+        }));
         let (dir, limits) = (config.dir, config.limits);
-        let duties = Duties {
-            local,
-            clock,
-            note,
-            election_timeout,
-            dir,
-            limits,
-            quota,
-            log_reserve,
-            watches,
-            lease_times,
-        };
-        let server = Server::new(service, stop);
+        let server_service = Arc::clone(&service);
+        let duties =
+            Duties { local, connector, note, election_timeout, dir, limits, log_reserve, shared, service };
+        let server = Server::new(Front {
+            service: server_service,
+            budget: Budget::new(config.request_memory),
+            open: Budget::new(OPEN_BYTES),
+            max_clients: config.max_clients,
+            stopping: stop,
+        });
         Ok(Self { node, task, server, clients: ports.client, stopping, duties, _folder: folder })
     }
 
-    /// Runs the node until a signal arrives or the node fails.
-    async fn serve(mut self, mut signals: Signals) -> Result<(), RunError> {
+    /// Runs the node until `stop` completes, and then stops it. Returns an error if the node fails.
+    pub(crate) async fn serve(mut self, stop: impl Future<Output = ()>) -> Result<(), RunError> {
         let patience = self.duties.election_timeout;
         let attendance = attend(self.node.clone(), self.duties);
-        let signal = tokio::select! {
+        tokio::select! {
             ended = &mut self.task => return Err(RunError::of(ended)),
-            signal = signals.next() => signal,
-            never = self.server.accept(&mut self.clients) => match never {},
+            () = stop => {}
+            never = self.server.accept(&mut *self.clients) => match never {},
             never = attendance => match never {},
-        };
-        if let Err(error) = signals::end_at_the_next() {
-            tracing::warn!(%error, "cannot watch for a second signal, so it will not end the node at once");
         }
-        tracing::info!("{signal}: stopping; a second signal ends the node at once");
         tokio::select! {
             () = hand_over(&self.node, patience) => {}
-            never = self.server.accept(&mut self.clients) => match never {},
+            never = self.server.accept(&mut *self.clients) => match never {},
         }
         drop(self.clients);
-        // The call fails only if the server has no clients.
+        // Unlike `send`, the method `send_replace` also changes the value if no client is
+        // connected.
         self.stopping.send_replace(true);
         self.server.drain(DRAIN_PATIENCE).await;
         self.node.shutdown().await;
@@ -217,41 +250,36 @@ impl Daemon {
     }
 }
 
-/// Runs the node's other tasks: it joins a cluster, checks its membership, calculates the cluster time and watches the disk.
+/// Runs the other tasks of the node, for example those that join a cluster, end leases, and check
+/// the disk.
 fn attend(node: NodeHandle<Store>, duties: Duties) -> impl Future<Output = Infallible> {
-    let Duties {
-        local,
-        clock,
-        note,
-        election_timeout,
-        dir,
-        limits,
-        quota,
-        log_reserve,
-        watches,
-        lease_times,
-    } = duties;
+    let Duties { local, connector, note, election_timeout, dir, limits, log_reserve, shared, service } =
+        duties;
+    let Shared { clock, quota, leases, watches, access } = shared;
+    let upgrade = upgrade::report(Arc::clone(&service), local.node_id, CLUSTER_VERSION);
     let belong = {
         let node = node.clone();
         async move {
             if local.cluster_id.is_none() {
-                join_cluster(local.clone(), Arc::new(TcpConnector), node.clone(), &note).await;
+                join_cluster(local.clone(), Arc::clone(&connector), node.clone(), &note).await;
             }
-            standing::keep(node, local, note, election_timeout).await;
+            standing::keep(node, local, connector, access, note, election_timeout).await;
         }
     };
     async move {
         let retention = retention::keep(limits, quota, clock.clone(), node.clone());
         let watching = watches.keep(node.clone(), 2 * election_timeout);
-        let leases = lease_times.keep(node.clone(), clock.clone(), election_timeout);
-        let clock = clock::keep(clock, node.clone());
-        tokio::join!(belong, clock, retention, watching, leases, room::keep(dir, node, log_reserve));
+        let leases = leases.keep(node.clone(), clock.clone());
+        let clock = clock::keep(clock, node.clone(), election_timeout);
+        let room = room::keep(dir, node, log_reserve);
+        let comparing = service.keep_comparing();
+        tokio::join!(belong, upgrade, clock, retention, watching, leases, room, comparing);
         pending().await
     }
 }
 
-/// If this node leads, transfers leadership to another member before the node stops. The cluster then has a new
-/// leader without waiting for an election timeout.
+/// If this node leads, transfers leadership to another member before the node stops. The cluster
+/// then has a new leader without waiting for an election timeout.
 async fn hand_over(node: &NodeHandle<Store>, patience: Duration) {
     if node.observe().borrow().role != RoleName::Leader {
         return;
@@ -279,10 +307,14 @@ fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Loc
     }
 }
 
-/// Refuses to start with another name than the cluster has for this node. This finds a data folder that belongs to
-/// another member.
+/// Refuses the start if the cluster needs a newer program, or if the cluster has another name for
+/// this node. A different name means that the data folder belongs to another member.
 fn refuse_other_member(config: &Config, opened: &Opened) -> Result<(), StartError> {
     let Some(configuration) = opened.configuration() else { return Ok(()) };
+    let (found, needed) = (CLUSTER_VERSION, configuration.cluster_version());
+    if needed > found {
+        return Err(StartError::TooOld { dir: config.dir.clone(), found, needed });
+    }
     let Some(member) = configuration.member(opened.node_id) else { return Ok(()) };
     if member.name != config.name {
         return Err(StartError::OtherMember {
@@ -319,11 +351,11 @@ fn announce(config: &Config, opened: &Opened, local: &Local) {
         %cluster_id,
         client = %config.client_listen,
         peer = %config.peer_listen,
-        dir = %config.dir.display(),
         fresh = opened.is_fresh,
         term = %state.current_term,
         last_entry = %opened.recovered.last,
         recovered = %opened.findings,
-        "node starting"
+        "node starting, with its data in {}",
+        absolute(&config.dir).unwrap_or_else(|_| config.dir.clone()).display()
     );
 }

@@ -4,17 +4,19 @@
 //! DIR/  LOCK    held while the node runs
 //!       log/    the log, term and vote, node id, cluster id (raft-log)
 //!       snap/   snapshots (raft-snapshot)
-//!       ancestor-…   clusters that kvd recover made this one of
+//!       ancestor-…   an empty file for each earlier cluster of the node, from kvd recover
 //! ```
-//! The lock is taken first. The program then reads the snapshots, opens the log after the newest valid one, and
-//! opens the snapshots for writing. A folder without a log and without snapshots is new. It gets a new node id,
-//! which no other folder ever uses.
+//! The program locks the folder first. The program then reads the snapshots, opens the log after
+//! the newest valid snapshot, and opens the snapshots for writing. A folder without a log and
+//! without snapshots is new. A new folder gets a new node id, which no other folder ever uses.
 //!
-//! Invariant (refusal changes nothing): the program repairs a folder only after it has checked all of it. A folder
-//! that is refused is unchanged, and the error lists all problems.
+//! Invariant (refusal changes nothing): the program repairs a folder only after it has checked the
+//! whole folder. A folder that is refused is unchanged, and the error lists all problems.
 //!
-//! Invariant (one-identity): a node id is created only if there is neither a log nor a snapshot. If only one of
-//! them is missing, the node has lost its term and vote, or acknowledged entries. The folder is then refused.
+//! Invariant (one-identity): a node id is created only if there is neither a log nor a snapshot. If
+//! there is a snapshot but no log, the node has lost its term and vote. If the log starts after the
+//! end of the newest valid snapshot, the node has lost acknowledged entries. The program refuses
+//! the folder in both cases.
 
 mod ancestors;
 mod error;
@@ -22,16 +24,19 @@ mod error;
 mod tests;
 
 use std::fmt;
+use std::fs::{File, TryLockError};
 use std::io;
 use std::io::ErrorKind::{InvalidInput, PermissionDenied};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
 
 use raft_core::configuration::Configuration;
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::Sinks;
-use raft_core::snapshot::SnapshotMeta;
-use raft_core::storage::{LogStore, Recovered, Write};
+use raft_core::snapshot::{SnapshotMeta, SnapshotView};
+use raft_core::storage::{LogStore, Recovered, SnapshotStore, Write};
 use raft_core::types::{ClusterId, EntryId, NodeId};
 use raft_log::{LogOptions, LogStats, LogThread, RecoveryReport, Reserve, SegmentedLog};
 use raft_snapshot::{SnapshotFiles, SnapshotThread};
@@ -41,8 +46,11 @@ use rand::rngs::SysRng;
 pub use error::FolderError;
 
 const LOCK: &str = "LOCK";
-const LOG: &str = "log";
-const SNAPSHOTS: &str = "snap";
+pub(crate) const LOG: &str = "log";
+pub(crate) const SNAPSHOTS: &str = "snap";
+
+/// The pause before the second attempt to lock a folder.
+const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// A locked data folder.
 #[derive(Debug)]
@@ -56,14 +64,14 @@ pub(crate) struct Opened {
     pub(crate) node_id: NodeId,
     pub(crate) recovered: Recovered,
     pub(crate) findings: Findings,
-    /// Whether the folder is new, so that the id was just created.
+    /// Whether the folder is new. The node id was then created at this start.
     pub(crate) is_fresh: bool,
     newest_snapshot: SnapshotMeta,
     log: SegmentedLog<StdFs>,
     snapshots: SnapshotFiles<StdFs>,
 }
 
-/// The stores, with running threads.
+/// The log and the snapshot store, after their threads have started.
 pub(crate) struct Started {
     pub(crate) recovered: Recovered,
     pub(crate) log: LogThread,
@@ -72,7 +80,7 @@ pub(crate) struct Started {
     pub(crate) snapshots: SnapshotThread<StdFs>,
 }
 
-/// The problems that were found and repaired, for the node's messages.
+/// The problems in the folder that were found and repaired. The node logs these problems.
 pub(crate) struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
@@ -83,15 +91,38 @@ impl DataFolder {
     pub(crate) fn lock(path: &Path) -> Result<Self, FolderError> {
         make_folder(&StdFs, path)?;
         let file = path.join(LOCK);
-        let lock = StdFs.lock(&file).map_err(|source| match source.kind() {
+        let lock = StdFs.lock(&file).or_else(|error| match error.kind() {
+            // The method `is_in_use` holds the lock for a moment in another process, and must not
+            // prevent the start of the node.
+            io::ErrorKind::WouldBlock => {
+                thread::sleep(LOCK_PAUSE);
+                StdFs.lock(&file)
+            }
+            _ => Err(error),
+        });
+        let lock = lock.map_err(|source| match source.kind() {
             io::ErrorKind::WouldBlock => FolderError::InUse { path: path.to_owned() },
             _ => failed("open the lock file", &file, "choose a --dir that this user can write")(source),
         })?;
         Ok(Self { path: path.to_owned(), _lock: lock })
     }
 
-    /// Returns the node and the cluster to which the folder at `path` belongs. Returns `None` if the folder is new
-    /// or does not exist. Requires no lock and changes nothing.
+    /// Whether a node uses the folder at `path` now. Changes nothing, but holds a shared lock for a
+    /// moment.
+    pub(crate) fn is_in_use(path: &Path) -> io::Result<bool> {
+        let file = match File::open(path.join(LOCK)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            file => file?,
+        };
+        match file.try_lock_shared() {
+            Ok(()) => Ok(false),
+            Err(TryLockError::WouldBlock) => Ok(true),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    /// Returns the node and the cluster to which the folder at `path` belongs. Returns `None` if
+    /// the folder is new or does not exist. Requires no lock and changes nothing.
     pub(crate) fn identify(path: &Path) -> Result<Option<(NodeId, Option<ClusterId>)>, FolderError> {
         let found = raft_log::identify(&path.join(LOG), StdFs)?;
         Ok(found.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
@@ -137,7 +168,6 @@ fn damaged_files(looked: raft_snapshot::Findings<StdFs>) -> Vec<raft_snapshot::F
 }
 
 impl Opened {
-    /// The cluster that the node belongs to.
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.recovered.hard_state.cluster_id
     }
@@ -148,22 +178,29 @@ impl Opened {
         in_log.or(self.newest_snapshot.configuration.as_deref())
     }
 
-    /// The newest valid snapshot.
     pub(crate) const fn newest_snapshot(&self) -> &SnapshotMeta {
         &self.newest_snapshot
     }
 
-    /// Performs one write on this thread, and closes the stores. A failure is sent to the sink of the log.
+    /// Performs one write to the log on this thread, and closes the log and the snapshots. If the
+    /// write fails, the sink of the log receives the error.
     pub(crate) fn write(mut self, write: Write) {
         self.log.submit(write);
         while self.log.step() {}
         self.log.mark();
     }
 
+    /// Writes a snapshot on this thread, and closes the stores. A failure is sent to the sink of the
+    /// snapshots.
+    pub(crate) fn save(mut self, meta: SnapshotMeta, state: Box<dyn SnapshotView>) {
+        self.snapshots.create(meta, state);
+        while self.snapshots.step() {}
+    }
+
     /// Starts the threads of the stores.
     ///
     /// # Errors
-    /// The operating system cannot create a thread.
+    /// Fails if the operating system cannot create a thread.
     pub(crate) fn start(self) -> io::Result<Started> {
         let (log, snapshots) = (LogThread::spawn(self.log)?, SnapshotThread::spawn(self.snapshots)?);
         let (recovered, log_stats, log_reserve) = (self.recovered, log.stats(), log.reserve());
@@ -172,7 +209,7 @@ impl Opened {
 }
 
 impl Findings {
-    /// Logs the problems that the operator should know.
+    /// Writes log messages about the problems that were found in the data folder.
     pub(crate) fn trace(&self) {
         for damaged in &self.snapshots.damaged {
             tracing::warn!("ignored a damaged snapshot: {damaged}");
@@ -211,16 +248,18 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Creates the folder and its parents, and makes their names durable. This includes existing folders, because a
-/// process that created them may have been killed before it synced them.
+/// Creates the folder and its parents, and makes their names durable. The names of existing folders
+/// are also synced, because the process that created these folders may have been killed before it
+/// synced them.
 fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     const ADVICE: &str = "choose a --dir that this user can create or write to";
     fs.create_dir_all(path).map_err(failed("create the folder", path, ADVICE))?;
     for above in path.ancestors().skip(1) {
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
         match fs.sync_dir(above) {
-            // These errors do no harm. Without permission to read a folder, this user has created nothing in it.
-            // On a read-only file system, there is nothing to sync.
+            // The errors `PermissionDenied` and `InvalidInput` can be ignored. If this user has no
+            // permission to read a folder, this user has created nothing in it. A read-only file
+            // system has no changes to sync.
             Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput) => {}
             synced => synced.map_err(failed("sync the folder", above, ADVICE))?,
         }
@@ -234,6 +273,15 @@ fn mint_node_id() -> Result<NodeId, FolderError> {
             return Ok(id);
         }
     }
+}
+
+/// Creates a random id for a new cluster.
+///
+/// # Errors
+/// The operating system cannot provide random numbers.
+pub(crate) fn mint_cluster_id() -> Result<ClusterId, FolderError> {
+    let (high, low) = (SysRng.try_next_u64()?, SysRng.try_next_u64()?);
+    Ok(ClusterId(u128::from(high) << 64 | u128::from(low)))
 }
 
 fn failed(doing: &'static str, path: &Path, advice: &'static str) -> impl FnOnce(io::Error) -> FolderError {

@@ -1,32 +1,53 @@
 //! The replicated key-value store and its server.
 //!
 //! * [`store`]: the state machine with all keys and client sessions.
-//! * `server`: answers clients, as [`kv_client::protocol`] defines.
+//! * `service`: executes the requests of clients.
+//! * `server`: the port for clients, and the native protocol, as [`kv_client::protocol`] defines it.
+//! * `etcd`: the etcd v3 API, as [`kv_client::etcd`] defines it.
 //! * `bootstrap`: makes a new node a member of a cluster.
 //! * [`clock`]: calculates the cluster time.
+//! * [`config`]: the settings of a node, and the command line of `kvd`.
 //! * `data_folder`: opens the files of a node.
-//! * `room`: watches the free space of the disk.
+//! * `leases`: ends the leases that were not renewed.
+//! * [`retention`]: removes old history, and enforces the quota of the store.
+//! * `room`: checks the free space of the disk.
 //! * [`replica`]: runs any state machine on a cluster.
-//! * [`recover`]: continues with one surviving node after a majority is permanently lost.
+//! * [`inspect`]: prints what the files of a node contain.
+//! * [`recover`]: creates a new cluster from one surviving node after a majority is permanently
+//!   lost.
 //! * `standing`: checks whether this node is a member of its cluster.
-//! * `advice`: texts for an operator whose node has lost data.
-//! * [`daemon`]: runs a node. The program `kvd` calls it.
+//! * `upgrade`: reports to the cluster which version this program supports.
+//! * `advice`: texts for the operator of a node that has lost data.
+//! * [`embedded`]: runs a node inside a program.
+//! * [`daemon`]: runs a node. The program `kvd` calls this module.
+//! * [`logging`]: writes the log messages of `kvd`.
 mod advice;
+pub mod backup;
 mod bootstrap;
 pub mod clock;
 pub mod config;
 pub mod daemon;
 mod data_folder;
+pub mod embedded;
+mod etcd;
+pub mod inspect;
 mod leases;
 pub mod logging;
+mod metrics;
+mod network;
 pub mod recover;
 pub mod replica;
 pub mod retention;
 mod room;
 mod server;
+mod service;
+#[cfg(test)]
+mod simulated;
 mod standing;
 pub mod store;
+mod upgrade;
 
-/// The newest cluster version that this program supports. The cluster version determines how entries are encoded.
-/// A cluster uses the lowest version of its members.
+/// The newest cluster version that this program supports. The cluster version determines which
+/// commands the log may contain. The cluster version is the newest version that all members
+/// support.
 pub const CLUSTER_VERSION: u32 = 1;

@@ -10,7 +10,7 @@ use crate::config::LogFormat;
 /// Writes the events of this process to standard error.
 ///
 /// # Errors
-/// `filter` is invalid.
+/// Fails if `filter` is invalid.
 pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     let filter = EnvFilter::try_new(filter)?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);

@@ -1,10 +1,11 @@
-//! The command `kvd recover` continues with one surviving node after a majority is permanently lost. The module
-//! [`raft_core::lone_survivor`] explains the consequences.
+//! The command `kvd recover` creates a new cluster from one surviving node after a majority is
+//! permanently lost. The module [`raft_core::lone_survivor`] explains the consequences.
 //!
-//! The node must not be running, and its folder is locked. Opening the folder repairs the effects of a crash, as
-//! at a normal start. Nothing else is written before the operator has seen the report and confirmed. Then one
-//! durable write changes the cluster. After a crash during this write, no other node votes for this one, and the
-//! recovery can be repeated.
+//! The node must not be running, and its folder is locked. Opening the folder repairs the effects
+//! of a crash, as at a normal start. The command writes nothing else before the operator has read
+//! the report and confirmed the recovery. After the confirmation, one durable write makes the node
+//! the only member of a new cluster. After a crash during this write, no other node votes for this
+//! node, and the operator can repeat the recovery.
 
 mod others;
 
@@ -15,20 +16,21 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 
 use raft_core::configuration::{Member, MemberRole};
-use raft_core::lone_survivor::{Recovery, RecoveryError, Report, go_on_alone};
+use raft_core::lone_survivor::{Recovery, RecoveryError, Report, recover_alone};
 use raft_core::node::Sinks;
 use raft_core::storage::{LogEvent, StoreError};
-use raft_core::types::{ClusterId, LogIndex};
+use raft_core::types::LogIndex;
 use raft_log::LogOptions;
-use rand::TryRng;
-use rand::rngs::SysRng;
+use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
-use crate::data_folder::{DataFolder, FolderError, Opened};
+use crate::config::Encryption;
+use crate::data_folder::{DataFolder, FolderError, Opened, mint_cluster_id};
+use crate::network::Network;
 
 pub use others::Alive;
 
-/// Why nothing was recovered.
+/// The reason why `kvd recover` did not recover the node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
@@ -38,37 +40,37 @@ pub enum RecoverError {
     /// The folder contains no node.
     #[error("data folder {}: contains no node; nothing was changed: correct --dir", path.display())]
     NoNode {
-        /// The folder.
+        /// The path of the data folder.
         path: PathBuf,
     },
     /// The node cannot be recovered.
     #[error("data folder {}: {source}", path.display())]
     Unfit {
-        /// The folder.
+        /// The path of the data folder.
         path: PathBuf,
-        /// The reason.
+        /// The reason why the node cannot be recovered.
         source: RecoveryError,
     },
-    /// The cluster still works, or may do so.
+    /// The cluster still works, or may still work.
     #[error("nothing was changed: {0}")]
     Alive(#[from] Alive),
+    /// The certificates cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// The program cannot contact the other members.
     #[error("cannot ask the other members: {0}")]
     Runtime(#[source] io::Error),
-    /// The operating system cannot provide random numbers.
-    #[error("cannot create a cluster id: {0}")]
-    Randomness(#[from] rand::rngs::SysError),
     /// The log could not be written. The write may be incomplete, so run `kvd recover` again.
     #[error("data folder {}: {reason}; repair the disk, then run kvd recover again", path.display())]
     Write {
-        /// The folder.
+        /// The path of the data folder.
         path: PathBuf,
         /// The error of the log.
         reason: StoreError,
     },
 }
 
-/// A node that can continue alone. Its data folder is locked.
+/// A node that can continue as the only member of a new cluster, with its locked data folder.
 pub struct Survivor {
     path: PathBuf,
     folder: DataFolder,
@@ -81,11 +83,12 @@ impl Survivor {
     /// Examines the node in `dir`, which must not be running.
     ///
     /// # Errors
-    /// [`RecoverError`]: nothing has changed, except for repairs that a normal start would make too.
+    /// [`RecoverError`] if the node cannot be recovered. The folder is unchanged, except for
+    /// repairs that a normal start would make too.
     pub fn examine(dir: &Path) -> Result<Self, RecoverError> {
         let path = dir.to_owned();
-        // This check comes before the lock. Otherwise the program would create a lock file in a folder that
-        // contains no node.
+        // This check comes before the lock, so that the program creates no lock file in a folder
+        // that contains no node.
         if DataFolder::identify(dir)?.is_none() {
             return Err(RecoverError::NoNode { path });
         }
@@ -93,12 +96,13 @@ impl Survivor {
         let (sinks, events) = sinks();
         let opened = folder.open(&LogOptions::default(), &sinks)?;
         let new_cluster = mint_cluster_id()?;
-        let recovery = go_on_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)
-            .map_err(|source| RecoverError::Unfit { path: path.clone(), source })?;
+        let recovery =
+            recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)
+                .map_err(|source| RecoverError::Unfit { path: path.clone(), source })?;
         Ok(Self { path, folder, opened, events, recovery })
     }
 
-    /// The consequences of the recovery.
+    /// Returns the report about the consequences of the recovery.
     #[must_use]
     pub const fn report(&self) -> &Report {
         &self.recovery.report
@@ -111,21 +115,24 @@ impl Survivor {
         own.map_or(self.report().survivor.role, |member| member.role)
     }
 
-    /// Asks the other members whether the cluster still works without this node. Takes one second if they do not
-    /// answer.
+    /// Requests the status of the other members, to find out whether the cluster still works
+    /// without this node. This check takes one second if a member does not answer.
     ///
     /// # Errors
-    /// [`RecoverError::Alive`] if the cluster works or may work, or [`RecoverError::Runtime`].
-    pub fn ask_others(&self) -> Result<(), RecoverError> {
+    /// [`RecoverError::Alive`] if the cluster works or may work. [`RecoverError::Tls`] or
+    /// [`RecoverError::Runtime`] if the program cannot ask.
+    pub fn ask_others(&self, encryption: Option<&Encryption>) -> Result<(), RecoverError> {
+        let connector = Network::new(encryption)?.connector();
         let runtime = Builder::new_current_thread().enable_all().build().map_err(RecoverError::Runtime)?;
-        let alive = runtime.block_on(others::ask_others(self.report()));
+        let alive = runtime.block_on(others::ask_others(self.report(), &connector));
         alive.map_or(Ok(()), |alive| Err(alive.into()))
     }
 
-    /// Makes the node a new cluster with one member, durably.
+    /// Durably makes this node the only member of a new cluster.
     ///
     /// # Errors
-    /// [`RecoverError::Write`] or [`RecoverError::Folder`]: run the command again.
+    /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
+    /// run the command again.
     pub fn go_on(self) -> Result<Report, RecoverError> {
         let Self { path, folder, opened, events, recovery: Recovery { write, report } } = self;
         if let Some(old_cluster) = report.old_cluster {
@@ -148,7 +155,7 @@ impl fmt::Debug for Survivor {
     }
 }
 
-/// The sinks that opening a folder requires. Only the log sends events.
+/// Creates the sinks that are necessary to open a data folder. Only the log sends events.
 fn sinks() -> (Sinks, Receiver<LogEvent>) {
     let (sender, events) = channel();
     let (transport, _receiver) = tokio::sync::mpsc::channel(1);
@@ -159,11 +166,6 @@ fn sinks() -> (Sinks, Receiver<LogEvent>) {
         transport,
     };
     (sinks, events)
-}
-
-fn mint_cluster_id() -> Result<ClusterId, RecoverError> {
-    let (high, low) = (SysRng.try_next_u64()?, SysRng.try_next_u64()?);
-    Ok(ClusterId(u128::from(high) << 64 | u128::from(low)))
 }
 
 /// The report for the operator before the recovery.
@@ -221,8 +223,8 @@ impl fmt::Display for Outlook<'_> {
             survivor.name
         )?;
         let (join, to) = (&survivor.peer_address, &survivor.client_address);
-        // During a replacement, the list contains the new member before the old one. Both have the same address,
-        // so only the new one is shown.
+        // During a replacement, the list contains the new member before the old member. Both
+        // members have the same address, so only the new member is shown.
         let is_new =
             |at: usize| dropped[..at].iter().all(|other| other.peer_address != dropped[at].peer_address);
         let places = dropped.iter().enumerate().filter(|(at, _)| is_new(*at));
@@ -263,7 +265,7 @@ fn names(members: &[Member]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::types::{EntryId, NodeId};
+    use raft_core::types::{ClusterId, EntryId, NodeId};
 
     use super::*;
 

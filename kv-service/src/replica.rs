@@ -1,6 +1,8 @@
-//! A replica of any state machine: it opens a data folder, connects to the other replicas and forms a cluster with them.
+//! Runs a replica of any state machine. The replica opens a data folder, connects to the other
+//! replicas, and creates a cluster with them.
 //!
-//! `kvd` is such a replica with a server for clients. For an application of your own, implement [`Application`]:
+//! `kvd` is such a replica with a server for clients. For your own application, implement
+//! [`Application`]:
 //!
 //! ```no_run
 //! use kv_service::replica::{Application, Options, Replica};
@@ -21,7 +23,8 @@
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let replicas = ["10.0.0.1:7200", "10.0.0.2:7200", "10.0.0.3:7200"];
-//! let replica = Replica::start(Options::new("/var/lib/counter", "10.0.0.1:7200".parse()?, replicas), Counter::default()).await?;
+//! let options = Options::new("/var/lib/counter", "10.0.0.1:7200".parse()?, replicas);
+//! let replica = Replica::start(options, Counter::default()).await?;
 //! let sum = replica.execute(&5).await?;
 //! # Ok(())
 //! # }
@@ -38,8 +41,8 @@ use raft_core::error::{Halt, ProposeError, ReadError};
 use raft_core::node::{self, Consistency, Events, NodeHandle, NodeTask, Sinks};
 use raft_core::state_machine::StateMachine;
 use raft_log::{LogOptions, LogStats, Reserve};
-use raft_net::connector::{Connector, TcpConnector, TcpListener};
-use raft_net::{Local, NetTransport};
+use raft_net::connector::{Connector, Listener};
+use raft_net::{Local, NetTransport, Statistics};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -49,27 +52,30 @@ pub use error::StartError;
 use crate::bootstrap::join_cluster;
 use crate::config::Address;
 use crate::data_folder::{DataFolder, Opened, Started};
+use crate::network::Network;
 
 /// The options of a [`Replica`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The folder for the log and the snapshots. No two replicas may share one.
+    /// The folder for the log and the snapshots. Each replica needs its own folder.
     pub dir: PathBuf,
-    /// The name of the replica, which must be unique in the cluster. [`new`](Self::new) uses the address.
+    /// The name of the replica, which must be unique in the cluster. The function
+    /// [`new`](Self::new) uses the address as the name.
     pub name: String,
-    /// The address on which the replica listens, and at which the others reach it.
+    /// The address on which this replica listens, and at which the other replicas reach it.
     pub address: Address,
-    /// The addresses of all first replicas. They create the cluster as soon as all of them have started. Later starts
-    /// ignore the list.
+    /// The addresses of the replicas that create the cluster, including this replica. The replicas
+    /// create the cluster when all of them have started. Replicas that already belong to a cluster
+    /// ignore this list.
     pub replicas: Vec<String>,
-    /// The options of the consensus module. They must be the same on all replicas.
+    /// The options of the consensus module, which must be the same on all replicas.
     pub raft: raft_core::Options,
-    /// When the replica takes snapshots.
+    /// Determines when the replica takes snapshots.
     pub snapshots: SnapshotPolicy,
 }
 
 impl Options {
-    /// The default options.
+    /// Creates the default options.
     pub fn new(
         dir: impl Into<PathBuf>,
         address: Address,
@@ -86,13 +92,14 @@ impl Options {
     }
 }
 
-/// A running replica. If it is dropped, it stops like a killed process, and loses nothing. Call [`stop`](Self::stop) before
-/// you start another replica in the same folder.
+/// A running replica. If the program drops this value, the replica stops like a killed process, and
+/// loses no acknowledged command. Call [`stop`](Self::stop) before you start another replica in the
+/// same folder.
 pub struct Replica<M: StateMachine> {
     node: NodeHandle<M>,
     task: NodeTask,
     joining: JoinHandle<()>,
-    /// The lock of the folder, which is released last.
+    /// The lock of the data folder, which is released last.
     _folder: DataFolder,
 }
 
@@ -100,27 +107,31 @@ impl<A: Application> Replica<Simple<A>> {
     /// Starts a replica. Returns before the cluster has a leader.
     ///
     /// # Errors
-    /// [`StartError`]: the folder or the address cannot be used. The folder has not changed.
+    /// [`StartError`] if the folder or the address cannot be used. A failed start can create or
+    /// repair the folder, but changes nothing else in it.
     pub async fn start(options: Options, application: A) -> Result<Self, StartError> {
         Self::start_with(options, Simple(application)).await
     }
 
-    /// Replicates and applies a command. Returns its reply. Only the leader can do this.
+    /// Replicates and applies a command, and returns its reply. Only the leader can execute
+    /// commands.
     ///
     /// # Errors
-    /// [`ProposeError::NotLeader`] names the leader, if this replica knows it. See [`ProposeError`] for whether a failed
-    /// command may still be applied.
+    /// [`ProposeError::NotLeader`] contains the id of the leader, if this replica knows the leader.
+    /// The documentation of [`ProposeError`] explains whether a failed command may still be
+    /// applied.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
         let bytes = postcard::to_stdvec(command).expect("plain data written to memory cannot fail");
         let applied = self.node.propose(bytes::Bytes::from(bytes)).await?;
         Ok(applied.reply.expect("each command has a reply"))
     }
 
-    /// Calls `look` with the state, and returns its result. A linearizable read sees all earlier commands, on every
-    /// replica.
+    /// Calls `look` with the state, and returns its result. A linearizable read sees all commands
+    /// that any replica has executed before the read.
     ///
     /// # Errors
-    /// [`ReadError`]: the read could not be confirmed. Repeat it later, or on another replica.
+    /// [`ReadError`] if the replica could not confirm the read. The caller can repeat the read
+    /// later, or on another replica.
     pub async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -131,13 +142,16 @@ impl<A: Application> Replica<Simple<A>> {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Starts a replica of a batched state machine.
+    /// Starts a replica of a [`StateMachine`]. Unlike an [`Application`], a [`StateMachine`]
+    /// applies commands in batches.
     ///
     /// # Errors
-    /// [`StartError`]: the folder or the address cannot be used. The folder has not changed.
+    /// [`StartError`] if the folder or the address cannot be used. A failed start can create or
+    /// repair the folder, but changes nothing else in it.
     pub async fn start_with(options: Options, state_machine: M) -> Result<Self, StartError> {
         let Options { dir, name, address, replicas, raft, snapshots } = options;
-        let listener = TcpListener::bind(address.as_str()).await;
+        let network = Network::plain();
+        let listener = network.listen_for_peers(&address).await;
         let listener = listener.map_err(|source| StartError::Listen {
             port: "peer",
             address: address.clone(),
@@ -154,21 +168,23 @@ impl<M: StateMachine> Replica<M> {
             cluster_id: opened.cluster_id(),
             join: replicas,
         };
-        let connected = Connected { opened, local: local.clone(), listener, channels, raft, snapshots };
+        let (connector, local_copy) = (network.connector(), local.clone());
+        let connected =
+            Connected { opened, local: local_copy, connector, listener, channels, raft, snapshots };
         let Wired { node, task, .. } = connected.start(state_machine)?;
         let joining = {
             let node = node.clone();
             tokio::spawn(async move {
                 if local.cluster_id.is_none() {
                     let (note, _) = watch::channel(None);
-                    join_cluster(local, Arc::new(TcpConnector), node, &note).await;
+                    join_cluster(local, network.connector(), node, &note).await;
                 }
             })
         };
         Ok(Self { node, task, joining, _folder: folder })
     }
 
-    /// The node, for everything that this type does not offer.
+    /// Returns the handle of the node, which offers more operations than this type.
     pub const fn node(&self) -> &NodeHandle<M> {
         &self.node
     }
@@ -176,7 +192,8 @@ impl<M: StateMachine> Replica<M> {
     /// Stops the replica.
     ///
     /// # Errors
-    /// [`Halt`]: the replica had stopped before, because it could otherwise contradict its earlier messages.
+    /// [`Halt`] if the replica had already stopped, because it could otherwise contradict its
+    /// earlier messages.
     pub async fn stop(mut self) -> Result<(), Halt> {
         self.node.shutdown().await;
         // A panic in the task has already been reported.
@@ -191,11 +208,12 @@ impl<M: StateMachine> Drop for Replica<M> {
     }
 }
 
-/// The parts of a node whose threads and tasks have not started yet.
+/// The parts of a node before its threads and tasks start.
 pub(crate) struct Connected {
     pub(crate) opened: Opened,
     pub(crate) local: Local,
-    pub(crate) listener: TcpListener,
+    pub(crate) connector: Arc<dyn Connector>,
+    pub(crate) listener: Box<dyn Listener>,
     pub(crate) channels: (Sinks, Events),
     pub(crate) raft: raft_core::Options,
     pub(crate) snapshots: SnapshotPolicy,
@@ -207,22 +225,23 @@ pub(crate) struct Wired<M: StateMachine> {
     pub(crate) task: NodeTask,
     pub(crate) log_stats: Arc<LogStats>,
     pub(crate) log_reserve: Reserve,
+    pub(crate) traffic: Arc<Statistics>,
 }
 
 impl Connected {
     /// Starts the threads of the stores, the network and the node.
     pub(crate) fn start<M: StateMachine>(self, state_machine: M) -> Result<Wired<M>, StartError> {
-        let Self { opened, local, listener, channels: (sinks, events), raft, snapshots: policy } = self;
+        let Self { opened, local, connector, listener, raft, snapshots: policy, .. } = self;
+        let (sinks, events) = self.channels;
         let id = opened.node_id;
         let Started { recovered, log, log_stats, log_reserve, snapshots } =
             opened.start().map_err(StartError::Threads)?;
         let options = raft_net::Options { jitter_seed: rand::random(), ..raft_net::Options::default() };
-        let connector: Arc<dyn Connector> = Arc::new(TcpConnector);
-        let transport = NetTransport::start(local, options, connector, Box::new(listener), sinks.transport);
-        let seed = rand::random();
+        let transport = NetTransport::start(local, options, connector, listener, sinks.transport);
+        let (seed, traffic) = (rand::random(), transport.statistics());
         let parts =
             Parts { id, options: raft, policy, seed, recovered, log, transport, snapshots, state_machine };
         let (node, task) = node::start(parts, events)?;
-        Ok(Wired { node, task, log_stats, log_reserve })
+        Ok(Wired { node, task, log_stats, log_reserve, traffic })
     }
 }

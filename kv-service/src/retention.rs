@@ -1,33 +1,44 @@
-//! Keeps the history and the size of the store within their limits.
+//! Keeps the history, the sessions and the size of the store within their limits.
 //!
-//! The leader removes old history with a command, so that all nodes remove the same revisions. It removes all of it while disks are full,
-//! because snapshots contain the history. If the keys and their history still need too much memory, the leader refuses writes that can make the store larger. It accepts deletes, and removes the history of the
-//! deleted keys. So there is room again without an operator.
+//! The leader removes old history with a command, so that all nodes remove the same revisions.
+//! While the disks are full, the leader removes the whole history, because snapshots contain the
+//! history.
+//!
+//! If the keys and their history still need too much memory, the leader refuses writes that can
+//! make the store larger. The leader still accepts deletes, and removes the history of the deleted
+//! keys. So deletes are enough to make room in the store again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kv_client::command::{Command, Envelope};
+use kv_client::command::Command;
 use raft_core::error::ReadError;
-use raft_core::node::{self, Consistency, NodeHandle};
-use smallvec::SmallVec;
+use raft_core::node::{Consistency, NodeHandle};
+use raft_core::types::Term;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::ClusterClock;
 use crate::store::{Stats, Store};
 
-/// The time between two measurements.
+/// The time between two measurements of the store.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The time between two marks.
+/// The minimum time between two recorded measurements.
 const MARK_EVERY: Duration = Duration::from_secs(1);
+
+/// The time without a request after which a session ends. This time is longer than the time limit
+/// of any request.
+const SESSION_IDLE: Duration = Duration::from_secs(3600);
+
+/// The time between two searches for idle sessions.
+const CHECK_SESSIONS_EVERY: Duration = Duration::from_secs(60);
 
 /// The limits of the store.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// History that is older is removed.
+    /// The maximum age of the history.
     pub history_age: Duration,
     /// The maximum size of the history in bytes.
     pub history_bytes: u64,
@@ -35,10 +46,11 @@ pub struct Limits {
     pub quota: u64,
 }
 
-/// About the memory that a key needs besides its own bytes and those of its value.
+/// The estimated memory that a key or a lease uses in addition to the bytes of the key and the
+/// value, in bytes.
 const KEY_BYTES: u64 = 100;
 
-/// Whether the store has reached its quota. Clones share the answer.
+/// Whether the store has reached its quota. All clones share the same value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Quota(Arc<AtomicBool>);
 
@@ -48,10 +60,12 @@ impl Quota {
     }
 }
 
-/// Measures the store, and compacts its history while this node leads. Returns when the node has stopped.
+/// Measures the store, and removes old history while this node leads. Returns when the node has
+/// stopped.
 pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node: NodeHandle<Store>) {
     let mut history = History::default();
     let observed = node.observe();
+    let mut checked_at = Instant::now();
     loop {
         let stats = match node.read(Consistency::Serializable, Store::stats).await {
             Ok(stats) => stats,
@@ -74,26 +88,35 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
         };
         let limits = if lacks_room { Limits { history_bytes: 0, ..limits } } else { limits };
         if leads && let Some(revision) = history.excess(&limits, now, &stats) {
-            compact(&node, clock.micros(term), revision).await;
+            match clock.propose(&node, term, &Command::Compact { revision }).await {
+                Ok(_) => tracing::debug!(revision, "removed the history before this revision"),
+                // The loop tries again after the next measurement.
+                Err(error) => tracing::debug!(revision, %error, "cannot remove old history yet; retrying"),
+            }
+        }
+        if leads && checked_at.elapsed() >= CHECK_SESSIONS_EVERY {
+            checked_at = Instant::now();
+            end_idle_sessions(&node, &clock, term).await;
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Removes the history before `revision`. If this fails, the next measurement leads to another attempt.
-async fn compact(node: &NodeHandle<Store>, cluster_time_micros: u64, revision: u64) {
-    let mut body = Vec::new();
-    Command::Compact { revision }.encode(&mut body).expect("it has no limits");
-    let head = SmallVec::from_slice(&Envelope { tag: None, cluster_time_micros }.to_bytes());
-    match node.propose(node::Command { head, body: body.into() }).await {
-        Ok(_) => tracing::debug!(revision, "removed the history before this revision"),
-        Err(error) => tracing::debug!(revision, %error, "cannot remove old history yet; retrying"),
+/// Ends idle sessions, for example of clients that have crashed. A client that still runs opens a
+/// new session for its next request.
+async fn end_idle_sessions(node: &NodeHandle<Store>, clock: &ClusterClock, term: Term) {
+    let idle_since = clock.micros(term).saturating_sub(SESSION_IDLE.as_micros() as u64);
+    let look = move |store: &Store| store.has_idle_session(idle_since);
+    if let Ok(true) = node.read(Consistency::Serializable, look).await
+        && let Err(error) = clock.propose(node, term, &Command::EndSessions { idle_since }).await
+    {
+        tracing::debug!(%error, "cannot end idle sessions yet; retrying");
     }
 }
 
-/// About the memory of all keys with their current values.
-const fn live_bytes(stats: &Stats) -> u64 {
-    stats.bytes + stats.keys * KEY_BYTES
+/// The estimated memory that all keys, values and leases use, in bytes.
+pub(crate) const fn live_bytes(stats: &Stats) -> u64 {
+    stats.bytes + (stats.keys + stats.leases) * KEY_BYTES
 }
 
 fn report(is_reached: bool, quota: u64) {
@@ -110,9 +133,9 @@ fn report(is_reached: bool, quota: u64) {
 /// The growth of the history over time.
 #[derive(Debug, Default)]
 struct History {
-    /// In ascending order.
+    /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
-    /// The bytes that were ever added to the history.
+    /// The number of bytes that were added to the history until the last measurement.
     written: u64,
 }
 
@@ -120,7 +143,7 @@ struct History {
 struct Mark {
     at: Instant,
     revision: u64,
-    /// The bytes that were added to the history through this revision.
+    /// The number of bytes that were added to the history up to this revision.
     written: u64,
 }
 
@@ -128,7 +151,7 @@ impl History {
     fn measured(&mut self, now: Instant, stats: &Stats) {
         let Stats { revision, oldest_revision, history_written: written, .. } = *stats;
         if written < self.written {
-            // The store was restored from a snapshot, and counts from the start.
+            // The store was restored from a snapshot, so it counts the bytes from 0 again.
             self.marks.clear();
         }
         self.written = written;
@@ -141,13 +164,15 @@ impl History {
         }
     }
 
-    /// The size of the history after `revision` in bytes, or a little more.
+    /// Returns an upper bound for the size of the history after `revision`, in bytes.
     fn bytes_after(&self, revision: u64) -> u64 {
         let after = self.marks.partition_point(|mark| mark.revision <= revision);
         self.written - after.checked_sub(1).map_or(0, |at| self.marks[at].written)
     }
 
-    /// The revision to compact to, if the history exceeds a limit. It leaves room below the limit, so that compactions are rare.
+    /// Returns the revision up to which the history must be compacted, or `None` if the history is
+    /// within its limits. A compaction removes more history than necessary, so that compactions are
+    /// rare.
     fn excess(&self, limits: &Limits, now: Instant, stats: &Stats) -> Option<u64> {
         let room = limits.quota.saturating_sub(live_bytes(stats));
         let allowed = limits.history_bytes.min(room - room / 8);
@@ -172,7 +197,7 @@ mod tests {
 
     const LIMITS: Limits = Limits { history_age: Duration::from_secs(80), history_bytes: 1000, quota: 8000 };
 
-    /// A store whose revisions each add 10 bytes to the history.
+    /// The statistics of a store in which each revision adds 10 bytes to the history.
     fn stats(revision: u64, oldest_revision: u64, bytes: u64) -> Stats {
         Stats {
             applied_index: LogIndex(revision),
@@ -182,12 +207,14 @@ mod tests {
             bytes,
             history_bytes: (revision - oldest_revision) * 10,
             history_written: revision * 10,
+            leases: 0,
             sessions: 0,
             cluster_time_micros: 0,
         }
     }
 
-    /// Measures the store once a second. Returns the first revision to compact to, and the second at which that happens.
+    /// Measures the store once a second. Returns the second of the first compaction, and its
+    /// revision.
     fn first_excess(growth: u64, bytes: u64) -> Option<(u64, u64)> {
         let (mut history, start) = (History::default(), Instant::now());
         (0..200).find_map(|second| {

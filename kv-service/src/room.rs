@@ -1,9 +1,12 @@
-//! Watches the free space of the data folder.
+//! Checks whether the disk has enough free space for the next snapshot.
 //!
-//! A snapshot is the only way to free the space of the log. So the node reports that it is low on room while the next snapshot might still
-//! fit. A leader then gives leadership to a voter with more room. If too few voters have room, the cluster refuses writes that can make the
-//! store larger, and accepts deletes. Snapshots shorten the log until there is room again. The log leaves room for the next snapshot when it
-//! creates files in advance. Otherwise no snapshot could ever make room on a small disk.
+//! The log becomes shorter only after a snapshot. So the node reports that it is low on room while
+//! the next snapshot still fits. A leader that is low on room transfers leadership to a voter with
+//! more room. If too few voters have room, the cluster refuses writes that can make the store
+//! larger, and accepts deletes. Snapshots then shorten the log until there is room again.
+//!
+//! The log creates files in advance, but leaves room for the next snapshot. Without this room, a
+//! small disk could stay full.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,13 +18,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::store::Store;
 
-/// Time between two measurements.
+/// The time between two measurements.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Time between two snapshots that are taken to free space.
+/// The minimum time between two snapshots that are taken to free space.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
-/// Reports each change to the node. Returns when the node has stopped.
+/// Measures the free space, and reports each change to the node. Returns when the node has stopped.
 pub(crate) async fn keep(dir: PathBuf, node: NodeHandle<Store>, log: Reserve) {
     let mut room = Room::default();
     let mut next_snapshot_at = Instant::now();
@@ -36,7 +39,7 @@ pub(crate) async fn keep(dir: PathBuf, node: NodeHandle<Store>, log: Reserve) {
             report(&dir, room.is_low());
             node.set_low_on_room(room.is_low()).await;
         }
-        if (room.is_low() || status.raft.disk_is_stuck) && Instant::now() >= next_snapshot_at {
+        if (room.is_low() || status.raft.disk_is_blocked) && Instant::now() >= next_snapshot_at {
             node.trigger_snapshot().await;
             next_snapshot_at = Instant::now() + SNAPSHOT_PAUSE;
         }
@@ -49,7 +52,8 @@ pub(crate) async fn keep(dir: PathBuf, node: NodeHandle<Store>, log: Reserve) {
 struct Room {
     /// The size of the next snapshot at the last measurement, in bytes.
     needed: u64,
-    /// While the node is low on room: the free bytes that it needs besides the next snapshot.
+    /// The free bytes that the node needs in addition to the next snapshot. `None` means that the
+    /// node has enough room.
     margin: Option<u64>,
 }
 
@@ -58,9 +62,13 @@ impl Room {
         self.margin.is_some()
     }
 
-    /// Until the next measurement, log and snapshot can both grow as fast as since the last one, and writes that are under way still
-    /// arrive. So the margin is four times that growth, but not more than half of the snapshot: a node that replays its log after a
-    /// start grows faster than clients can write. A node that is low keeps its margin, so that it does not change with each write.
+    /// Evaluates a measurement of the free bytes, and of the bytes that the next snapshot needs.
+    ///
+    /// Before the next measurement, the log and the snapshot can both grow, and writes in progress
+    /// can arrive. So the margin is four times the last growth of the snapshot. The margin is at
+    /// most half of the snapshot, because the store of a node that replays its log grows faster
+    /// than clients can write. A node that is low on room keeps its margin, so that the result does
+    /// not change with each write.
     fn measured(&mut self, free: u64, needed: u64) {
         let growth = needed.saturating_sub(self.needed);
         let margin = self.margin.unwrap_or((growth * 4).min(needed / 2));
@@ -83,7 +91,7 @@ fn report(dir: &Path, is_low: bool) {
 mod tests {
     use super::Room;
 
-    /// Whether the node is low on room after each measurement of free and needed bytes.
+    /// Returns for each measurement of free and needed bytes whether the node is low on room.
     fn lows(measurements: &[(u64, u64)]) -> Vec<bool> {
         let mut room = Room::default();
         let low = |(free, needed): &(u64, u64)| {

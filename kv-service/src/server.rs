@@ -1,71 +1,86 @@
-//! Accepts the connections of clients, and runs one task for each.
+//! The port for clients: accepts connections, and runs one task for each connection. The first
+//! bytes of a connection determine its protocol.
 //!
 //! ```text
-//!  accept ─► hello ─► connection ─frames─► service ─► node        (one task per client)
-//!                        ▲                              │
-//!                        └────────── outbox ◄─answers───┘
+//!  accept ─► hello ─► connection ─► requests ─► Service          (native protocol)
+//!              │         ▲                         │
+//!              │         └──────── outbox ◄────────┘
+//!              └────► crate::etcd                                (HTTP)
 //! ```
-//! Invariant (bounded-client): one client never uses more resources than [`limits`] allows, and does not delay
-//! others. The requests of all clients together never use more memory than the [`Budget`].
+//! Invariant (bounded-client): one client never uses more resources than [`limits`] allows, and
+//! does not delay other clients. The requests of all clients together never use more memory than
+//! the [`Budget`].
 
-mod admin;
-mod budget;
-mod changes;
+mod admission;
 mod connection;
 mod error;
-mod forward;
 mod hello;
-mod leases;
 mod limits;
 mod outbox;
-mod service;
-mod status;
+mod requests;
 #[cfg(test)]
 mod tests;
 mod waiting;
-mod watches;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_net::connector::{BoxStream, Listener};
+use raft_net::connector::{Accepted, Access, BoxStream, Listener};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-pub(crate) use budget::{Budget, LARGEST_FRAME};
 use connection::Connection;
 use error::ConnectionError;
-use hello::{Room, introduce};
+use hello::{Caller, Room, introduce};
+pub(crate) use limits::LARGEST_FRAME;
 use limits::MAX_TURNED_AWAY;
-pub(crate) use service::{Parts, Service};
-pub(crate) use watches::Watches;
 
-/// The pause after the operating system could not accept a connection, for example because of too many open files.
+use crate::etcd::{self, Api, Scope};
+use crate::service::{Budget, Service};
+
+/// The pause after the operating system could not accept a connection, for example because of too
+/// many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The maximum duration of a connection that can only check the health of the node. Such connections
+/// must not keep other clients out.
+const LIMITED_TIME: Duration = Duration::from_secs(5);
+
+/// The data that all connections share.
+#[derive(Clone)]
+pub(crate) struct Front {
+    pub(crate) service: Arc<Service>,
+    /// The memory for the requests of all clients.
+    pub(crate) budget: Budget,
+    /// The memory for the open streams and watches of all HTTP clients.
+    pub(crate) open: Budget,
+    /// The maximum number of connected clients.
+    pub(crate) max_clients: u32,
+    /// When this value changes, the connections accept no more requests.
+    pub(crate) stopping: watch::Receiver<bool>,
+}
 
 /// The clients of a node.
 pub(crate) struct Server {
-    service: Arc<Service>,
-    stopping: watch::Receiver<bool>,
+    front: Front,
     connections: JoinSet<()>,
     turned_away: JoinSet<()>,
 }
 
 impl Server {
-    /// Creates a server without clients. When `stopping` changes, it accepts no more requests.
-    pub(crate) fn new(service: Service, stopping: watch::Receiver<bool>) -> Self {
-        let service = Arc::new(service);
-        Self { service, stopping, connections: JoinSet::new(), turned_away: JoinSet::new() }
+    /// Creates a server without clients.
+    pub(crate) fn new(front: Front) -> Self {
+        Self { front, connections: JoinSet::new(), turned_away: JoinSet::new() }
     }
 
-    /// Accepts clients. The call can be cancelled: existing connections continue.
+    /// Accepts clients until the caller cancels the call. Existing connections continue after that.
     pub(crate) async fn accept(&mut self, listener: &mut dyn Listener) -> Infallible {
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
-                    Ok((stream, remote)) => self.admit(stream, remote),
+                    Ok(accepted) => self.admit(accepted),
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a client's connection; retrying");
                         sleep(ACCEPT_PAUSE).await;
@@ -77,17 +92,18 @@ impl Server {
         }
     }
 
-    fn admit(&mut self, stream: BoxStream, remote: String) {
-        let (room, tasks) = if self.connections.len() < self.service.max_clients as usize {
+    fn admit(&mut self, Accepted { stream, remote, access }: Accepted) {
+        let most = self.front.max_clients;
+        let (room, tasks) = if self.connections.len() < most as usize {
             (Room::Free, &mut self.connections)
         } else if self.turned_away.len() < MAX_TURNED_AWAY {
-            (Room::None, &mut self.turned_away)
+            (Room::None { most }, &mut self.turned_away)
         } else {
             return tracing::debug!(%remote, "too many clients: connection closed");
         };
-        let (service, stopping) = (Arc::clone(&self.service), self.stopping.clone());
+        let front = self.front.clone();
         tasks.spawn(async move {
-            match serve(stream, room, service, stopping).await {
+            match serve(stream, access, room, front).await {
                 Err(error) if error.is_strange() => {
                     tracing::warn!(%remote, %error, "client's connection closed")
                 }
@@ -97,8 +113,8 @@ impl Server {
         });
     }
 
-    /// Waits until all clients have received their answers, but at most for `patience`. The channel `stopping`
-    /// must have changed before.
+    /// Waits until all clients have received their answers, but at most for `patience`. The value
+    /// of `stopping` must have changed before this call.
     pub(crate) async fn drain(&mut self, patience: Duration) {
         let all_left = async { while self.connections.join_next().await.is_some() {} };
         if timeout(patience, all_left).await.is_err() {
@@ -107,12 +123,22 @@ impl Server {
     }
 }
 
-async fn serve(
-    stream: BoxStream,
-    room: Room,
-    service: Arc<Service>,
-    stopping: watch::Receiver<bool>,
-) -> Result<(), ConnectionError> {
-    let introduced = introduce(stream, &service, room).await?;
-    Connection::new(introduced, service).run(stopping).await
+async fn serve(stream: BoxStream, access: Access, room: Room, front: Front) -> Result<(), ConnectionError> {
+    match introduce(stream, &access, &front.service, room).await? {
+        Caller::Native(introduced) => Connection::new(introduced, &front).run(front.stopping).await,
+        Caller::Http { version, stream, first } => {
+            let Front { service, budget, open, stopping, .. } = front;
+            let scope = match room {
+                _ if !access.is_granted() => Scope::NoCertificate,
+                Room::None { .. } => Scope::Full,
+                Room::Free => Scope::All,
+            };
+            let served =
+                etcd::serve(stream, first, version, Api::new(service, budget, open, scope, stopping));
+            match scope {
+                Scope::All => Ok(served.await?),
+                _ => Ok(timeout(LIMITED_TIME, served).await.unwrap_or(Ok(()))?),
+            }
+        }
+    }
 }

@@ -1,36 +1,42 @@
 //! Checks whether this node is a member of its cluster, and reports the result to the operator.
 //!
-//! A node can detect its removal in two ways. If it was running, its newest configuration does not list it, and no
-//! leader contacts it. If it was down, it still regards itself as a member. It then asks the other nodes for their
-//! status, as a client does, and one of them does not list it. Its requests for votes get no answers and disturb
-//! no other node. `[Ongaro §9.6]`
+//! A node can detect its removal in two ways. If the node was running during the removal, its
+//! newest configuration does not list it, and no leader contacts it. If the node was down during
+//! the removal, its newest configuration still lists it. Such a node requests the status of the
+//! other members, and one of these members does not list it. The vote requests of a removed node
+//! get no answers, and disturb no other node. `[Ongaro §9.6]`
 //!
-//! The status of the other nodes also shows whether one of them was recovered with `kvd recover`. This node then
-//! belongs to the old cluster.
+//! The status of another node also shows whether that node was recovered with `kvd recover`. After
+//! such a recovery, this node belongs to the old cluster.
 //!
-//! The result can change, because a removed node can be added again. A message from a leader is not sufficient. A
-//! new leader also contacts removed members until it knows that their removal is committed. So a node is a member
-//! again in two cases: a leader contacts it and its newest configuration lists it, or another node confirms it.
+//! The result of this check can change, because a removed node can be added again. A message from a
+//! leader does not prove that the node was added again: a new leader also contacts removed members,
+//! until it knows that their removal is committed. So a node is a member again if a leader contacts
+//! it and its newest configuration lists it, or if the status of another node lists it.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kv_client::Client;
-use kv_client::protocol::NodeStatus;
+use kv_client::protocol::{Credentials, NodeStatus};
 use raft_core::RoleName;
-use raft_core::configuration::{Configuration, MemberRole};
+use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::node::{NodeHandle, Observation};
 use raft_net::Local;
+use raft_net::connector::Connector;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::advice::LEFT_BEHIND;
 use crate::bootstrap::Note;
-use crate::store::Store;
+use crate::service::own_credentials;
+use crate::store::{SharedAccess, Store};
 
-/// After this number of election timeouts without a leader, the node asks the other members.
+/// The number of election timeouts without a leader after which the node requests the status of the
+/// other members.
 const PATIENCE: u32 = 3;
-/// The interval between two requests to the other members.
+/// The minimum time between two requests for the status of the other members.
 const INQUIRY_PAUSE: Duration = Duration::from_secs(3);
 /// The time limit for each member's answer.
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,13 +66,29 @@ enum Word {
     Outside(Outside),
 }
 
-/// The advice for the operator.
+/// The advice for the operator of a node that is not a member.
 const ADVICE: &str = "It does not vote or answer reads. Stop it, or add it again with kvctl member add (its data folder may \
     stay or be emptied)";
 
-/// Logs each change of the result, and adds it to the status of the node. Returns when the node has stopped.
-pub(crate) async fn keep(node: NodeHandle<Store>, local: Local, note: Note, election_timeout: Duration) {
-    let mut watcher = Watcher { node, local, election_timeout, called_at: Instant::now(), asked_at: None };
+/// Checks the membership of this node at intervals. Logs each change of the result, and adds the
+/// result to the status of the node. Returns when the node has stopped.
+pub(crate) async fn keep(
+    node: NodeHandle<Store>,
+    local: Local,
+    connector: Arc<dyn Connector>,
+    access: SharedAccess,
+    note: Note,
+    election_timeout: Duration,
+) {
+    let mut watcher = Watcher {
+        node,
+        local,
+        connector,
+        access,
+        election_timeout,
+        called_at: Instant::now(),
+        asked_at: None,
+    };
     let mut observed = watcher.node.observe();
     let mut ticks = interval(election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -97,6 +119,8 @@ pub(crate) async fn keep(node: NodeHandle<Store>, local: Local, note: Note, elec
 struct Watcher {
     node: NodeHandle<Store>,
     local: Local,
+    connector: Arc<dyn Connector>,
+    access: SharedAccess,
     election_timeout: Duration,
     /// The last time at which a leader contacted this node, or the start of this task.
     called_at: Instant,
@@ -117,14 +141,16 @@ impl Watcher {
         self.called_at.elapsed() < self.election_timeout * PATIENCE
     }
 
-    /// Why this node is not a member now. `so_far` is the previous result.
+    /// Returns the reason why this node is not a member, or `None` if it is a member. `so_far` is
+    /// the previous result.
     async fn look(&mut self, observation: &Observation, so_far: Option<Outside>) -> Option<Outside> {
         let is_in_touch = self.is_in_touch(observation).await;
         let configuration = observation.configuration.as_deref();
         let listed = configuration.filter(|all| all.member(self.local.node_id).is_some());
         match (is_in_touch, listed, &so_far) {
             (true, _, None) | (true, Some(_), Some(Outside::Unlisted)) => None,
-            // The leader contacts a removed member, or it will send the configuration that lists the node again.
+            // The node is still removed, or the leader has not yet sent the configuration that
+            // lists the node again.
             (true, None, Some(_)) => so_far,
             (false, None, _) => Some(Outside::Unlisted),
             (_, Some(configuration), _) => match self.inquire(configuration, observation).await {
@@ -135,7 +161,8 @@ impl Watcher {
         }
     }
 
-    /// Asks the other members, if the last request was long enough ago.
+    /// Requests the status of the other members, unless the last request was less than
+    /// [`INQUIRY_PAUSE`] ago.
     async fn inquire(&mut self, configuration: &Configuration, observation: &Observation) -> Option<Word> {
         if self.asked_at.is_some_and(|at| at.elapsed() < INQUIRY_PAUSE) {
             return None;
@@ -144,11 +171,16 @@ impl Watcher {
         self.ask(configuration, observation).await
     }
 
-    /// Asks the other members of `configuration`. Each request uses a new client, because the members may belong
-    /// to different clusters.
+    /// Requests the status of the other members of `configuration`, to find out whether this node
+    /// is a member. Each request uses a new client, because the members may belong to different
+    /// clusters.
     async fn ask(&self, configuration: &Configuration, observation: &Observation) -> Option<Word> {
         let others = configuration.members().iter().filter(|member| member.id != self.local.node_id);
-        let mut asking: JoinSet<_> = others.map(|member| ask(member.client_address.clone())).collect();
+        let credentials = own_credentials(&self.access);
+        let ask = |member: &Member| {
+            ask(Arc::clone(&self.connector), credentials.clone(), member.client_address.clone())
+        };
+        let mut asking: JoinSet<_> = others.map(ask).collect();
         let mut word = None;
         while let Some(answered) = asking.join_next().await {
             match answered.ok().flatten().and_then(|status| self.judge(&status, observation)) {
@@ -159,7 +191,8 @@ impl Watcher {
         word
     }
 
-    /// Checks whether the status of another node lists this one.
+    /// Checks whether the status of another node lists this node as a member. Returns `None` if the
+    /// status proves neither result.
     fn judge(&self, told: &NodeStatus, observation: &Observation) -> Option<Word> {
         let (own, cluster_id) = (self.local.node_id.to_string(), observation.cluster_id?.to_string());
         let by = || format!("node {} ({})", told.name, told.node_id);
@@ -173,13 +206,19 @@ impl Watcher {
     }
 }
 
-/// Requests the status of the node at `address`. Returns `None` if it does not answer in time.
-pub(crate) async fn ask(address: String) -> Option<NodeStatus> {
-    let client = Client::new([&address], kv_client::Options::default()).ok()?;
+/// Requests the status of the node at `address`. Returns `None` if the node does not answer in
+/// time.
+pub(crate) async fn ask(
+    connector: Arc<dyn Connector>,
+    credentials: Option<Credentials>,
+    address: String,
+) -> Option<NodeStatus> {
+    let options = kv_client::Options { credentials, ..kv_client::Options::default() };
+    let client = Client::with_connector([&address], options, connector).ok()?;
     client.with_deadline(INQUIRY_TIMEOUT).status(&address).await.ok()
 }
 
-/// Logs the members.
+/// Logs the members of the cluster.
 fn announce(configuration: Option<&Configuration>) {
     if let Some(configuration) = configuration {
         tracing::info!(members = %Members(configuration), "current configuration");

@@ -1,26 +1,31 @@
 //! The state machine: an ordered map of all keys, and the sessions of the clients.
 //!
-//! * **Revisions.** An empty store has revision 1. Each transaction that changes a key increases the revision by 1.
-//!   The new revision becomes the `mod_revision` of all keys that the transaction changed. Other commands do not
-//!   change the revision.
-//! * **History.** The state at every revision can be read, until a command compacts the history.
-//! * **Sessions.** A command with a session tag is applied only once, even if the log contains several copies of
-//!   it. Each copy gets the first reply. `[Ongaro §6.3]`
-//! * **Cluster time.** It is the greatest time of all applied entries, so it never goes back.
-//! * **State hash.** The store updates the hash with each change, in constant time. It saves the hash at every
-//!   index that is a multiple of [`CHECKPOINT_INTERVAL`]. If two nodes have different hashes at the same index,
-//!   their states have diverged.
+//! * **Revisions.** An empty store has revision 1. Each command that changes keys increases the
+//!   revision by 1. The new revision becomes the `mod_revision` of all keys that the command
+//!   changed. Commands that change no key do not change the revision.
+//! * **History.** Clients can read the keys at every earlier revision, until a command compacts the
+//!   history.
+//! * **Sessions.** A command with a session tag is applied only once, even if the log contains
+//!   several copies of it. The store answers each copy with the reply to the first one.
+//!   `[Ongaro §6.3]`
+//! * **Cluster time.** The cluster time is the greatest time in all applied entries, so it never
+//!   decreases.
+//! * **State hash.** The store updates the hash with each change, in constant time. The store also
+//!   saves the hash at every log index that is a multiple of [`CHECKPOINT_INTERVAL`]. If two nodes
+//!   have different hashes at the same index, their states have diverged.
 //!
-//! Invariant (deterministic): the state, the replies and the snapshots depend only on the entries, and not on the
-//! batches in which they were applied.
+//! Invariant (deterministic): the state, the replies and the snapshots depend only on the entries,
+//! and not on the batches in which they were applied.
 //!
-//! Invariant (memory of its own): the store copies all data that it keeps, so it never prevents the release of a
-//! log block.
+//! Invariant (memory of its own): the store copies all data that it keeps, and never refers to the
+//! memory of a log block. So the node can always remove log blocks from memory.
 //!
-//! An entry without a valid command gets the reply [`Outcome::Malformed`] and changes nothing. If an entry
-//! contains a version, kind or flag that this program does not know, the node stops. A newer program may be able
-//! to apply the entry, and the states would diverge.
+//! An entry without a valid command gets the reply [`Outcome::Malformed`] and changes nothing. If
+//! an entry contains a version, kind or flag that this program does not know, the node stops. If
+//! the node ignored such an entry, and a node with a newer program applied it, their states would
+//! diverge.
 
+mod access;
 mod hash;
 mod keys;
 mod query;
@@ -29,7 +34,7 @@ mod sessions;
 mod snapshot;
 mod state;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod transaction;
 mod watching;
 
@@ -37,34 +42,42 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Envelope, Outcome, Transaction};
+use kv_client::command::{Command, CommandError, Envelope, KeyRange, KeyValue, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::LogIndex;
 
+pub use access::{Access, Rights, SharedAccess};
 use keys::Key;
-pub use keys::Lease;
+pub use keys::{Lease, LeaseList};
 pub use query::{Found, Page};
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::State;
 pub use watching::{Changed, Position};
 
-/// The store saves its hash at indexes that are multiples of this number.
+/// The number of log entries between two saved state hashes. The store saves its state hash at each
+/// log index that is a multiple of this number.
 pub const CHECKPOINT_INTERVAL: u64 = 256;
 
-/// The number of saved hashes.
+/// The minimum total length of the values that a slow command copies, in bytes.
+const LONG_COPY: u64 = 256 << 10;
+
+/// The maximum number of saved state hashes. When the store saves another hash, it removes the
+/// oldest hash.
 pub const CHECKPOINTS_KEPT: usize = 64;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// The outcome. It is [`Outcome::Done`] for entries without a command.
+    /// The outcome of the command. Entries without a command have the outcome [`Outcome::Done`].
     pub outcome: Outcome,
-    /// The results of a transaction, see [`TransactionResult`](kv_client::command::TransactionResult).
+    /// The encoded results of a transaction, which
+    /// [`TransactionResult`](kv_client::command::TransactionResult) decodes.
     pub results: Bytes,
-    /// The revision after the entry. For a copy of an earlier request, the revision after the first copy.
+    /// The revision of the store after the entry. If the entry is a copy of an earlier request,
+    /// this is the revision after the first copy.
     pub revision: u64,
 }
 
@@ -80,20 +93,23 @@ pub struct Checkpoint {
 /// Statistics of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stats {
-    /// The last applied entry.
+    /// The index of the last applied entry.
     pub applied_index: LogIndex,
-    /// The revision.
+    /// The current revision of the store.
     pub revision: u64,
     /// The oldest revision that can be read.
     pub oldest_revision: u64,
-    /// The number of keys.
+    /// The number of keys that exist now.
     pub keys: u64,
     /// The size of all keys and values in bytes.
     pub bytes: u64,
-    /// About the memory that the history needs, in bytes.
+    /// The estimated memory that the history uses, in bytes.
     pub history_bytes: u64,
-    /// The bytes that were added to the history since the start or the last restore. They include removed history.
+    /// The number of bytes that were added to the history since the start of the node or the last
+    /// restored snapshot. Compactions do not decrease this number.
     pub history_written: u64,
+    /// The number of leases.
+    pub leases: u64,
     /// The number of open sessions.
     pub sessions: u64,
     /// The cluster time in microseconds.
@@ -104,23 +120,23 @@ pub struct Stats {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The entry is not the next one after the last applied entry.
+    /// The index of the entry does not follow the index of the last applied entry.
     #[error(
         "apply: entry {found} follows entry {applied} (expected entry {}): a bug in the caller of the store",
         applied.next()
     )]
     OutOfOrder {
-        /// The last applied entry.
+        /// The index of the last applied entry.
         applied: LogIndex,
-        /// The entry to be applied.
+        /// The index of the entry that the caller passed.
         found: LogIndex,
     },
-    /// The entry contains something that only a newer program may know.
+    /// The entry contains a version, kind or flag that this program does not know.
     #[error("apply: entry {index}: {source}; this node cannot continue without applying it")]
     NewerCommand {
         /// The index of the entry.
         index: LogIndex,
-        /// The unknown part.
+        /// The part of the entry that this program does not know.
         source: CommandError,
     },
 }
@@ -130,6 +146,8 @@ pub enum StoreError {
 pub struct Store {
     state: State,
     checkpoints: VecDeque<Checkpoint>,
+    /// Where the store publishes the users and roles.
+    shared: SharedAccess,
 }
 
 impl Store {
@@ -137,6 +155,18 @@ impl Store {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates an empty store that publishes its users and roles in `shared`.
+    #[must_use]
+    pub fn sharing(shared: SharedAccess) -> Self {
+        Self { shared, ..Self::default() }
+    }
+
+    /// The users and roles.
+    #[must_use]
+    pub fn access(&self) -> &Access {
+        &self.state.access
     }
 
     /// The statistics of the store, in constant time.
@@ -151,7 +181,16 @@ impl Store {
         Checkpoint { index: self.state.applied, hash: self.state.hash() }
     }
 
-    /// The saved hashes since the start or the last restore, in the order of their indexes.
+    /// Returns the hash of all keys at a readable revision, or at the newest revision if `revision`
+    /// is 0. The time is constant for the newest revision, and O(n) for a store with n keys
+    /// otherwise.
+    #[must_use]
+    pub fn hash_at(&self, revision: u64) -> u128 {
+        self.state.keys.sum_at(revision).get()
+    }
+
+    /// Returns the saved state hashes, in ascending order of their indexes. A restore of a snapshot
+    /// removes all saved hashes.
     pub fn checkpoints(&self) -> impl ExactSizeIterator<Item = Checkpoint> {
         self.checkpoints.iter().copied()
     }
@@ -161,16 +200,21 @@ impl Store {
         self.state.keys.leases.iter()
     }
 
-    /// Changes with the set of leases.
+    /// Returns the list of all leases, in constant time.
     #[must_use]
-    pub fn leases_version(&self) -> u128 {
-        self.state.keys.leases.sum().get()
+    pub fn lease_list(&self) -> LeaseList {
+        self.state.keys.leases.list()
     }
 
-    /// Returns a lease.
+    /// Returns the lease with this id.
     #[must_use]
     pub fn lease(&self, id: u64) -> Option<Lease> {
         self.state.keys.leases.get(id)
+    }
+
+    /// All keys with their current values, in ascending order.
+    pub fn keys(&self) -> impl Iterator<Item = KeyValue<'_>> {
+        self.state.keys.range(KeyRange::default(), &[], 0).map(|(key, version)| version.with(key))
     }
 
     /// The keys that belong to a lease, in ascending order.
@@ -178,7 +222,21 @@ impl Store {
         self.state.keys.leases.keys_of(lease).map(Key::as_bytes)
     }
 
-    /// Runs a transaction that changes nothing, without a log entry.
+    /// Returns whether at least one session has had no request since the cluster time `since`, in
+    /// microseconds.
+    #[must_use]
+    pub fn has_idle_session(&self, since: u64) -> bool {
+        self.state.sessions.has_idle(since)
+    }
+
+    /// Like [`read`](Self::read), but returns `None` if the transaction must visit a thousand keys
+    /// or more. The caller then reads a clone of the store on another thread.
+    #[must_use]
+    pub fn quick_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
+        (!self.state.keys.are_many(&transaction.ranges())).then(|| self.read(transaction))
+    }
+
+    /// Runs a transaction that changes nothing. Such a transaction needs no log entry.
     ///
     /// # Panics
     /// In debug builds, if the transaction can change the store.
@@ -189,12 +247,25 @@ impl Store {
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
     }
 
+    /// Prepares the store for a new cluster. The next change gets a later revision, and the next entry
+    /// has a later index. The history before is removed, and the users must log in again.
+    pub(crate) fn skip(&mut self, count: u64) {
+        if self.state.access.revision() > 0 {
+            let mut access = Access::clone(&self.state.access);
+            access.replace_secret(rand::random());
+            self.state.set_access(access);
+        }
+        self.state.applied = LogIndex(self.state.applied.0 + count);
+        self.state.keys.skip_to(self.state.keys.revision() + count);
+        self.checkpoints.clear();
+    }
+
     fn apply_entry(&mut self, entry: &EntryRef<'_>) -> Result<Applied, StoreError> {
         let (applied, index) = (self.state.applied, entry.id.index);
         if index != applied.next() {
             return Err(StoreError::OutOfOrder { applied, found: index });
         }
-        let before = self.state.keys.revision();
+        let (before, access) = (self.state.keys.revision(), self.state.access.revision());
         let reply = match entry.kind {
             EntryKind::Normal => self
                 .state
@@ -203,6 +274,9 @@ impl Store {
             EntryKind::NoOp | EntryKind::Configuration => self.state.reply(Outcome::Done),
         };
         self.state.applied = index;
+        if self.state.access.revision() != access {
+            self.shared.set(&self.state.access);
+        }
         let added = self.state.keys.changed_since(before);
         self.state.keys.release(added);
         if index.0 % CHECKPOINT_INTERVAL == 0 {
@@ -225,13 +299,19 @@ impl StateMachine for Store {
         Ok(())
     }
 
-    /// Transactions that delete, compare or read many keys take long. The leader must send heartbeats meanwhile.
+    /// Commands that visit many keys or copy long values take long. The node applies them on a
+    /// background thread, so that the leader still sends heartbeats.
     fn takes_long(&self, entry: &EntryRef<'_>) -> bool {
         let Ok((_, command)) = Envelope::split(entry.payload) else { return false };
         let keys = &self.state.keys;
-        Command::may_delete_range(command)
+        Command::may_take_long(command)
             && match Command::parse(command) {
-                Ok(Command::Transaction(transaction)) => keys.are_many(&transaction.ranges()),
+                Ok(Command::Transaction(transaction)) => {
+                    keys.are_many(&transaction.ranges())
+                        || transaction::copied(keys, &transaction) >= LONG_COPY
+                        // With access control, the store checks all keys of these leases.
+                        || (self.state.access.is_enabled() && keys.have_many(transaction.leases()))
+                }
                 Ok(Command::RevokeLease { lease }) => keys.have_many([lease]),
                 Ok(Command::ExpireLeases { leases, .. }) => {
                     keys.have_many(leases.into_iter().map(|(lease, _)| lease))
@@ -245,8 +325,10 @@ impl StateMachine for Store {
     }
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
+        // The old state is released first, so that memory never contains both states.
+        *self = Self::sharing(self.shared.clone());
         self.state = snapshot::read(reader)?;
-        self.checkpoints.clear();
+        self.shared.set(&self.state.access);
         Ok(())
     }
 }

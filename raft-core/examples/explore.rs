@@ -1,4 +1,5 @@
-//! Explores every state of a small cluster; see `raft_core::testing::explore`.
+//! Explores all states of a small cluster, see `raft_core::testing::explore`. `cargo xtask explore` runs this
+//! program.
 
 use std::process::ExitCode;
 use std::time::Instant;
@@ -7,17 +8,17 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, value_parser};
 use raft_core::testing::explore::{Bounds, Counterexample, Report, explore};
 
-/// Explores all states of a small cluster breadth first, and prints a shortest way to break a rule, if there is one. Exit status: 0 no
-/// violation, 1 a violation.
+/// Explores all states of a small cluster, breadth first. If a rule can be broken, prints a shortest sequence
+/// of actions that breaks it. Exit status: 0 no violation, 1 a violation.
 #[derive(Parser)]
 #[command(name = "explore", bin_name = "cargo xtask explore")]
 struct Args {
     #[command(flatten)]
     bounds: Limits,
-    /// Print one line at the end
+    /// Print only one line, at the end
     #[arg(long)]
     quiet: bool,
-    /// Print that line as a row of the table in docs/evidence.md
+    /// Print this line as a row of the table in docs/evidence.md
     #[arg(long)]
     row: bool,
 }
@@ -25,43 +26,43 @@ struct Args {
 /// The bounds on the command line.
 #[derive(clap::Args)]
 struct Limits {
-    /// Voters at the start, at most 5. With --changes at most 4, and a spare node
+    /// Number of voters at the start, at most 5. With --changes at most 4, because a spare node can join
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u8).range(1..=5))]
     nodes: u8,
-    /// Terms after the first
+    /// Number of terms after the first one
     #[arg(long, value_name = "N", default_value_t = 1)]
     terms: u8,
-    /// Commands in any one log
+    /// Number of commands that each log can have
     #[arg(long, value_name = "N", default_value_t = 1)]
     entries: u8,
-    /// Messages in flight
+    /// Number of messages in flight
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = value_parser!(u8).range(1..=6))]
     messages: u8,
-    /// Crashes in total
+    /// Total number of crashes
     #[arg(long, value_name = "N", default_value_t = 0)]
     crashes: u8,
-    /// Configurations in any one log, after the first
+    /// Number of configurations that each log can have after the first one
     #[arg(long, value_name = "N", default_value_t = 0)]
     changes: u8,
-    /// Reads in total
+    /// Total number of reads
     #[arg(long, value_name = "N", default_value_t = 0)]
     reads: u8,
-    /// Messages that arrive twice, in total
+    /// Total number of messages that arrive twice
     #[arg(long, value_name = "N", default_value_t = 0)]
     repeats: u8,
-    /// Writes are durable at once
+    /// Make writes durable at once
     #[arg(long)]
     fast_disks: bool,
-    /// Timers can be overdue when something else happens, and fire while a write is pending
+    /// Allow election timers to fire while a write is pending, and other events before an overdue timer fires
     #[arg(long)]
     late_timers: bool,
-    /// Leaders send no heartbeats
+    /// Let leaders send no heartbeats
     #[arg(long)]
     no_heartbeats: bool,
-    /// Pre-votes are messages in flight
+    /// Treat pre-votes as messages in flight, instead of answering them at once
     #[arg(long)]
     questions: bool,
-    /// The log of each voter at the start, as the terms of its entries: 1.2,1,1.3
+    /// The terms of the entries in the log of each voter at the start, for example 1.2,1,1.3
     #[arg(long, value_name = "LOG,…", value_delimiter = ',', value_parser = log)]
     logs: Vec<Log>,
     /// Stop after this many states
@@ -69,7 +70,7 @@ struct Limits {
     states: u64,
 }
 
-/// The output.
+/// The lines that the program prints.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Show {
     /// A line for each level, and a summary.
@@ -117,7 +118,8 @@ impl Limits {
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    // A panic is a finding like any other; it is reported with the way to it.
+    // The exploration reports a panic as a violation. The default panic message would only interrupt the
+    // output.
     std::panic::set_hook(Box::new(|_| {}));
     let bounds = args.bounds.bounds();
     let bounds =
@@ -130,7 +132,7 @@ fn main() -> ExitCode {
     if run(&bounds, show) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Explores, and prints the result.
+/// Runs the exploration. Returns its result, the last progress report, and the time in seconds.
 fn timed(bounds: &Bounds, quiet: bool) -> (Result<Report, Box<Counterexample>>, Report, f64) {
     let began = Instant::now();
     let mut last = Report::default();
@@ -165,7 +167,8 @@ fn run(bounds: &Bounds, show: Show) -> bool {
     }
 }
 
-/// A row of a Markdown table. It contains the options of the command line, except the output and the limit of states.
+/// A row of a Markdown table. The first column contains the options of the command line, except the options
+/// for the output and the limit of states.
 fn row(last: &Report, seconds: f64, complete: bool) -> String {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let mut bounds = Vec::new();
@@ -186,7 +189,7 @@ fn row(last: &Report, seconds: f64, complete: bool) -> String {
     )
 }
 
-/// A number with a comma before every three digits.
+/// Formats a number with a comma between groups of three digits.
 fn grouped(number: u64) -> String {
     match number {
         0..1000 => number.to_string(),

@@ -1,19 +1,21 @@
-//! Entries travel as blocks: one table and one contiguous payload, without an allocation for each entry.
+//! Defines blocks. A block stores contiguous log entries in one table and one payload, without a memory
+//! allocation for each entry.
 //!
-//! A leader builds one block per loop turn ([`BlockBuilder`]), copying each command once into the payload. The same
-//! table and payload then go to disk behind a batch header, to peers behind a message header, to the followers' disks
-//! unchanged, and to laggards straight from the map. A sub-range is a [`Block::slice`]: reference counts, no copy.
+//! A leader collects the commands of a batch in a [`BlockBuilder`], which copies each command once. Log files
+//! and messages contain the same table and payload, so no node encodes an entry again. [`Block::slice`]
+//! returns a part of a block without copying its bytes.
 //!
 //! ```text
 //! header  first u64 | entries u32 | payload bytes u32 | runs u32 | runs × (first u64, term u64)
 //! table   entries × (payload length u32 | payload CRC-32 u32 | kind u8 | zero u8 × 3)
 //! payload the entries' bytes, one after the other
 //! ```
-//! All numbers little-endian. The layout is part of the disk format and of the wire format.
+//! All numbers are little-endian. This layout is part of the disk format and of the wire format.
 //!
-//! Invariant (block): at least one entry; runs start at `first`, strictly ascend in index and term, and lie within the
-//! block; the table's lengths add up to the payload's. [`Block::from_parts`] is the one gateway that checks it.
-//! It does *not* check the payload's checksums: call [`Block::verify`] for a block that comes from a disk or a peer.
+//! Invariant (block): a block has at least one entry. The first term run starts at `first`. The runs ascend
+//! in index and term, and start within the block. The sum of the lengths in the table is the length of the
+//! payload. [`Block::from_parts`] checks all of this, but not the checksums of the payload. Call
+//! [`Block::verify`] for a block from a disk or a peer.
 
 mod builder;
 mod header;
@@ -30,18 +32,20 @@ use smallvec::SmallVec;
 
 use crate::types::{EntryId, LogIndex, Term};
 
-/// Bytes of one table row.
+/// The size of a table row in bytes.
 pub const ROW_BYTES: usize = 12;
 
-/// What an entry is for.
+/// The kind of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
     /// A command of the application.
     Normal = 0,
-    /// The first entry of a leader's term: it carries nothing and lets earlier terms commit. `[Raft §8]`
+    /// The first entry of a leader's term, which has no payload. When this entry is committed, the entries of
+    /// earlier terms are committed as well. `[Raft §8]`
     NoOp = 1,
-    /// A [`Configuration`](crate::Configuration), in force from the moment it is appended. `[Raft §6]`
+    /// A [`Configuration`](crate::Configuration). A configuration is in force as soon as it is appended.
+    /// `[Raft §6]`
     Configuration = 2,
 }
 
@@ -56,30 +60,31 @@ impl EntryKind {
     }
 }
 
-/// The entries from `first` on, up to the next run or the end of the block, are of `term`.
+/// Consecutive entries of the same term. A run ends before the next run, or at the end of the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct TermRun {
-    /// First index of the run.
+    /// The index of the first entry.
     pub first: LogIndex,
-    /// Term of each of its entries.
+    /// The term of the entries.
     pub term: Term,
 }
 
-/// A few runs; nearly always one.
+/// The term runs of a block. Nearly every block has only one run.
 pub type TermRuns = SmallVec<[TermRun; 1]>;
 
-/// Blocks in order, each going on where the one before it ends; nearly always one.
+/// Contiguous blocks, nearly always only one.
 pub type Blocks = SmallVec<[Block; 2]>;
 
-/// A contiguous range of log entries. One pointer, because a block is in many places at once: log, cache, messages, the
-/// queue of what to apply. See the module for layout and invariant.
+/// A contiguous range of log entries. The module documentation describes the layout and the invariant. Clones
+/// are cheap, because they share the data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block(Arc<Parts>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Parts {
-    /// Asked for all the time; they follow from the runs and the table.
+    /// `first` and `last` follow from the runs and the table. They are stored because the code needs them
+    /// often.
     first: LogIndex,
     last: EntryId,
     runs: TermRuns,
@@ -87,81 +92,81 @@ struct Parts {
     payload: Bytes,
 }
 
-/// One entry inside a [`Block`].
+/// An entry in a [`Block`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRef<'a> {
-    /// Its identity.
+    /// The term and index of the entry.
     pub id: EntryId,
-    /// What it is for.
+    /// The kind of the entry.
     pub kind: EntryKind,
-    /// CRC-32 (IEEE) of the payload, as computed where the entry was made.
+    /// The CRC-32 (IEEE) of the payload, which was calculated when the entry was created.
     pub crc: u32,
-    /// Its bytes.
+    /// The bytes of the entry.
     pub payload: &'a [u8],
 }
 
-/// A block that breaks the invariant of this module, or whose payload rotted.
+/// The data is not a valid block, or its payload is damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BlockError {
-    /// Fewer header bytes than the header announces.
+    /// The header is incomplete.
     #[error("block header: {found} bytes (expected {expected})")]
     TruncatedHeader {
-        /// Bytes there.
+        /// The number of bytes in the data.
         found: usize,
-        /// Bytes announced or needed.
+        /// The number of bytes that the header needs.
         expected: usize,
     },
-    /// No entries, or none of the runs an entry needs, or an absurd number of runs.
+    /// The block has no entries or no term runs, more runs than entries, or an invalid first index.
     #[error(
         "block at index {first}: {entries} entries in {runs} term runs (expected at least one of each, and no more runs than entries)"
     )]
     Shape {
-        /// First index of the block.
+        /// The index of the first entry of the block.
         first: LogIndex,
-        /// Entries announced.
+        /// The number of entries in the header.
         entries: u32,
-        /// Runs announced.
+        /// The number of runs in the header.
         runs: u32,
     },
-    /// A run out of order or out of the block.
+    /// A term run is in the wrong order, or outside the block.
     #[error("block at index {first}: run of term {term} at index {run} is out of order or outside the block")]
     Runs {
-        /// First index of the block.
+        /// The index of the first entry of the block.
         first: LogIndex,
-        /// Where the bad run starts.
+        /// The first index of the run.
         run: LogIndex,
-        /// Its term.
+        /// The term of the run.
         term: Term,
     },
-    /// Table or payload is not as long as the header says.
+    /// The table or the payload does not have the length in the header.
     #[error("block at index {first}: {part} is {found} bytes (expected {expected})")]
     Length {
-        /// First index of the block.
+        /// The index of the first entry of the block.
         first: LogIndex,
-        /// "table" or "payload".
+        /// The part with the wrong length.
         part: &'static str,
-        /// Bytes there.
+        /// The actual number of bytes.
         found: u64,
-        /// Bytes expected.
+        /// The expected number of bytes.
         expected: u64,
     },
-    /// A table row with an unknown kind or non-zero padding.
+    /// A table row has an unknown kind, or padding that is not zero.
     #[error("block entry {index}: unknown kind {kind} or non-zero padding in its table row")]
     Row {
-        /// The entry's index.
+        /// The index of the entry.
         index: LogIndex,
-        /// The kind byte.
+        /// The byte that determines the kind of the entry.
         kind: u8,
     },
-    /// The payload is not the one that was proposed.
+    /// The payload of an entry is damaged.
     #[error("block entry {id}: payload crc is {found:#010x} (expected {expected:#010x})")]
     PayloadChecksum {
         /// The entry.
         id: EntryId,
-        /// CRC of the bytes there.
+        /// The checksum of the damaged payload.
         found: u32,
-        /// CRC in the table.
+        /// The checksum in the table.
         expected: u32,
     },
 }
@@ -174,11 +179,12 @@ impl Block {
         Self(Arc::new(Parts { first, last, runs, table, payload }))
     }
 
-    /// Puts a block together from its parts, checking the block invariant (not the payload checksums).
+    /// Creates a block from its parts. Checks the invariant of this module, but not the checksums of the
+    /// payload.
     ///
     /// # Errors
-    /// Says which part breaks the invariant. The bytes are not a block: drop the connection, or treat the place on
-    /// disk as damaged.
+    /// [`BlockError`] names the invalid part. If a peer has sent the block, close the connection. If the
+    /// block comes from a disk, treat it as damaged.
     pub fn from_parts(header: BlockHeader, table: Bytes, payload: Bytes) -> Result<Self, BlockError> {
         header.check()?;
         let first = header.first;
@@ -203,55 +209,56 @@ impl Block {
         Ok(Self::new(header.runs, table, payload))
     }
 
-    /// Index of the first entry.
+    /// The index of the first entry.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
         self.0.first
     }
 
-    /// Index of the last entry (inclusive).
+    /// The index of the last entry (inclusive).
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.0.last.index
     }
 
-    /// Identity of the last entry.
+    /// The term and index of the last entry.
     #[must_use]
     pub fn last_id(&self) -> EntryId {
         self.0.last
     }
 
-    /// Number of entries, at least 1.
+    /// The number of entries, at least 1.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.0.table.len() / ROW_BYTES
     }
 
-    /// Bytes of the header, table and payload together: what the block costs on a wire or disk, near enough.
+    /// The size of header, table and payload in bytes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         BlockHeader::len_with(self.0.runs.len()) + self.0.table.len() + self.0.payload.len()
     }
 
-    /// The term runs, first to last; never empty.
+    /// The term runs in the order of the index, at least one.
     #[must_use]
     pub fn runs(&self) -> &[TermRun] {
         &self.0.runs
     }
 
-    /// The table, in the layout of the module.
+    /// The encoded table.
     #[must_use]
     pub fn table(&self) -> &Bytes {
         &self.0.table
     }
 
-    /// All payloads, one after the other.
+    /// The payloads of all entries, one after the other.
     #[must_use]
     pub fn payload(&self) -> &Bytes {
         &self.0.payload
     }
 
-    /// The header that, with [`table`](Self::table) and [`payload`](Self::payload), makes this block again.
+    /// The header. [`from_parts`](Self::from_parts) creates the same block from this header, the table and
+    /// the payload.
     #[must_use]
     pub fn header(&self) -> BlockHeader {
         BlockHeader {
@@ -262,24 +269,23 @@ impl Block {
         }
     }
 
-    /// The entries in order.
+    /// Returns the entries in the order of the index.
     #[must_use]
     pub fn entries(&self) -> Entries<'_> {
         Entries { block: self, row: 0, run: 0, offset: 0 }
     }
 
-    /// Whether any entry is a configuration.
+    /// Whether the block contains a configuration.
     pub(crate) fn holds_configuration(&self) -> bool {
         let configuration = EntryKind::Configuration as u8;
         self.0.table.chunks_exact(ROW_BYTES).any(|row| Row::read(row).kind == configuration)
     }
 
-    /// The entries `from..=through`, sharing this block's bytes.
+    /// Returns the entries `from..=through`. The new block shares the bytes of this one. The cost is
+    /// proportional to the number of entries before `through`.
     ///
     /// # Panics
-    /// If the range is empty or not inside the block.
-    ///
-    /// Costs a walk over the table rows before `through`.
+    /// Panics if the range is empty, or not inside the block.
     #[must_use]
     pub fn slice(&self, from: LogIndex, through: LogIndex) -> Self {
         let first = self.first_index();
@@ -305,15 +311,15 @@ impl Block {
         Self::new(runs, table, payload)
     }
 
-    /// The entries from `from` on; see [`slice`](Self::slice).
+    /// Returns the entries from `from` on, like [`slice`](Self::slice).
     pub(crate) fn into_tail(self, from: LogIndex) -> Self {
         if from == self.first_index() { self } else { self.slice(from, self.last_index()) }
     }
 
-    /// Checks each payload against the checksum made where the entry was proposed.
+    /// Compares the payload of each entry with its checksum, which was calculated when the entry was created.
     ///
     /// # Errors
-    /// [`BlockError::PayloadChecksum`] names the first entry that differs: the bytes rotted on the way or at rest.
+    /// [`BlockError::PayloadChecksum`] names the first damaged entry.
     pub fn verify(&self) -> Result<(), BlockError> {
         for entry in self.entries() {
             let found = crc32fast::hash(entry.payload);
@@ -325,7 +331,7 @@ impl Block {
     }
 }
 
-/// Iterator over a block's entries, in order. Made by [`Block::entries`].
+/// An iterator over the entries of a block. [`Block::entries`] creates it.
 #[derive(Clone, Debug)]
 pub struct Entries<'a> {
     block: &'a Block,
@@ -365,7 +371,7 @@ impl<'a> Iterator for Entries<'a> {
 
 impl ExactSizeIterator for Entries<'_> {}
 
-/// One decoded table row.
+/// A decoded table row.
 struct Row {
     length: u32,
     crc: u32,

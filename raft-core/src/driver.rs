@@ -1,9 +1,9 @@
-//! Carries out the effects of [`Raft`] with implementations of the traits. Production, simulation and tests use
-//! the same driver.
+//! Carries out the effects of [`Raft`], with implementations of the traits for the log, the snapshots, the
+//! network and the state machine. Production, simulation and tests use the same driver.
 //!
-//! The module `node`, or the simulator, passes events and proposals to a driver. It calls [`Driver::flush`] once
-//! for each batch, and then collects the [`Outcome`]s. Safety needs only two things from the driver: it passes
-//! writes to the log in order, and it passes on the reports of the stores unchanged.
+//! The module `node` and the simulator pass events and proposals to a driver. Both call [`Driver::flush`]
+//! once for each batch, and then collect the [`Outcome`]s. Safety needs only two things from the driver: it
+//! passes writes to the log in order, and it does not change the reports of the stores.
 //!
 //! Invariant (no-waiting): no method blocks. Long work runs in the stores, or in a [`StateJob`].
 
@@ -35,22 +35,26 @@ use applier::Applier;
 use performing::{answer, refused};
 use proposals::Proposals;
 
-/// When to take snapshots. All members should have the same policy, so that they take the same snapshots.
+/// Determines when a node takes snapshots. All members should have the same policy, so that they take the
+/// same snapshots.
 ///
-/// A snapshot is due once the entries applied since the newest one have more bytes than `every_bytes`, and more than half of that
-/// snapshot. So the cost of snapshots depends on what is written, not on the size of the state. It is due as well when the log has
-/// written twice as many bytes, because small writes take whole pages of the disk.
+/// The limit is `every_bytes`, or half the size of the newest snapshot if that is larger. A snapshot is due
+/// when the entries that were applied since the newest snapshot reach this limit. So the cost of snapshots
+/// depends on the amount of new data, not on the size of the state. A snapshot is also due when the log store
+/// has written twice as many bytes as this limit. This rule is for small writes, because each of them takes a
+/// whole page of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
-    /// Bytes of entries between two snapshots, at least.
+    /// The minimum number of bytes in the entries between two snapshots.
     pub every_bytes: usize,
-    /// Take snapshots at multiples of this index. At least 1.
+    /// The index of a snapshot's last entry is a multiple of this number, unless the snapshot was requested.
+    /// At least 1.
     pub alignment: u64,
 }
 
 impl Default for SnapshotPolicy {
     fn default() -> Self {
-        Self { every_bytes: 64 << 20, alignment: 1024 }
+        Self { every_bytes: 256 << 20, alignment: 1024 }
     }
 }
 
@@ -59,15 +63,17 @@ impl Default for SnapshotPolicy {
 pub struct Parts<L, T, S, M> {
     /// The id of this node.
     pub id: NodeId,
-    /// Consensus options.
+    /// The options of the consensus.
     pub options: Options,
-    /// When to take snapshots.
+    /// Determines when the node takes snapshots.
     pub policy: SnapshotPolicy,
-    /// The seed for random election timeouts.
+    /// A random number, which must be different at each start. Election timeouts and the ids of read requests
+    /// to the leader depend on this number. If such an id is used again after a restart, a late answer could
+    /// make a read return old data.
     pub seed: u64,
-    /// The state that the log store found when it was opened.
+    /// The contents of the log when it was opened.
     pub recovered: Recovered,
-    /// The log.
+    /// The log store, which was opened after `snapshots`.
     pub log: L,
     /// The network.
     pub transport: T,
@@ -80,7 +86,7 @@ pub struct Parts<L, T, S, M> {
 /// An input of the driver.
 #[derive(Debug)]
 pub enum Event<M: StateMachine> {
-    /// The deadline has passed, or there is more work to do.
+    /// The time of [`Driver::next_deadline`] has come.
     Tick,
     /// An event of the log store.
     Log(LogEvent),
@@ -92,7 +98,7 @@ pub enum Event<M: StateMachine> {
     StateJobDone(StateJobDone<M>),
 }
 
-/// The result of a proposal that is committed and applied.
+/// The result of a proposal whose entry is committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied<R> {
     /// The entry of the proposal.
@@ -101,7 +107,7 @@ pub struct Applied<R> {
     pub reply: R,
 }
 
-/// The result of a proposal, a read or a transfer of leadership. Each request gets exactly one.
+/// The result of a proposal, a read or a transfer of leadership. Each request gets exactly one result.
 #[derive(Debug)]
 pub enum Outcome<R> {
     /// The result of a proposal.
@@ -111,11 +117,11 @@ pub enum Outcome<R> {
         /// The reply of the state machine, or an error.
         result: Result<Applied<R>, ProposeError>,
     },
-    /// The result of a read. On success, the caller can read the state at once.
+    /// The result of a read. If the result is `Ok`, the caller can read the state immediately.
     Read {
         /// The ticket of the read.
         ticket: Ticket,
-        /// The read index, or an error. All entries through this index are applied.
+        /// The read index, or an error. All entries through the read index are applied.
         result: Result<LogIndex, ReadError>,
     },
     /// The result of a request to transfer leadership. `Ok` means that the transfer has started, see
@@ -143,10 +149,10 @@ impl<R> Outcome<R> {
 /// The maximum number of confirmed reads that wait until their index is applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
-/// The minimum time between two snapshots that repair the log.
+/// The minimum time between two snapshots that the node takes because of damaged entries.
 const HEALING_PAUSE: Duration = Duration::from_secs(10);
 
-/// The initial capacity for the proposals of a batch: the number of entries, and their bytes.
+/// The initial memory for the proposals of a batch: the number of entries, and their bytes.
 const GATHERED_ENTRIES: usize = 1 << 10;
 const GATHERED_BYTES: usize = 64 << 10;
 
@@ -171,19 +177,19 @@ pub struct Driver<L, T, S, M: StateMachine> {
     max_entry_bytes: usize,
     told_configuration: Option<Arc<Configuration>>,
     told_cluster: Option<ClusterId>,
-    /// Last entries of the newest snapshot and of the one before it.
+    /// The last entries of the newest snapshot and of the one before it.
     newest_snapshots: [LogIndex; 2],
-    /// Consensus needs no entries through this one.
+    /// The last entry that `Raft` no longer needs.
     unneeded: LogIndex,
-    /// The log store has no room for its next file.
+    /// Whether the log store has reported a full disk.
     log_is_full: bool,
-    /// The application has reported that the disk has little room.
+    /// Whether the application has reported that the disk has little room.
     is_low_on_room: bool,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
-    /// The earliest time for the next snapshot that repairs damaged entries.
+    /// Before this time, the driver takes no further snapshot because of damaged entries.
     heals_from: Time,
-    /// Whether an effect has failed at once, which is a new input for `Raft`.
+    /// Whether an effect has failed immediately. The failure is a new input for `Raft`.
     has_new_input: bool,
     halt: Option<Halt>,
 }
@@ -195,8 +201,7 @@ where
     S: SnapshotStore,
     M: StateMachine,
 {
-    /// Starts a node with the state of its stores. Loads the newest snapshot into the state machine, which may
-    /// take long.
+    /// Creates a driver and loads the newest snapshot into the state machine, which may take long.
     ///
     /// # Errors
     /// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be
@@ -262,7 +267,7 @@ where
         }
     }
 
-    /// Proposes one command, the concatenation of `parts`. Its [`Outcome`] has this `ticket`.
+    /// Proposes a command, which is the concatenation of `parts`. Its [`Outcome`] has this `ticket`.
     pub fn propose(&mut self, now: Time, ticket: Ticket, parts: &[&[u8]]) {
         let (found, limit) = (parts.iter().map(|part| part.len()).sum(), self.max_entry_bytes);
         if found > limit {
@@ -276,37 +281,38 @@ where
         }
     }
 
-    /// Requests a linearizable read. Its [`Outcome`] has this `ticket`. The caller must read the clock for `now`
-    /// after the read has arrived. With an earlier time, an expired lease could still look valid.
+    /// Requests a linearizable read. Its [`Outcome`] has this `ticket`. The caller must read the clock for
+    /// `now` after the read has arrived. With an earlier time, an expired lease could still seem valid.
     pub fn read(&mut self, now: Time, ticket: Ticket, proof: ReadProof) {
         self.raft.step(now, Input::Read { ticket, proof });
     }
 
-    /// Creates a cluster. Its [`Outcome`] has this `ticket`.
+    /// Creates a cluster with this configuration. Its [`Outcome`] has this `ticket`.
     pub fn initialize(&mut self, now: Time, ticket: Ticket, configuration: Configuration) {
         self.submit_batch(now);
         let outcome = self.raft.initialize(now, configuration);
         self.proposed(outcome, [ticket]);
     }
 
-    /// Changes the members. Its [`Outcome`] is that of a proposal for the first configuration of the change. If
-    /// that configuration is joint, the leader appends the next one itself.
+    /// Changes the members. The [`Outcome`] has this `ticket`, and refers to the first configuration of the
+    /// change. If that configuration is joint, the leader appends the next one itself.
     pub fn change_members(&mut self, now: Time, ticket: Ticket, changes: Vec<MemberChange>) {
         self.submit_batch(now);
         let outcome = self.raft.change_members(now, &changes);
         self.proposed(outcome, [ticket]);
     }
 
-    /// Transfers leadership to `to`, or to the best successor if `to` is `None`. Its [`Outcome`] has this
-    /// `ticket`.
+    /// Transfers leadership to `to`. If `to` is `None`, the leader chooses the voter with the most complete
+    /// log. The [`Outcome`] has this `ticket`.
     pub fn transfer_leadership(&mut self, now: Time, ticket: Ticket, to: Option<NodeId>) {
         self.submit_batch(now);
         let result = self.raft.transfer_leadership(now, to);
         self.outcomes.push(Outcome::Transfer { ticket, result });
     }
 
-    /// Takes a snapshot if an applied entry is damaged. The log then removes the damaged entry, and peers that
-    /// lack it get the snapshot. If the snapshot fails, another one follows after a pause.
+    /// Takes a snapshot if an applied entry is damaged in the log. The log can then remove the entry, and
+    /// peers that lack it receive the snapshot. If the snapshot fails, the driver takes another one after a
+    /// pause.
     fn heal_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
         if now >= self.heals_from && self.raft.first_hole().is_some_and(is_applied) {
@@ -315,8 +321,8 @@ where
         }
     }
 
-    /// Tells this node whether its disk has little room, for example too little for the next snapshot. A leader with little room gives
-    /// leadership to a voter that has more.
+    /// Reports whether the disk has little room, for example too little for the next snapshot. A leader with
+    /// little room transfers leadership to a voter that has more.
     pub fn set_low_on_room(&mut self, now: Time, is_low: bool) {
         self.is_low_on_room = is_low;
         self.report_room(now);
@@ -327,8 +333,8 @@ where
         self.applier.next_snapshot_bytes()
     }
 
-    /// Takes a snapshot of the applied state at the next flush. Does nothing if a snapshot is being written, or if
-    /// nothing was applied since the last one.
+    /// Takes a snapshot of the applied state at the next flush. If another snapshot is being written, the new
+    /// one follows after it. Does nothing if no entry was applied since the last snapshot.
     pub const fn trigger_snapshot(&mut self) {
         self.applier.want_snapshot();
     }
@@ -341,11 +347,13 @@ where
         }
         self.submit_batch(now);
         self.applier.grant_budget();
-        // Applied entries can make room for more entries, and a message can fail. Both are new inputs for `Raft`.
+        // `Raft` limits the number of bytes that wait to be applied. After the driver has applied entries,
+        // `Raft` can therefore return more of them. If the transport cannot send a message, this is also a
+        // new input for `Raft`.
         loop {
             let mut effects = std::mem::take(&mut self.effects);
             self.raft.drain(&mut effects);
-            // Before the effects, because a message may go to a member that the transport does not know yet.
+            // The transport must know new members before the driver sends messages to them.
             let a_member_leaves = self.introduce_members();
             for effect in effects.drain(..) {
                 self.perform(now, effect);
@@ -366,7 +374,8 @@ where
         }
     }
 
-    /// The time at which waiting proposals get an unknown outcome, on a node that no longer leads.
+    /// The time at which waiting proposals end with [`ProposeError::Unknown`], because this node no longer
+    /// leads.
     fn proposals_lapse_at(&self) -> Option<Time> {
         if self.proposals.is_empty() { None } else { self.raft.outcomes_lapse_at() }
     }
@@ -394,18 +403,18 @@ where
         }
     }
 
-    /// Moves all outcomes since the last call to `outcomes`, in the order in which they occurred.
+    /// Appends all outcomes since the last call to `outcomes`, in the order in which they occurred.
     pub fn drain_outcomes(&mut self, outcomes: &mut Vec<Outcome<M::Reply>>) {
         outcomes.append(&mut self.outcomes);
     }
 
-    /// Returns work for a background thread, if there is any. The caller runs it and passes the result to the
-    /// driver as [`Event::StateJobDone`].
+    /// Returns work for a background thread, if there is any. The caller runs this job, and passes the result
+    /// to the driver as [`Event::StateJobDone`].
     pub fn take_state_job(&mut self) -> Option<StateJob<M>> {
         self.applier.take_job()
     }
 
-    /// The time at which the caller must call [`handle`](Self::handle) with [`Event::Tick`], at the latest.
+    /// The latest time at which the caller must pass [`Event::Tick`] to [`handle`](Self::handle).
     pub fn next_deadline(&self) -> Time {
         if self.applier.has_work() {
             return Time::ZERO;
@@ -439,18 +448,18 @@ where
         &self.snapshots
     }
 
-    /// The newest error of a snapshot that could not be written. Each error is returned once.
+    /// The newest error of a snapshot that could not be written. The driver returns each error once.
     pub const fn take_snapshot_failure(&mut self) -> Option<StoreError> {
         self.snapshot_failure.take()
     }
 
-    /// The newest error of a log entry that could not be read. Each error is returned once. The other members send
-    /// the entry again.
+    /// The newest error of a log entry that could not be read. The driver returns each error once. The other
+    /// members send the entry again.
     pub const fn take_log_damage(&mut self) -> Option<StoreError> {
         self.log_damage.take()
     }
 
-    /// The reason why the node must stop. After a halt it applies, acknowledges and answers nothing.
+    /// The reason why the node must stop. A driver with such a reason applies nothing and sends nothing.
     pub const fn halt(&self) -> Option<&Halt> {
         self.halt.as_ref()
     }

@@ -1,4 +1,5 @@
-//! The errors of a start, a proposal, a read and a transfer, and the reasons for which a node stops.
+//! Defines the errors of starting a node, proposing, reading and transferring leadership, and the reasons for
+//! which a node stops.
 
 use crate::membership::configuration::{ChangeError, ConfigurationError};
 use crate::options::OptionsError;
@@ -6,57 +7,61 @@ use crate::state_machine::ApplyError;
 use crate::storage::{ReadFailure, StoreError};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 
-/// Why a node cannot start. Nothing was written.
+/// Why a node cannot start. The node has written nothing to its stores.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// The options cannot work.
+    /// The options are invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// The log and the newest snapshot do not meet: entries between them, or the log itself, are lost.
+    /// The log does not contain the last entry of the newest snapshot, and does not start directly after it.
+    /// Entries are lost, or the log and the snapshots do not belong together.
     #[error(
         "start: the newest snapshot ends at entry {snapshot}, the log holds {base} (exclusive) to {last} and has \
          {} there (expected the snapshot's last entry inside the log; are both from the same folder and moment?)",
         term_text(*.found)
     )]
     SnapshotNotInLog {
-        /// Last entry of the snapshot.
+        /// The last entry of the snapshot.
         snapshot: EntryId,
-        /// The entry before the log's first.
+        /// The entry before the first one of the log.
         base: EntryId,
-        /// The log's last entry.
+        /// The last entry of the log.
         last: EntryId,
-        /// The log's term at the snapshot's last index.
+        /// The term of the log's entry at the index where the snapshot ends. `None` if there is no such
+        /// entry.
         found: Option<Term>,
     },
-    /// The stored term is older than an entry of that very log: the node forgot its term, and its vote with it.
+    /// The stored term is earlier than the term of an entry in the same log. So the node has lost its term,
+    /// and its vote as well.
     #[error(
-        "start: the stored term is {current_term}, but entry {entry} is of a later one (expected term {} or later): the \
-         term and vote were lost, and voting again could elect two leaders; replace this node by a fresh one",
+        "start: the stored term is {current_term}, but entry {entry} has a later term (expected term {} or later): the \
+         term and vote were lost, and another vote could elect two leaders; replace this node by a new one",
         entry.term
     )]
     TermLost {
         /// The stored term.
         current_term: Term,
-        /// The latest entry.
+        /// The entry with the latest term.
         entry: EntryId,
     },
-    /// The log is damaged, and as far as it can be read there is no other voter that has what is missing.
+    /// Entries are damaged or missing, and no other node can send them. According to the readable part of the
+    /// log, this node is the only voter.
     #[error(
-        "start: the entry at index {index} is damaged, and by what can be read of the log this node is the only voter, so \
-         no other node can send it again (if voters were added later, replace this node by a new one; if not, put back this \
+        "start: the entry at index {index} is damaged. According to the readable part of the log, this node is the only voter, \
+         so no other node can send the entry again (if voters were added later, replace this node by a new one; if not, put back this \
          folder as it was when the node stopped, or create a new cluster from an export)"
     )]
     DamagedAlone {
-        /// First entry that is damaged or missing.
+        /// The first entry that is damaged or missing.
         index: LogIndex,
     },
     /// The newest snapshot cannot be loaded.
-    #[error("snapshot {last} cannot be loaded into the state machine")]
+    #[error("the state machine cannot load snapshot {last}")]
     Restore {
-        /// Last entry of the snapshot.
+        /// The last entry of the snapshot.
         last: EntryId,
-        /// What the state machine reports.
+        /// The error of the state machine.
         #[source]
         source: ApplyError,
     },
@@ -66,78 +71,86 @@ fn term_text(term: Option<Term>) -> String {
     term.map_or_else(|| "no entry".to_owned(), |term| format!("term {term}"))
 }
 
-/// Why a proposal has no reply.
+/// Why a proposal has no reply. Each variant states whether the command was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// Not applied: this node is handing its leadership over. Try again a little later, there or here.
-    #[error("propose: leadership is being handed over to node {to}")]
+    /// The proposal was not applied, because this node is transferring leadership. Retry after a short pause,
+    /// on the successor or on this node.
+    #[error("propose: the leader is transferring leadership to node {to}")]
     HandingOver {
         /// The successor.
         to: NodeId,
     },
-    /// Not applied: the members cannot be changed so, or not now.
+    /// The members have not changed, because the requested change is not possible, or not possible now.
     #[error("change of members: {0}")]
     Change(#[source] ChangeError),
-    /// Not applied: this node does not lead. Ask `leader`, or any other node while there is none.
+    /// The proposal was not applied, because this node is not the leader. Retry on `leader`. If no leader is
+    /// known, try another node.
     #[error("propose: not the leader (leader: {})", leader_text(*.leader))]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The current leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// Not applied: too much is waiting to be committed. Try again a little later.
+    /// The proposal was not applied, because too many entries wait to be committed. Retry after a short
+    /// pause.
     #[error("propose: busy ({uncommitted} bytes uncommitted, at most {limit})")]
     Busy {
-        /// Bytes of entries that wait.
+        /// The number of bytes that wait to be committed.
         uncommitted: usize,
-        /// Where new ones are turned away.
+        /// The value of [`Options::max_uncommitted_bytes`](crate::Options::max_uncommitted_bytes).
         limit: usize,
     },
-    /// Not applied, and never will be: a later leader's entry was committed in its place, or before it. Propose it again.
-    #[error("propose: not applied (entry {id} lost its place to a later leader's)")]
+    /// The proposal was not applied, and never will be, because a later leader has replaced its entry.
+    /// Propose the command again.
+    #[error("propose: not applied (a later leader has replaced entry {id})")]
     NotApplied {
-        /// Where the entry had stood.
+        /// The entry of the proposal, which is no longer in the log.
         id: EntryId,
     },
-    /// It may or may not have been applied, now or later: this node lost track of it, or hears no quorum any more.
+    /// The command may have been applied, or may be applied later. This node cannot determine the outcome,
+    /// for example because it has lost its connection to the majority.
     #[error("propose: outcome unknown")]
     Unknown,
-    /// Not applied: this node is shutting down. Ask another one.
+    /// The proposal was not applied, because this node is stopping. Retry on another node.
     #[error("propose: the node is stopping")]
     Stopped,
-    /// Not applied: the command, or the first configuration, is too long. Split or shorten it, or raise
-    /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) on every node, and the transport's bound with it.
+    /// The proposal was not applied, because the command or the first configuration is too long. Shorten it,
+    /// or divide the command into several. Alternatively, increase
+    /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) on every node, and the limit of the
+    /// transport as well.
     #[error("propose: an entry of {found} bytes (expected at most {limit})")]
     TooLarge {
-        /// Its length.
+        /// The length of the entry in bytes.
         found: usize,
-        /// The longest one allowed.
+        /// The maximum length in bytes.
         limit: usize,
     },
-    /// Not applied: there was nothing to apply.
+    /// The proposal contains no entries, so there is nothing to apply.
     #[error("propose: no entries (expected at least one)")]
     Empty,
-    /// Not applied: an entry among them is not a command. Members change by
-    /// [`Raft::change_members`](crate::Raft::change_members), which checks what a bare entry would not.
-    #[error("propose: entries that are not commands (expected EntryKind::Normal alone)")]
+    /// The proposal was not applied, because it contains an entry that is not a command. To change the
+    /// members, use [`Raft::change_members`](crate::Raft::change_members).
+    #[error("propose: entries that are not commands (expected only EntryKind::Normal)")]
     NotCommands,
-    /// Not applied: the node belongs to a cluster already.
-    #[error("initialize: the node belongs to a cluster already ({}; its log ends at entry {last})", cluster_text(*.cluster_id))]
+    /// No cluster was created, because the node already belongs to one.
+    #[error("initialize: the node already belongs to a cluster ({}; its log ends at entry {last})", cluster_text(*.cluster_id))]
     AlreadyInitialized {
-        /// The cluster.
+        /// The cluster of the node.
         cluster_id: Option<ClusterId>,
-        /// Last entry of its log.
+        /// The last entry of the node's log.
         last: EntryId,
     },
-    /// Not applied: a first configuration in which this node could not lead.
+    /// No cluster was created: the first configuration must not be joint, and must contain this node as a
+    /// voter.
     #[error(
         "initialize: the configuration {} (expected this node, {id}, among plain voters and learners)",
         if *.joint { "is a joint one" } else { "does not list this node as a voter" }
     )]
-    CannotFound {
+    InvalidFirstConfiguration {
         /// This node.
         id: NodeId,
-        /// Whether the configuration is joint; else it lacks this node.
+        /// True if the configuration is joint. False if this node is not a voter in the configuration.
         joint: bool,
     },
 }
@@ -146,60 +159,62 @@ fn cluster_text(cluster_id: Option<ClusterId>) -> String {
     cluster_id.map_or_else(|| "without an id".to_owned(), |id| id.to_string())
 }
 
-/// Why a linearizable read cannot be served here.
+/// Why this node cannot serve a linearizable read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// This node does not lead, or ceased to before a quorum confirmed the read. Ask `leader`.
+    /// This node is not the leader, or stopped being the leader before a quorum confirmed the read. Retry on
+    /// `leader`.
     #[error("read: not the leader (leader: {})", leader_text(*.leader))]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The current leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The leader did not confirm in time that it still leads. Try again.
+    /// The leader did not confirm that it still leads. Retry.
     #[error("read: no answer from the leader (node {leader}) within an election timeout")]
     Unconfirmed {
-        /// Who was asked.
+        /// The leader that this node asked.
         leader: NodeId,
     },
-    /// Too many reads wait, for a quorum or for applying. Try again a little later.
+    /// Too many reads wait for a quorum, or for entries to be applied. Retry after a short pause.
     #[error("read: busy ({waiting} reads wait)")]
     Busy {
-        /// Reads that wait.
+        /// The number of waiting reads.
         waiting: usize,
     },
-    /// This node is shutting down. Ask another one.
+    /// This node is stopping. Retry on another node.
     #[error("read: the node is stopping")]
     Stopped,
 }
 
-/// Why leadership was not handed over. Nothing has changed.
+/// Why a transfer of leadership did not start. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// This node does not lead. Ask `leader`.
+    /// This node is not the leader. Send the request to `leader`.
     #[error("transfer: not the leader (leader: {})", leader_text(*.leader))]
     NotLeader {
-        /// Who leads, as far as this node knows.
+        /// The current leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The chosen node cannot lead: it is no voter.
-    #[error("transfer: node {to} is no voter of the configuration in force")]
+    /// The chosen node cannot become the leader, because it is not a voter.
+    #[error("transfer: node {to} is not a voter")]
     NotVoter {
         /// The chosen node.
         to: NodeId,
     },
-    /// The chosen node leads already: this one.
-    #[error("transfer: this node, {id}, leads already")]
+    /// The chosen node is this one, which already leads.
+    #[error("transfer: this node, {id}, is already the leader")]
     LeadsAlready {
         /// This node.
         id: NodeId,
     },
-    /// No other voter could win now: too few were heard from lately, or their disks do not keep up.
+    /// No other voter could win an election now. Either too few voters have answered recently, or their disks
+    /// are too slow.
     #[error("transfer: no other voter can take over now")]
     NoSuccessor,
-    /// One transfer at a time.
-    #[error("transfer: leadership is being handed over to node {to} already")]
+    /// Another transfer of leadership is in progress.
+    #[error("transfer: a transfer of leadership to node {to} is already under way")]
     InProgress {
         /// The successor.
         to: NodeId,
@@ -210,65 +225,68 @@ pub(crate) fn leader_text(leader: Option<NodeId>) -> String {
     leader.map_or_else(|| "unknown".to_owned(), |id| id.to_string())
 }
 
-/// Why a node must stop: going on could contradict what it or others have promised.
+/// Why a node must stop. A node that continued could lose committed entries, or its state could differ from
+/// that of the other nodes.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Halt {
-    /// A leader contradicts a committed entry. One of the two logs is not what it was.
+    /// The log of a leader has another entry at an index where this node has committed one. One of the two
+    /// logs has lost entries or was changed.
     #[error(
-        "committed entry {committed} is contradicted by leader {leader} of term {term}: its log has term {found} there"
+        "leader {leader} of term {term} has another entry of term {found} in place of the committed entry {committed}"
     )]
     CommittedEntryContradicted {
-        /// Who says so.
+        /// The leader with the other entry.
         leader: NodeId,
-        /// Its term.
+        /// The term of that leader.
         term: Term,
-        /// The entry here.
+        /// The committed entry in the log of this node.
         committed: EntryId,
-        /// Its term there.
+        /// The term of the leader's entry at the same index.
         found: Term,
     },
-    /// An entry with a configuration that this program cannot read.
+    /// This program cannot read the configuration in an entry.
     #[error("configuration entry {id} cannot be read; run a program that is at least as new as the leader's")]
     Configuration {
-        /// The entry.
+        /// The entry that contains the configuration.
         id: EntryId,
-        /// What is wrong with it.
+        /// The reason why this program cannot read the configuration.
         #[source]
         source: ConfigurationError,
     },
-    /// A committed entry cannot be read back from this node's own log.
-    #[error("entries from index {from} on cannot be read back: {reason}")]
+    /// This node cannot read a committed entry from its own log.
+    #[error("the node cannot read its entries from index {from} on: {reason}")]
     LogUnreadable {
-        /// First entry wanted.
+        /// The first entry that the node has requested from the log store.
         from: LogIndex,
-        /// The log's answer.
+        /// The answer of the log store.
         reason: ReadFailureText,
     },
-    /// The log store failed; what is durable is no longer known.
+    /// The log store has failed. It is unknown which of the last writes are durable.
     #[error("log store failed: {0}")]
     LogFailed(#[source] StoreError),
-    /// The state machine broke its contract: replies can no longer be matched with proposals.
-    #[error("state machine gave {found} replies for a batch of {expected} entries that ends at {id}")]
+    /// The state machine has returned too few or too many replies, so the node cannot match replies with
+    /// proposals.
+    #[error("state machine returned {found} replies for a batch of {expected} entries that ends at {id}")]
     RepliesMiscounted {
-        /// Last entry of the batch.
+        /// The last entry of the batch.
         id: EntryId,
-        /// Replies there.
+        /// The number of replies.
         found: usize,
-        /// Entries in the batch.
+        /// The number of entries in the batch.
         expected: usize,
     },
-    /// The state machine cannot follow the log.
+    /// The state machine has returned an error, so its state can no longer follow the log.
     #[error("state machine failed at entry {id}: {reason}")]
     StateMachineFailed {
-        /// Last entry of the batch.
+        /// The last entry of the batch.
         id: EntryId,
-        /// What the state machine reports.
+        /// The error of the state machine.
         reason: StoreError,
     },
 }
 
-/// [`ReadFailure`] as a text.
+/// Formats a [`ReadFailure`].
 #[derive(Clone, Debug)]
 pub struct ReadFailureText(pub ReadFailure);
 

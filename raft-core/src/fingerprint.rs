@@ -1,59 +1,63 @@
-//! How a state becomes one number: a small hash that is the same on every machine and in every run, and the meaning that it
-//! gives to times and names.
+//! Hashes the state of a node, so that an exploration recognises states that it has already examined. The
+//! hash is the same on every machine and in every run.
 //!
-//! Every part of [`Raft`](crate::Raft) mixes itself in, in the file that owns it, by a pattern that names all of its fields:
-//! a new field does not compile until its author has decided whether it matters.
+//! Each part of [`Raft`](crate::Raft) adds itself to the hash. The code for a part lists all fields of the
+//! part by name. After a field is added, the code does not compile until it states whether the field belongs
+//! to the hash.
 //!
-//! Invariant (no-clock): a time counts only for what it means at this moment: past or not, fresh or not.
-//! Invariant (no-counter): ids that only this process knows (of writes, of reads of the log) count by their distance from
-//! the newest one.
+//! Invariant (no-clock): the hash contains no times. The hash contains only what a time means at the moment,
+//! for example whether a deadline has passed.
+//!
+//! Invariant (no-counter): the hash contains no ids of writes and log reads, because equal states can have
+//! different ids. The hash contains the distance of each id from the newest one.
 
 use std::time::Duration;
 
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
-/// What stands for a name. State exploration looks at a state as if its nodes had other ids: where only ids differ, nothing
-/// does.
+/// Replaces the ids of nodes and requests in the hash. Two states that differ only in these ids react in the
+/// same way to the same inputs, so an exploration gives them the same hash.
 pub(crate) trait Naming {
-    /// What stands for the node.
+    /// Returns the number that represents the node.
     fn node(&self, id: NodeId) -> u64 {
         id.get()
     }
 
-    /// What stands for the name of a follower's request for reads.
+    /// Returns the number that represents a follower's request for reads.
     fn request(&self, request: u64) -> u64 {
         request
     }
 }
 
-/// Every name stands for itself.
+/// A [`Naming`] that replaces no ids.
 pub(crate) struct AsNamed;
 
 impl Naming for AsNamed {}
 
-/// The moment that gives times their meaning.
+/// The current time and the durations that determine what other times mean.
 #[derive(Clone, Copy)]
 pub(crate) struct Moment {
     pub(crate) now: Time,
     pub(crate) election_timeout: Duration,
-    /// How long a lease lasts.
+    /// The duration of a lease.
     pub(crate) lease: Duration,
 }
 
 impl Moment {
-    /// Whether `at` has come.
+    /// Whether the time `at` has been reached.
     pub(crate) fn is_past(&self, at: Time) -> bool {
         self.now >= at
     }
 
-    /// Whether `at` is less than an election timeout ago.
+    /// Whether less than an election timeout has passed since `at`.
     pub(crate) fn is_recent(&self, at: Time) -> bool {
         self.now < at + self.election_timeout
     }
 }
 
-/// Takes in numbers, in order, and makes one of them. It protects against chance collisions, not against attacks.
+/// Hashes a sequence of numbers. The hash protects against accidental collisions, but not against deliberate
+/// ones.
 #[derive(Clone)]
 pub(crate) struct Mixer<'a> {
     lanes: [u64; 2],
@@ -65,7 +69,7 @@ impl<'a> Mixer<'a> {
         Self { lanes: [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344], naming }
     }
 
-    /// Takes in a number. Two lanes of one multiplication each, folded, with different odd factors.
+    /// Adds a number to both halves of the hash. Each half multiplies by its own odd factor.
     pub(crate) const fn add(&mut self, value: u64) {
         const FACTORS: [u64; 2] = [0x9E37_79B9_7F4A_7C15, 0xD1B5_4A32_D192_ED03];
         let [first, second] = self.lanes;
@@ -114,7 +118,7 @@ impl<'a> Mixer<'a> {
         self.option(voted_for, Self::node);
     }
 
-    /// What may be absent.
+    /// Adds a value that may be absent.
     pub(crate) fn option<T>(&mut self, value: Option<T>, mix: impl FnOnce(&mut Self, T)) {
         self.flag(value.is_some());
         if let Some(value) = value {
@@ -122,7 +126,7 @@ impl<'a> Mixer<'a> {
         }
     }
 
-    /// What has an order.
+    /// Adds values whose order matters.
     pub(crate) fn list<T>(&mut self, values: impl IntoIterator<Item = T>, mut mix: impl FnMut(&mut Self, T)) {
         let mut count = 0;
         for value in values {
@@ -132,7 +136,7 @@ impl<'a> Mixer<'a> {
         self.add(count);
     }
 
-    /// What has none, or only the one that names give it.
+    /// Adds values whose order does not matter, or depends only on the ids of nodes.
     pub(crate) fn set<T>(&mut self, values: impl IntoIterator<Item = T>, mut mix: impl FnMut(&mut Self, T)) {
         let (mut count, mut sum) = (0, 0u128);
         for value in values {
@@ -154,7 +158,7 @@ impl<'a> Mixer<'a> {
     }
 }
 
-/// The product's halves, one upon the other: every bit of the result hangs on every bit of `value`.
+/// Multiplies, and combines the two halves of the product, so that all bits of `value` influence the result.
 const fn folded(value: u64, factor: u64) -> u64 {
     let product = (value as u128) * (factor as u128);
     (product as u64) ^ ((product >> 64) as u64)

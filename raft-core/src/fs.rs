@@ -1,9 +1,11 @@
-//! The file seam: what raft-log and raft-snapshot need from a file system, so that the code that ships also runs on a
-//! simulated one that loses unsynced bytes and names (`testing::SimFs`).
+//! Defines the file system interface of raft-log and raft-snapshot. `StdFs` is the real file system.
+//! `testing::SimFs` is a simulated file system, which can lose unsynced bytes and names. The stores work on
+//! both file systems.
 //!
-//! Durability as on Linux: bytes written are durable after [`File::sync_data`]; a name created, renamed or removed is
-//! durable after [`Fs::sync_dir`] of its folder. Sync calls are `#[track_caller]`, so that a test can leave out each
-//! call site in turn and show that it is needed.
+//! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. A
+//! created, renamed or removed name is durable after [`Fs::sync_dir`] of its folder. These two methods are
+//! `#[track_caller]`, so that tests can show that each sync is necessary: a test skips the syncs of one call
+//! site, and must then find a fault.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -17,57 +19,60 @@ pub use std_fs::StdFs;
 /// A file system.
 ///
 /// # Contract
-/// Errors are the operating system's own, without the path: callers add it. On a full disk, a write that extends a file
-/// fails with [`io::ErrorKind::StorageFull`] or [`io::ErrorKind::QuotaExceeded`]. After an error of
-/// [`File::sync_data`] or [`Fs::sync_dir`] the caller must not sync again and believe it: the kernel has dropped the
-/// dirty pages. (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020)
+/// * Errors are those of the operating system, without the path. The caller adds the path.
+/// * On a full disk, a write that extends a file fails with [`io::ErrorKind::StorageFull`] or
+///   [`io::ErrorKind::QuotaExceeded`].
+/// * After an error of [`File::sync_data`] or [`Fs::sync_dir`], the caller must not rely on a later sync,
+///   even if it succeeds. The kernel may have dropped the changes that it could not write. (Rebello et al.,
+///   "Can Applications Recover from fsync Failures?", ATC 2020)
 pub trait Fs: Clone + Send + Sync + 'static {
     /// An open file.
     type File: File;
-    /// Holds a lock on a file until dropped.
+    /// A lock on a file. The lock is released when this value is dropped.
     type Lock: Send + Sync + 'static;
 
-    /// Creates a folder and its parents; fine if there.
+    /// Creates a folder and its parents. Does nothing if the folder exists.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
-    /// Names of the entries of a folder, in no particular order. Names that are not UTF-8 are left out,
-    /// because no file of this trait has one.
+    /// Returns the names in a folder, in any order. Omits names that are not UTF-8, because the users of this
+    /// trait create no such names.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
 
-    /// Creates a file that does not exist yet, for reading and writing.
+    /// Creates a new file for reading and writing.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AlreadyExists`], or the operating system's.
+    /// [`io::ErrorKind::AlreadyExists`], or another error of the operating system.
     fn create_new(&self, path: &Path) -> io::Result<Self::File>;
 
-    /// Opens an existing file for reading, and for writing if `writable`.
+    /// Opens an existing file for reading, and for writing if `writable` is true.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`], or the operating system's.
+    /// [`io::ErrorKind::NotFound`], or another error of the operating system.
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File>;
 
-    /// Renames a file, replacing what has the new name.
+    /// Renames a file. Replaces an existing file with the new name.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
-    /// Bytes that new files below `path` can have, or [`u64::MAX`] if that is not known. Another program can use them first.
+    /// Returns the number of free bytes for new files in `path`, or [`u64::MAX`] if it is unknown. Other
+    /// programs may use these bytes first.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn available(&self, path: &Path) -> io::Result<u64> {
         let _ = path;
         Ok(u64::MAX)
@@ -76,95 +81,98 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Makes the names in a folder durable.
     ///
     /// # Errors
-    /// The operating system's; see the contract.
+    /// An error of the operating system. See the contract of this trait.
     #[track_caller]
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Takes an exclusive lock on `path`, creating the file if needed; never waits.
+    /// Locks the file `path` exclusively. Creates the file if it does not exist. Does not wait for another
+    /// process.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if another process holds it, or the operating system's.
+    /// [`io::ErrorKind::WouldBlock`] if another process has the lock, or another error of the operating
+    /// system.
     fn lock(&self, path: &Path) -> io::Result<Self::Lock>;
 }
 
-/// Whether an error means that the disk, or the quota of the user, has no room.
+/// Whether the error means that the disk or the user's quota is full.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// The folder that contains `path`. `None` for the root folder.
+/// Returns the folder that contains `path`, or `None` for the root folder.
 #[must_use]
 pub fn folder_above(path: &Path) -> Option<&Path> {
     let above = path.parent()?;
     Some(if above.as_os_str().is_empty() { Path::new(".") } else { above })
 }
 
-/// The little-endian number at offset `at`, which must lie inside `bytes`.
+/// Reads a little-endian number of 32 bits at the offset `at`.
 ///
 /// # Panics
-/// If it does not.
+/// Panics if the number is not inside `bytes`.
 #[must_use]
 pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(*bytes[at..].first_chunk().expect("the caller checked the length"))
 }
 
-/// Like [`u32_at`], for 64 bits.
+/// Reads a little-endian number of 64 bits at the offset `at`.
 ///
 /// # Panics
-/// If the number does not lie inside `bytes`.
+/// Panics if the number is not inside `bytes`.
 #[must_use]
 pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(*bytes[at..].first_chunk().expect("the caller checked the length"))
 }
 
-/// An open file. Reads and writes name their offset; there is no cursor.
+/// An open file. Each read and write gets its offset as an argument.
 pub trait File: Send + Sync + 'static {
-    /// Length in bytes.
+    /// The length of the file in bytes.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the length is zero.
+    /// Whether the length of the file is zero.
     ///
     /// # Errors
-    /// As [`len`](Self::len).
+    /// The errors of [`len`](Self::len).
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 
-    /// Fills `buffer` from `offset` on.
+    /// Reads bytes from `offset` on until `buffer` is full.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] if the file ends before; else the operating system's.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short, or another error of the operating system.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Writes all of `bytes` at `offset`, growing the file if needed.
+    /// Writes all of `bytes` at `offset`. Extends the file if needed.
     ///
     /// # Errors
-    /// The operating system's; part of the bytes may have been written.
+    /// An error of the operating system. The file may then contain some of the bytes.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Cuts or extends (by zeros) the file.
+    /// Changes the length of the file. New bytes are zero.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn set_len(&self, length: u64) -> io::Result<()>;
 
-    /// Makes all bytes written so far durable, and the length.
+    /// Makes all written bytes and the length of the file durable.
     ///
     /// # Errors
-    /// The operating system's; see the contract of [`Fs`].
+    /// An error of the operating system. See the contract of [`Fs`].
     #[track_caller]
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Drops clean cached pages, so that the next read comes from the medium. Advice: doing nothing is allowed.
+    /// Removes the file's synced pages from the page cache, so that the next read comes from the disk. An
+    /// implementation may do nothing.
     ///
     /// # Errors
-    /// The operating system's.
+    /// An error of the operating system.
     fn drop_cache(&self) -> io::Result<()>;
 
-    /// The descriptor, where the file is a real one that can be mapped.
+    /// Returns the file descriptor, for memory mapping. `None` if this is not a file of the operating system.
     fn descriptor(&self) -> Option<BorrowedFd<'_>>;
 }

@@ -1,21 +1,41 @@
-//! Raft consensus as a deterministic value, a runtime-free driver around it, and an optional tokio node.
+//! Raft consensus for replicated state machines: a core without I/O, a driver, and a node on tokio.
 //!
-//! Three honest entry points, each of which needs the ones before it only:
+//! An application implements [`StateMachine`](state_machine::StateMachine) and proposes commands. All nodes
+//! apply the same commands in the same order. The cluster works as long as a majority of its voters works,
+//! and it never loses a command that it has acknowledged.
 //!
-//! 1. [`Raft`]: one node's consensus. Synchronous, `Clone`, without I/O, clock, threads or randomness of its own.
-//! 2. [`Driver`]: `Raft`'s effects carried out against four traits, [`storage::LogStore`], [`storage::SnapshotStore`],
-//!    [`transport::Transport`] and [`state_machine::StateMachine`]. The simulator and production run this same code.
-//! 3. `node` (feature): a tokio event loop around `Driver` with a cloneable handle. Propose a command, get it back
-//!    applied, in order, on every node.
+//! # Three layers
 //!
-//! # The four kinds of method on `Raft`
+//! Most applications need only the first layer, `node`. Each layer uses the layers below it.
 //!
-//! * **Getters**, such as [`Raft::status`], look.
-//! * **[`Raft::step`]** takes one [`Input`] and the time. Call it as often as there are inputs.
-//! * **[`Raft::drain`]** ends the batch and gives its [`Effect`]s. Each may be carried out the moment it is emitted, in
-//!   order; nothing has to be made durable first, because what depends on durability is held back inside until
-//!   [`Input::Durable`] reports it.
-//! * **[`Raft::next_deadline`]** says when to step with [`Input::Tick`] at the latest.
+//! | layer | what it does |
+//! |---|---|
+//! | `node` (feature) | Runs a node as a tokio task. Handles propose commands and read the state. |
+//! | [`Driver`] | Carries out the effects of `Raft`. It needs no async runtime and reads no clock. |
+//! | [`Raft`] | Implements the protocol without I/O. It takes inputs and the time, and returns effects. |
+//!
+//! `Raft` is deterministic: the same inputs always lead to the same effects. The node and the driver work
+//! with every implementation of these traits:
+//!
+//! * [`StateMachine`](state_machine::StateMachine) is the application.
+//! * [`LogStore`](storage::LogStore) is the log. The crate raft-log implements this trait.
+//! * [`SnapshotStore`](storage::SnapshotStore) contains the snapshots. The crate raft-snapshot implements
+//!   this trait.
+//! * [`Transport`](transport::Transport) is the network. The crate raft-net implements this trait.
+//!
+//! [`storage`] shows how to start a node with a log of your own. The example `replicated_counter` of the
+//! crate kv-service is a complete application.
+//!
+//! # Use `Raft` without the driver
+//!
+//! 1. Pass each event to [`Raft::step`], together with the current time. [`Raft::propose`] and similar
+//!    methods take requests, which `Raft` can refuse.
+//! 2. Call [`Raft::drain`] after each batch of inputs, and carry out the [`Effect`]s that it returns, in
+//!    order. No effect has to wait for the disk: `Raft` returns an effect that depends on a write only after
+//!    [`Input::Durable`] has reported the write.
+//! 3. Pass [`Input::Tick`] when the time of [`Raft::next_deadline`] has come.
+//!
+//! In this example, a node creates a cluster in which it is the only voter, and elects itself:
 //!
 //! ```
 //! use raft_core::configuration::{Configuration, Member, MemberRole};
@@ -24,8 +44,9 @@
 //! use raft_core::{Effect, Input, NodeId, Options, Raft, RoleName, Time};
 //!
 //! let id = NodeId::new(7).expect("not zero");
-//! let mut raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE)?;
-//! let alone = Member {
+//! let mut raft =
+//!     Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE)?;
+//! let only_member = Member {
 //!     id,
 //!     role: MemberRole::Voter,
 //!     newest_version: 1,
@@ -33,14 +54,13 @@
 //!     peer_address: String::new(),
 //!     client_address: String::new(),
 //! };
-//! let configuration = Configuration::new(1, vec![alone])?;
-//! raft.initialize(Time::ZERO, configuration)?;
+//! raft.initialize(Time::ZERO, Configuration::new(1, vec![only_member])?)?;
 //! raft.step(Time::ZERO, Input::Tick);
 //! while raft.commit_index().0 < 2 {
 //!     let mut effects = Vec::new();
 //!     raft.drain(&mut effects);
 //!     for effect in effects {
-//!         // A disk that is as fast as a thought.
+//!         // With a real log store, the write becomes durable later.
 //!         if let Effect::Write(write) = effect {
 //!             raft.step(Time::ZERO, Input::Durable(write.id));
 //!         }
@@ -50,14 +70,47 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Words
+//! # Terms in this documentation
 //!
-//! Four words are never mixed: an entry is *appended* (in memory), *durable* (a power cut here cannot undo it),
-//! *committed* (durable on a quorum: it will never be undone), *applied* (executed by the state machine). Bounds: `from`
-//! and `through` are inclusive, `end` is exclusive. `[Raft §5.4.2]` cites the extended Raft paper, `[Ongaro §6.4]` the
+//! An entry of the log passes through four states:
+//!
+//! 1. *Appended*: a node has the entry in its log in memory.
+//! 2. *Durable*: the entry survives a power failure of the node that has stored it.
+//! 3. *Committed*: enough voters have stored the entry, so no later leader can replace it.
+//! 4. *Applied*: the state machine has executed the entry.
+//!
+//! In the names of parameters and fields, `from` and `through` mean inclusive bounds, and `end` means an
+//! exclusive bound. `[Raft §5.4.2]` refers to the extended Raft paper, and `[Ongaro §6.4]` to Ongaro's
 //! dissertation.
+//!
+//! # Features
+//!
+//! All features are off by default.
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `node` | the module `node` |
+//! | `fs` | `fs::StdFs`, the real file system, for raft-log and raft-snapshot |
+//! | `serde` | serialization of ids and message headers, for transports |
+//! | `testing` | the simulator, and a test suite for each trait |
+//!
+//! # Examples of elections
+//!
+//! The tests draw these pictures from runs of [`Raft`]. Each node has a column, and time passes from top to
+//! bottom.
+//!
+//! <details><summary>Three nodes elect a leader</summary>
+#![doc = include_str!("../docs/election.svg")]
+//! </details>
+//! <details><summary>The next leader replaces an uncommitted entry</summary>
+#![doc = include_str!("../docs/lost-leader.svg")]
+//! </details>
+//! <details><summary>Figure 8 of the Raft paper: a leader commits an entry of an earlier term only together
+//! with an entry of its own term</summary>
+#![doc = include_str!("../docs/figure-8.svg")]
+//! </details>
 
-// Before the modules that use its macro.
+// The module `marks` comes first, because the other modules use its macro `mark!`.
 #[cfg(not(feature = "testing"))]
 #[macro_use]
 mod marks;
@@ -73,6 +126,7 @@ mod fingerprint;
 pub mod fs;
 pub mod lone_survivor;
 mod membership;
+pub mod metrics;
 #[cfg(feature = "node")]
 pub mod node;
 mod options;

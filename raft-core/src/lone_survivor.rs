@@ -1,16 +1,17 @@
-//! How one survivor continues alone after a majority is lost permanently.
+//! Allows one surviving member to continue alone after a majority is lost permanently.
 //!
-//! This is not part of the Raft protocol, and it can lose data. Entries that only the lost members had are gone.
-//! Entries that only the survivor has become final. [`Report`] shows both to the operator.
+//! This recovery is not part of the Raft protocol, and it can lose data. Entries that only the lost members
+//! had are gone. All entries of the survivor become committed, even those that were not committed before.
+//! [`Report`] describes both consequences to the operator.
 //!
 //! The recovery is one [`Write`] to the log of a stopped node. The write contains a configuration with the
 //! survivor as the only voter, a later term, and a new cluster id. When the survivor starts again, it elects
 //! itself and commits its whole log.
 //!
-//! Invariant (fenced): no other node has the new cluster id. If the lost members return, they can neither vote in
-//! the new cluster nor count as its members.
+//! Invariant (fenced): no other node has the new cluster id. If the lost members return, they can neither
+//! vote in the new cluster nor count as its members.
 //!
-//! Invariant (repeatable): the recovery has the same effect if it is repeated, for example after a crash.
+//! Invariant (repeatable): the recovery can be repeated, for example after a crash, with the same effect.
 
 #[cfg(test)]
 mod tests;
@@ -21,12 +22,12 @@ use crate::snapshot::SnapshotMeta;
 use crate::storage::{Recovered, VoteFloor, Write};
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, WriteId};
 
-/// The recovery of one survivor.
+/// The write that carries out a recovery, and the report about its consequences.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// The write that starts the new cluster. It must be the first write to the opened log.
+    /// The write that starts the new cluster. This write must be the first one to the opened log.
     pub write: Write,
-    /// The consequences, for the operator.
+    /// The consequences of the recovery, for the operator.
     pub report: Report,
 }
 
@@ -35,28 +36,28 @@ pub struct Recovery {
 pub struct Report {
     /// The member that continues alone.
     pub survivor: Member,
-    /// The other members, which are removed. They come from each configuration that may be the committed one. Acknowledged entries that
-    /// only they had are lost.
+    /// The other members, which the recovery removes. The list includes the members of every configuration
+    /// that could be the newest committed one. Acknowledged entries that only these members had are lost.
     pub dropped: Vec<Member>,
     /// The id of the lost cluster.
     pub old_cluster: Option<ClusterId>,
     /// The id of the new cluster.
     pub new_cluster: ClusterId,
-    /// The last entry of the newest snapshot. It is the last entry that is certainly committed, because the log
-    /// does not store which entries are.
+    /// The last entry of the newest snapshot. Only the entries through this one are certainly committed,
+    /// because the log does not store the commit index.
     pub known_committed: EntryId,
-    /// The survivor's last entry. The entries after `known_committed` become final, although some of them may not
-    /// have been committed. Clients may have received errors for those.
+    /// The survivor's last entry. The entries after `known_committed` through this one become committed. Some
+    /// of them may not have been committed before, and clients may have received errors for them.
     pub last: EntryId,
     /// The entry with the new configuration.
     pub configuration: EntryId,
-    /// The entry that removed the survivor, if there is one. If it was committed, the other members continued
-    /// without the survivor, and its data may be outdated.
+    /// The entry that removed the survivor, if there is one. If this entry was committed, the other members
+    /// continued without the survivor, and the survivor's data may be outdated.
     pub removed_by: Option<LogIndex>,
 }
 
 impl Report {
-    /// The number of entries that may or may not have been committed.
+    /// The number of entries that become committed, and may not have been committed before.
     #[must_use]
     pub const fn undecided(&self) -> u64 {
         self.last.index.since(self.known_committed.index)
@@ -73,14 +74,15 @@ pub enum RecoveryError {
         /// The node.
         id: NodeId,
     },
-    /// The node was removed, or was never a member. Its data may be outdated.
+    /// The node was removed, or was never a member, so its data may be outdated.
     #[error(
         "node {id} is no member of its cluster by what is committed, entry {index}: recover a node that is"
     )]
     NoMember {
         /// The node.
         id: NodeId,
-        /// The entry with the newest configuration that is certainly committed, or the first one in the log.
+        /// The entry that contains the configuration of the newest snapshot. If there is no snapshot, the
+        /// entry that contains the first configuration in the log.
         index: LogIndex,
     },
     /// The node is already the only voter.
@@ -97,15 +99,15 @@ pub enum RecoveryError {
     },
 }
 
-/// Returns the write with which node `id` continues alone. `recovered` and `snapshot` are the contents of its
-/// stores. `new_cluster` must be random.
+/// Returns the write with which the node `id` continues alone. `recovered` and `snapshot` describe the
+/// contents of the node's stores. `new_cluster` must be random.
 ///
-/// If several members have survived, choose the one with the latest [`last`](Report::last) entry. The others must
-/// start with empty data folders.
+/// If several members have survived, choose the one with the latest [`last`](Report::last) entry. The other
+/// survivors must start with empty data folders.
 ///
 /// # Errors
 /// [`RecoveryError`]: this node cannot continue alone.
-pub fn go_on_alone(
+pub fn recover_alone(
     id: NodeId,
     recovered: &Recovered,
     snapshot: &SnapshotMeta,
@@ -116,8 +118,8 @@ pub fn go_on_alone(
     if in_force.quorum().voters() == [id] {
         return Err(RecoveryError::Alone { id });
     }
-    // A change that removes the survivor may not have been committed. No other member is left to decide this, so
-    // the change does not count.
+    // A change that removes the survivor may not have been committed. No other member is left to decide this,
+    // so the recovery ignores the change.
     let is_member = |(_, configuration): &(_, &Configuration)| configuration.member(id).is_some();
     let listed = newest_first.iter().position(is_member);
     let oldest = newest_first.last().map_or(newest, |(index, _)| *index);
@@ -156,7 +158,8 @@ pub fn go_on_alone(
     Ok(Recovery { write, report })
 }
 
-/// All members except `id`. A member that is in several configurations is taken from the newest one.
+/// Returns all members except `id`. If several configurations contain the same member, the result describes
+/// it as in the newest of them.
 fn others<'a>(
     id: NodeId,
     newest_first: impl Iterator<Item = &'a (LogIndex, &'a Configuration)>,
@@ -170,7 +173,7 @@ fn others<'a>(
     others
 }
 
-/// The configurations and the indexes of their entries, starting with the newest one.
+/// Returns the configurations with the indexes of their entries, starting with the newest one.
 fn configurations<'a>(
     recovered: &'a Recovered,
     snapshot: &'a SnapshotMeta,
@@ -180,7 +183,7 @@ fn configurations<'a>(
     in_log.filter(|(index, _)| *index > snapshot.configuration_index).chain(in_snapshot)
 }
 
-/// The first entry that is damaged or missing.
+/// Returns the first entry that is damaged or missing.
 fn first_damaged(recovered: &Recovered) -> Option<LogIndex> {
     let after_last = recovered.last.index.next();
     recovered.damaged.first().copied().or(match recovered.floor {

@@ -1,9 +1,11 @@
-//! Marks: rare states that a batch of simulations must reach. A rule that is never put to the test is not tested.
+//! Counts how often simulations reach rare states. A simulation that never reaches a state does not test how
+//! nodes behave in it.
 //!
-//! `mark!(Name)` counts, on the present thread; without the feature `testing` it is nothing. Most marks are set by the
-//! simulated cluster, from outside; the core sets those that cannot be seen from there.
+//! `mark!(Name)` increments the counter of the state `Name` for the current thread. Without the feature
+//! `testing`, the macro does nothing. The simulated cluster counts most states. The consensus code counts
+//! only the states that the cluster cannot observe.
 
-/// Counts that this place was reached.
+/// Counts that the simulation has reached this state.
 #[cfg(feature = "testing")]
 macro_rules! mark {
     ($name:ident) => {
@@ -11,7 +13,7 @@ macro_rules! mark {
     };
 }
 
-/// Nothing.
+/// Does nothing, because the feature `testing` is off.
 #[cfg(not(feature = "testing"))]
 macro_rules! mark {
     ($name:ident) => {};
@@ -23,17 +25,17 @@ mod counters {
 
     macro_rules! marks {
         ($($name:ident: $what:literal,)*) => {
-            /// A state worth reaching.
+            /// A rare state that simulations should reach.
             #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
             pub enum Mark {
                 $(#[doc = $what] $name,)*
             }
 
             impl Mark {
-                /// All of them.
+                /// All marks.
                 pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-                /// What it stands for.
+                /// The description of the state.
                 #[must_use]
                 pub const fn what(self) -> &'static str {
                     match self {
@@ -47,81 +49,81 @@ mod counters {
     marks! {
         // Elections.
         PreVoteRefused: "a voter refuses a pre-vote",
-        VoteRefused: "a voter refuses a candidate its vote",
-        VoteForced: "a candidate campaigns because its leader asked it to",
-        TwoLeadersAlive: "two nodes take themselves for the leader, in different terms",
-        LeaderMissesQuorum: "a leader steps down within its term",
+        VoteRefused: "a voter refuses to vote for a candidate",
+        VoteForced: "a candidate campaigns because its leader ordered it to",
+        TwoLeadersAlive: "two nodes lead, in different terms",
+        LeaderMissesQuorum: "a leader steps down because it does not hear from a quorum",
         LeaderDeposed: "a leader learns of a later term",
         EarlierEntryOnMajority: "a new leader finds an entry of an earlier term on a majority, not committed [Raft Figure 8]",
-        LeaderOutsideMembers: "a node leads that has no vote itself",
+        LeaderOutsideMembers: "a node leads although it is not a voter",
         // Replication.
         ConflictReported: "a follower refuses entries that do not follow its log",
         ConflictSkipsEntries: "one refusal skips many entries",
-        ProbeSent: "a leader asks where the logs meet",
-        ManyBlocksAtOnce: "one message carries many blocks",
-        EntriesTruncated: "entries that were not committed are cut off",
-        ManyEntriesTruncated: "ten such entries or more at once",
-        ConfigurationTruncated: "a configuration that was not committed is cut off",
+        ProbeSent: "a leader searches for the last entry that a follower shares with it",
+        ManyBlocksAtOnce: "one message contains many blocks",
+        EntriesTruncated: "a follower removes entries that were not committed",
+        ManyEntriesTruncated: "a follower removes at least ten entries at once",
+        ConfigurationTruncated: "a follower removes a configuration that was not committed",
         // Snapshots.
         SnapshotOffered: "a leader offers a snapshot",
-        SnapshotRefused: "a follower turns a snapshot down",
-        SnapshotAccepted: "a follower takes a snapshot",
-        TransferBroken: "a transfer breaks after it was accepted",
-        TransferResumed: "a transfer goes on where an earlier one had stopped",
+        SnapshotRefused: "a follower refuses a snapshot",
+        SnapshotAccepted: "a follower accepts a snapshot",
+        TransferBroken: "the transfer of a snapshot ends early",
+        TransferResumed: "the transfer of a snapshot continues where an earlier one ended",
         SnapshotFailed: "the store cannot write a snapshot",
         LogResetBySnapshot: "a snapshot replaces a whole log",
-        StateRestored: "a snapshot is loaded into a state machine that runs",
+        StateRestored: "a running state machine loads a snapshot",
         // Crashes.
-        CrashBetweenEffects: "power fails in the middle of what a node does at once",
+        CrashBetweenEffects: "the power fails before a node has carried out all effects of a batch",
         CrashLosesWrites: "a crash loses writes that were not durable",
-        CrashTearsWrite: "a crash leaves the first entries of a write",
+        CrashTearsWrite: "a crash leaves only the first entries of a write",
         CrashLosesVote: "a crash loses a vote that was not durable",
         RestartsWithinTerm: "a node starts five times within one term",
         // Disks.
         DiskFailed: "a log's disk fails",
-        DiskFull: "a disk takes no more",
-        EntryRotted: "an entry rots",
-        HoleReported: "a follower tells its leader of an entry that it has lost",
-        HoleMended: "an entry that was lost is written again",
-        TailLost: "a disk loses the end of its log, and knows it",
-        TailForgotten: "a disk loses the end of its log, and not even knows what it was",
-        VoteBelowFloorRefused: "a node refuses its vote for the sake of what it has lost",
-        TailMadeGood: "a log that had lost its end has caught up with what it was",
-        FolderLost: "a node loses its folder",
-        NodeGreeted: "a fresh node learns which cluster it belongs to",
+        DiskFull: "a disk is full",
+        EntryRotted: "an entry on a disk is damaged",
+        HoleReported: "a follower reports a damaged entry to its leader",
+        HoleMended: "a follower replaces a damaged entry",
+        TailLost: "a disk loses the last entries of its log, and the store detects it",
+        TailForgotten: "a disk loses the last entries of its log, and the store cannot tell how many there were",
+        VoteBelowFloorRefused: "a node refuses its vote because the candidate may lack entries that the node has lost",
+        TailMadeGood: "a node has received the last entries of its log again",
+        FolderLost: "a node loses its data folder",
+        NodeGreeted: "a new node learns the id of its cluster",
         // Members.
         JointAppended: "a joint configuration is appended",
         VoterAdded: "a node becomes a voter",
         LearnerPromoted: "a learner becomes a voter",
         VoterDemoted: "a voter becomes a learner",
         MemberRemoved: "a member is removed",
-        LeaderRemovesItself: "a leader appends a configuration in which it has no vote",
-        ChangeRefused: "a change of members is not begun",
-        TimeoutNowSent: "a leader asks its successor to campaign",
-        HandingOverRefused: "a proposal is refused because leadership is being handed over",
+        LeaderRemovesItself: "a leader appends a configuration in which it is not a voter",
+        ChangeRefused: "a leader refuses a change of the members",
+        TimeoutNowSent: "a leader orders its successor to campaign",
+        HandingOverRefused: "a leader refuses a proposal because it is transferring leadership",
         // Clients.
-        DuplicateServed: "a command that was sent again is answered, not executed again",
-        ProposalDisplaced: "a proposal loses its place to a later leader's",
-        ProposalForgotten: "the outcome of a proposal stays unknown",
-        ProposalBusy: "a proposal is refused because too much waits",
+        DuplicateServed: "a command that was sent twice is executed once",
+        ProposalDisplaced: "a later leader replaces the entry of a proposal",
+        ProposalForgotten: "the outcome of a proposal remains unknown",
+        ProposalBusy: "a leader refuses a proposal because too many wait",
         ReadAtFollower: "a follower serves a linearizable read",
-        ReadForwardRefused: "a leader does not confirm a follower's read",
-        ReadUnconfirmed: "a follower gives up waiting for its leader's word on a read",
+        ReadForwardRefused: "a leader does not confirm a read of a follower",
+        ReadUnconfirmed: "a follower gives up waiting for the read index",
         // Clocks and pauses.
-        LeaderWakesUp: "a leader goes on after a pause, while another leads a later term",
-        BatchAfterPause: "ten inputs or more are stepped before anything leaves",
+        LeaderWakesUp: "a leader continues after a pause, while another node leads a later term",
+        BatchAfterPause: "a node handles at least ten inputs in one batch",
     }
 
     thread_local! {
         static COUNTS: [Cell<u64>; Mark::ALL.len()] = const { [const { Cell::new(0) }; Mark::ALL.len()] };
     }
 
-    /// Counts a mark on this thread.
+    /// Increments the counter of a mark on this thread.
     pub(crate) fn hit(mark: Mark) {
         COUNTS.with(|counts| counts[mark as usize].update(|count| count + 1));
     }
 
-    /// How often each mark was reached on this thread since the last call.
+    /// Returns how often this thread has reached each mark since the last call.
     #[must_use]
     pub fn take() -> Vec<(Mark, u64)> {
         COUNTS.with(|counts| Mark::ALL.iter().map(|mark| (*mark, counts[*mark as usize].take())).collect())

@@ -1,4 +1,4 @@
-//! Who the members are, whose agreement counts, and how that changes along the log.
+//! Defines the members of a cluster, their quorums, and how both change with the log.
 
 pub mod configuration;
 pub(crate) mod history;

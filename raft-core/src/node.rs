@@ -1,17 +1,23 @@
-//! Runs a node as a tokio task. An application proposes commands, and every node applies them in the same order.
+//! Runs a node as a tokio task. An application proposes commands, and every node applies them in the same
+//! order.
 //!
-//! The task owns the [`Driver`], and [`NodeHandle`] sends requests to it. In each turn the task handles everything
-//! that has arrived, and then flushes once. Batches therefore grow with the load. The task never waits for a disk
-//! or a peer.
+//! 1. [`channels`] creates the channels between the node, its stores and its transport.
+//! 2. The application opens the stores and the transport with the [`Sinks`]. The module
+//!    [`storage`](crate::storage) contains an example.
+//! 3. [`start`] returns a [`NodeHandle`], which proposes commands and reads the state, and a task that ends
+//!    with the node.
+//! 4. To create a cluster, the application calls [`NodeHandle::initialize`] on exactly one node, with the list
+//!    of all members. The other nodes receive this list from the leader. Until then, all nodes wait.
 //!
-//! ```text
-//! channels() ─► sinks for the stores and the transport, which are opened with them
-//!            └► events ─► start(parts, events) ─► NodeHandle, and a task that ends with the node
-//! ```
+//! The task owns the [`Driver`], and the handles send requests to it. In each turn the task handles
+//! everything that has arrived, and then flushes once. So the batches become larger when the load increases.
+//! The task never waits for a disk or a peer.
 
 mod clock;
 mod event_loop;
 mod handle;
+mod metrics;
+mod submitted;
 
 use std::sync::Arc;
 
@@ -20,6 +26,8 @@ use tokio::task::JoinHandle;
 
 pub use clock::Clock;
 pub use handle::{Command, Consistency, HandOverError, NodeHandle, NodeStatus, Observation};
+pub use metrics::Metrics;
+pub use submitted::Submitted;
 
 use crate::driver::{Driver, Parts};
 use crate::error::{Halt, StartError};
@@ -28,24 +36,23 @@ use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
 use crate::transport::{Transport, TransportEvent};
 use event_loop::EventLoop;
 
-/// The maximum number of waiting network events. If the queue is full, the tasks that read from the connections
-/// wait.
+/// The maximum number of waiting network events. If the queue is full, the transport waits.
 const TRANSPORT_QUEUE: usize = 1024;
 /// The maximum number of waiting requests. If the queue is full, the callers wait.
 const REQUEST_QUEUE: usize = 4096;
 
-/// The channels to which the stores and the transport send their events.
+/// The senders for the events of the stores and the transport.
 #[derive(Clone)]
 pub struct Sinks {
-    /// For events of the log store.
+    /// The sender for events of the log store.
     pub log: Sink<LogEvent>,
-    /// For events of the snapshot store.
+    /// The sender for events of the snapshot store.
     pub snapshots: Sink<SnapshotEvent>,
-    /// For events of the transport.
+    /// The sender for events of the transport.
     pub transport: mpsc::Sender<TransportEvent>,
 }
 
-/// The receiving ends of the channels, for [`start`].
+/// The receivers for the events of the stores and the transport. The function [`start`] needs them.
 #[derive(Debug)]
 pub struct Events {
     log: mpsc::UnboundedReceiver<LogEvent>,
@@ -53,16 +60,16 @@ pub struct Events {
     transport: mpsc::Receiver<TransportEvent>,
 }
 
-/// Creates the channels from the stores and the transport to the node.
+/// Creates the channels through which the stores and the transport send events to the node.
 ///
-/// The channels of the stores need no limit. A store sends at most one event for each write, read and snapshot,
-/// and the consensus limits their number.
+/// The channels of the stores have no limit and need none. A store sends at most one event for each write,
+/// read and snapshot, and `Raft` limits their number.
 #[must_use]
 pub fn channels() -> (Sinks, Events) {
     let (log_sender, log) = mpsc::unbounded_channel();
     let (snapshot_sender, snapshots) = mpsc::unbounded_channel();
     let (transport_sender, transport) = mpsc::channel(TRANSPORT_QUEUE);
-    // A send fails only when the node has stopped. Then the event is not needed.
+    // A send fails only if the node has stopped. A stopped node does not need the event.
     let sinks = Sinks {
         log: Arc::new(move |event| drop(log_sender.send(event))),
         snapshots: Arc::new(move |event| drop(snapshot_sender.send(event))),
@@ -71,17 +78,19 @@ pub fn channels() -> (Sinks, Events) {
     (sinks, Events { log, snapshots, transport })
 }
 
-/// The task of a node. It returns an error if the node had to stop, and `Ok` after [`NodeHandle::shutdown`].
+/// The task of a node. The task returns an error if the node had to stop, and `Ok` after
+/// [`NodeHandle::shutdown`].
 pub type NodeTask = JoinHandle<Result<(), Halt>>;
 
 /// Starts a node on the current tokio runtime. First loads the newest snapshot into the state machine, on the
-/// thread of the caller, which may take long.
+/// caller's thread. Loading may take long.
 ///
 /// # Errors
-/// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be loaded.
+/// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be
+/// loaded.
 ///
 /// # Panics
-/// If the caller is not in a tokio runtime.
+/// Panics if the caller is not in a tokio runtime.
 pub fn start<L, T, S, M>(
     parts: Parts<L, T, S, M>,
     events: Events,
@@ -94,8 +103,6 @@ where
 {
     let clock = Clock::new();
     let driver = Driver::new(clock.now(), parts)?;
-    let (sender, requests) = mpsc::channel(REQUEST_QUEUE);
-    let (event_loop, observed, applied) = EventLoop::new(driver, clock, requests, events);
-    let task = tokio::spawn(event_loop.run());
-    Ok((NodeHandle::new(sender, observed, applied), task))
+    let (event_loop, handle) = EventLoop::new(driver, clock, mpsc::channel(REQUEST_QUEUE), events);
+    Ok((handle, tokio::spawn(event_loop.run())))
 }

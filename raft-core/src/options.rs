@@ -1,54 +1,66 @@
-//! The options of a node. All members should have the same election timeout.
+//! Defines the options of a node. All members should have the same election timeout.
 
 use std::time::Duration;
 
-/// The options of a node. [`Options::default`] suits a local network.
+/// The options of a node. The defaults are suitable for a local network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// A node that has heard from no leader for this long, or up to twice as long at random, campaigns. A node that has heard from a
-    /// leader within this time votes for no other node. `[Ongaro §4.2.3]` Without leases, neither waits when the transport reports that
-    /// the leader's process is gone.
+    /// A node campaigns if it receives no message from a leader for a random time of one to two election
+    /// timeouts. After a message from a leader, a node votes for no other candidate for one election timeout.
+    /// `[Ongaro §4.2.3]` If leases are off, and the transport reports that the leader's process has ended,
+    /// nodes campaign and vote without waiting for these timeouts.
     ///
     /// Members can have different values, except while leases are on: see [`Lease`].
     pub election_timeout: Duration,
-    /// The longest time between two messages of a leader. At most half of `election_timeout`.
+    /// The time between two heartbeats of a leader, which is at most half of `election_timeout`.
     pub heartbeat_interval: Duration,
-    /// Lets a leader serve reads by its lease, without asking the other voters. `None` (the default): it always asks.
+    /// Allows a leader to serve reads without a quorum round while it has a lease. `None` (the default) means
+    /// that each read needs a quorum round.
     pub lease: Option<Lease>,
-    /// An AppendEntries carries blocks of up to about this many encoded bytes, and at least one block.
+    /// The approximate maximum of encoded bytes in an AppendEntries message. A message with entries contains
+    /// at least one block, even if this block exceeds the maximum.
     pub max_message_bytes: usize,
-    /// The longest command or configuration, in bytes (inclusive). The transport must carry messages of
-    /// `max_message_bytes + max_entry_bytes`.
+    /// The maximum length of a command or configuration in bytes (inclusive). The transport must support
+    /// messages of `max_message_bytes + max_entry_bytes` bytes.
     pub max_entry_bytes: usize,
-    /// The most AppendEntries that wait for the answer of one peer.
+    /// The maximum number of AppendEntries messages that wait for the answer of one peer.
     pub max_inflight_messages: usize,
-    /// The most bytes of AppendEntries that wait for the answer of one peer. One message is always allowed.
+    /// The leader sends no further AppendEntries message to a peer while the peer has not answered messages
+    /// with this many bytes in total.
     pub max_inflight_bytes: usize,
-    /// A leader refuses proposals while its uncommitted entries have more bytes than this. One batch is always allowed.
+    /// The maximum number of bytes in a leader's uncommitted entries. The leader refuses proposals above this
+    /// limit. If all entries are committed, it accepts one batch of any size.
     pub max_uncommitted_bytes: usize,
-    /// Bytes of recent entries that stay in memory for slow peers. Entries that are not durable always stay.
+    /// The number of bytes of recent entries that stay in memory, for slow peers. Entries that are not
+    /// durable yet always stay in memory.
     pub cache_bytes: usize,
-    /// About the most bytes of entries that wait for the state machine.
+    /// The approximate maximum number of bytes in committed entries that wait for the state machine.
     pub max_applying_bytes: usize,
-    /// Entries before the newest snapshot that stay in the log. A peer that needs no earlier entry needs no snapshot.
+    /// The number of entries that the log keeps although the newest snapshot already covers them. These are
+    /// the last entries before the end of the snapshot. A peer that lacks only these entries needs no
+    /// snapshot.
     pub retained_entries: u64,
-    /// A leader's log keeps what a reachable peer still lacks, up to this many bytes of entries, so that a peer which has received a
-    /// snapshot can continue from the log. With 0, such a peer may need one snapshot after the other.
+    /// A leader's log keeps the entries that a reachable peer lacks, if they have at most this many bytes. A
+    /// peer that has installed a snapshot can then continue from the log. With 0, the log may already have
+    /// removed the entries after the snapshot, and the peer then needs another snapshot.
     pub max_lag_bytes: u64,
 }
 
-/// Lease reads are linearizable only if all clocks run at nearly the same rate, and if all members have the same
-/// [`Options::election_timeout`]. To change that timeout, first turn leases off on all members. Otherwise a member with a shorter
-/// timeout can elect another leader while the first one still relies on its lease, and reads return old data.
+/// The conditions under which a leader can serve reads by a lease.
+///
+/// Lease reads are linearizable only if all clocks run at nearly the same rate, and if all members have the
+/// same [`Options::election_timeout`]. Members with a shorter timeout can elect another leader while the
+/// previous leader still relies on its lease. Reads at the previous leader then return old data. To change
+/// the timeout, first turn off leases on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// How much faster a member's clock may run than another member's, in thousandths; below 1000. With clocks that drift more, or jump,
-    /// lease reads can return old data. Nothing else depends on clocks.
+    /// The maximum difference between the rates of two members' clocks, in thousandths; below 1000. If clocks
+    /// drift more, or jump, lease reads can return old data. No other guarantee depends on clocks.
     pub max_drift_permille: u32,
 }
 
 impl Lease {
-    /// How long a lease lasts from the moment when the leader sent a message that a quorum has answered.
+    /// The duration of a lease. The lease starts when the leader sends a message that a quorum then answers.
     pub(crate) fn lasts(self, election_timeout: Duration) -> Duration {
         election_timeout * 1000u32.saturating_sub(self.max_drift_permille) / 1000
     }
@@ -77,24 +89,24 @@ impl Default for Options {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OptionsError {
-    /// A limit of zero.
+    /// A limit is 0, but must be at least 1.
     #[error("option {option} is 0 (expected at least 1)")]
     Zero {
-        /// The option.
+        /// The name of the option.
         option: &'static str,
     },
-    /// A lease that never begins.
+    /// The permitted clock drift is so large that no lease would ever be valid.
     #[error("option lease: a drift of {found} thousandths (expected below 1000)")]
     Lease {
-        /// `max_drift_permille`.
+        /// The value of `max_drift_permille`.
         found: u32,
     },
-    /// Followers would campaign against a healthy leader.
+    /// The heartbeat interval is zero, or so long that followers would campaign although the leader works.
     #[error("heartbeat_interval is {heartbeat:?} (expected at most half of election_timeout, {election:?})")]
     Heartbeat {
-        /// `heartbeat_interval`.
+        /// The value of `heartbeat_interval`.
         heartbeat: Duration,
-        /// `election_timeout`.
+        /// The value of `election_timeout`.
         election: Duration,
     },
 }
@@ -103,7 +115,7 @@ impl Options {
     /// Checks the options.
     ///
     /// # Errors
-    /// [`OptionsError`] names the option to change.
+    /// [`OptionsError`] names the invalid option.
     pub fn validate(&self) -> Result<(), OptionsError> {
         let limits = [
             ("max_message_bytes", self.max_message_bytes),

@@ -1,7 +1,9 @@
-//! One node's consensus as a value: synchronous, deterministic, without I/O, clock or threads.
+//! `Raft` implements the consensus of one node: it takes inputs and the time, and returns effects. `Raft` is
+//! deterministic, and uses no I/O, no clock and no threads.
 //!
-//! [`Raft`] is a [`Server`], whose state all roles share, and a [`Role`] with the data that only this role needs. The rules
-//! of a role are methods of its data, so that a call in the wrong role does not compile.
+//! [`Raft`] consists of a [`Server`] and a [`Role`]. The server holds the state that all roles share. The
+//! role holds the state that only this role needs. The rules of a role are methods of its state, so a call in
+//! the wrong role does not compile.
 
 pub(crate) mod effect;
 pub(crate) mod election;
@@ -37,16 +39,17 @@ use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteI
 use role::Role;
 use server::Server;
 
-/// One node's consensus.
+/// The consensus state of one node, and the rules that change it.
 ///
-/// * [`step`](Self::step) takes one [`Input`]. Call it as often as there are inputs.
-/// * [`propose`](Self::propose), [`change_members`](Self::change_members), [`initialize`](Self::initialize) and
-///   [`transfer_leadership`](Self::transfer_leadership) are inputs that can be refused.
-/// * [`drain`](Self::drain) ends the batch and returns its [`Effect`]s.
-/// * [`next_deadline`](Self::next_deadline) is the latest moment for the next [`Input::Tick`].
-/// * All other methods only look.
+/// * [`step`](Self::step) processes one [`Input`].
+/// * [`propose`](Self::propose), [`change_members`](Self::change_members), [`initialize`](Self::initialize)
+///   and [`transfer_leadership`](Self::transfer_leadership) are requests that the node can refuse.
+/// * [`drain`](Self::drain) ends a batch of inputs and requests, and returns its [`Effect`]s.
+/// * [`next_deadline`](Self::next_deadline) is the latest time for the next [`Input::Tick`].
+/// * All other methods only read the state.
 ///
-/// The time that these methods take must not run backwards. An earlier reading counts as the latest one.
+/// The caller reads `now` from one monotonic clock. If `now` is earlier than in the previous call, the node
+/// uses the previous time instead.
 #[derive(Clone, Debug)]
 pub struct Raft {
     server: Server,
@@ -54,7 +57,7 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// Takes one event.
+    /// Processes one input. Does nothing if the node has halted.
     pub fn step(&mut self, now: Time, input: Input) {
         if !self.advance_to(now) {
             return;
@@ -99,14 +102,14 @@ impl Raft {
         }
     }
 
-    /// Returns false if this node has halted.
+    /// Sets the current time. Returns false if the node has halted.
     fn advance_to(&mut self, now: Time) -> bool {
         self.server.now = self.server.now.max(now);
         !self.server.halted
     }
 
-    /// Appends commands to the leader's log, if it accepts them. They are not committed yet. Returns the identity of the first
-    /// entry; the others follow it.
+    /// Appends commands to the log of the leader, but does not wait until they are committed. Returns the id
+    /// of the first entry. The other entries have the same term and the next indexes.
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was appended.
@@ -123,8 +126,9 @@ impl Raft {
         }
     }
 
-    /// Appends the first configuration of a change to the leader's log and returns its identity. If the change needs a joint
-    /// configuration, the leader appends the next one by itself.
+    /// Appends the first configuration of a membership change to the log of the leader, and returns the id of
+    /// its entry. If this configuration is joint, the leader itself appends the next one after the joint one
+    /// is committed.
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was appended.
@@ -135,11 +139,13 @@ impl Raft {
         }
     }
 
-    /// Begins to hand leadership over to `to`, or to the voter that lacks the least. Returns the successor. Leadership changes when
-    /// the successor wins its election. If that does not happen within an election timeout, this node leads on.
+    /// Starts a transfer of leadership to `to`, and returns the successor. If `to` is `None`, the leader
+    /// chooses the voter with the highest match index among those that can win an election. Leadership
+    /// changes when the successor wins its election. If the successor does not win within an election
+    /// timeout, the leader gives up the transfer and continues to lead.
     ///
     /// # Errors
-    /// [`TransferError`]: leadership stays where it is.
+    /// [`TransferError`]: this call has not started a transfer.
     pub fn transfer_leadership(&mut self, now: Time, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         match (self.advance_to(now), &mut self.role) {
             (true, Role::Leader(leader)) => leader.begin_transfer(&mut self.server, to),
@@ -147,8 +153,8 @@ impl Raft {
         }
     }
 
-    /// Ends a batch of steps and moves the effects to `effects`, in order. Messages, acknowledgements and writes of the whole batch
-    /// leave together.
+    /// Ends a batch, and appends its effects to `effects` in order. All entries of a batch go to the disk in
+    /// one write.
     pub fn drain(&mut self, effects: &mut Vec<Effect>) {
         if !self.server.halted {
             self.settle();
@@ -182,13 +188,13 @@ impl Raft {
         server.cache.evict(server.options.cache_bytes, server.writes.durable_last());
     }
 
-    /// The latest moment to step with [`Input::Tick`].
+    /// The latest time for the next [`Input::Tick`]. The caller can also send a tick earlier.
     #[must_use]
     pub fn next_deadline(&self) -> Time {
-        let campaign_at = self.server.election_timer.rings_at();
+        let campaign_at = self.server.election_timer.expires_at();
         match &self.role {
-            // Reads that waited for the end of a read round begin the next one in the next turn, together with those
-            // that arrive until then.
+            // Some reads wait for a new read round. The leader begins this round at the end of the next
+            // batch, so the next batch is due now.
             Role::Leader(leader) if leader.reads.wants_round() => self.server.now,
             Role::Leader(leader) => {
                 leader.announce_at.map_or(leader.heartbeat_at, |at| at.min(leader.heartbeat_at))
@@ -209,7 +215,8 @@ impl Raft {
             Role::Leader(leader) => {
                 if !leader.tick(&mut self.server) {
                     self.become_follower(self.server.hard_state.current_term, None);
-                    // This node may be cut off for hours.
+                    // Without a quorum, this node may not learn for hours which proposals are committed. The
+                    // outcomes of its proposals therefore become unknown at once.
                     self.server.outcomes_lapse_at = Some(self.server.now);
                 }
                 return;
@@ -228,7 +235,8 @@ impl Raft {
 
     fn on_message(&mut self, from: NodeId, message: Message) {
         let term = message.term();
-        // A node that belongs to no cluster takes part in none. No message of another node comes from this one.
+        // A node that belongs to no cluster ignores all messages. Every node ignores messages that name the
+        // node itself as their sender.
         if self.server.hard_state.cluster_id.is_none() || from == self.server.id || !self.believes(term) {
             return;
         }
@@ -243,8 +251,8 @@ impl Raft {
             | Message::HeartbeatResponse(_)
             | Message::ReadIndex(_)
             | Message::ReadIndexResponse(_) => {
-                // `[Raft §5.1]`: "If one server's current term is smaller than the other's, then it updates its current term to the
-                // larger value."
+                // `[Raft §5.1]`: "if one server's current term is smaller than the other's, then it updates
+                // its current term to the larger value".
                 if term > self.server.hard_state.current_term {
                     self.become_follower(term, None);
                 }
@@ -253,7 +261,8 @@ impl Raft {
         }
     }
 
-    /// Takes an answer, or a follower's request for reads. An answer of an earlier term tells nothing about the current one.
+    /// Handles a response, or a follower's request for a read index. Ignores responses of earlier terms: they
+    /// refer to the log and the read rounds of an earlier leader.
     fn on_answer(&mut self, from: NodeId, message: Message) {
         let Self { server, role } = self;
         let is_current = message.term() == server.hard_state.current_term;
@@ -272,7 +281,8 @@ impl Raft {
         }
     }
 
-    /// Whether an honest node can be in `term` by now: see [`Term::LIMIT`] and [`Term::MAX_LEAP`].
+    /// Whether a correct node can have reached `term`, see [`Term::LIMIT`] and [`Term::MAX_LEAP`]. The node
+    /// ignores messages whose term no correct node can have reached.
     fn believes(&self, term: Term) -> bool {
         let current = self.server.hard_state.current_term;
         let is_blank = current == Term(0);
@@ -303,57 +313,58 @@ impl Raft {
         self.server.publish_when_durable();
     }
 
-    /// This node's id.
+    /// The id of this node.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         self.server.id
     }
 
-    /// Term, vote and cluster in memory; the disk follows.
+    /// The term, vote and cluster in memory, which may not be durable yet.
     #[must_use]
     pub const fn hard_state(&self) -> HardState {
         self.server.hard_state
     }
 
-    /// Highest entry known to be committed.
+    /// The highest index that is known to be committed.
     #[must_use]
     pub const fn commit_index(&self) -> LogIndex {
         self.server.commit_index
     }
 
-    /// Last entry of the log in memory; the disk follows.
+    /// The last entry of the log in memory, which may not be durable yet.
     #[must_use]
     pub fn last_entry(&self) -> EntryId {
         self.server.terms.last()
     }
 
-    /// The term of the entry at `index`, while the log holds it.
+    /// The term of the entry at `index`. `None` if the log does not contain this entry.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.server.terms.term_at(index)
     }
 
-    /// The configuration in force: the newest one in the log, committed or not.
+    /// The configuration in force: the newest one in the log, committed or not. `[Raft §6]`
     #[must_use]
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
         self.server.configuration()
     }
 
-    /// The entry that set the configuration in force, or 0 without one. The configuration is committed once the commit index is
-    /// there.
+    /// The index of the entry that set the configuration in force, or 0 if there is none. The configuration
+    /// is committed when the commit index has reached this index.
     #[must_use]
     pub fn configuration_index(&self) -> LogIndex {
         self.server.configurations.latest_index()
     }
 
-    /// The nodes to keep connections to: the members of the configuration in force, and until it is committed those that it
-    /// removes.
+    /// The configuration that lists all nodes to connect to. Until the configuration in force is committed,
+    /// the list includes the members that this configuration removes.
     #[must_use]
     pub fn configuration_to_reach(&self) -> Option<&Arc<Configuration>> {
         self.server.configurations.to_reach(self.server.commit_index)
     }
 
-    /// Describes a snapshot of the state after `applied`, which must not lie before the newest snapshot.
+    /// Describes a snapshot of the state after `applied`. `applied` must not be before the last entry of the
+    /// newest snapshot.
     #[must_use]
     pub fn snapshot_meta(&self, applied: EntryId) -> SnapshotMeta {
         let (configuration_index, configuration) = self.server.configurations.at(applied.index);
@@ -366,23 +377,24 @@ impl Raft {
         &self.server.snapshot
     }
 
-    /// The first entry that is damaged, or missing at the end of the log.
+    /// The first entry that is damaged, or may be missing at the end of the log.
     pub(crate) fn first_hole(&self) -> Option<LogIndex> {
         self.server.first_hole()
     }
 
-    /// Whether the next batch of effects would apply more.
+    /// Whether more entries are ready to be applied. Returns false while the node reads entries from the log.
     pub(crate) fn has_more_to_apply(&self) -> bool {
         self.server.has_more_to_apply()
     }
 
-    /// What a restart would find at least, if the power failed now: hard state and last entry.
+    /// The durable hard state, and the last entry through which the log is the same on the disk and in
+    /// memory. Both survive a power failure.
     #[must_use]
     pub const fn durable(&self) -> (HardState, LogIndex) {
         (self.server.writes.durable_hard_state(), self.server.writes.durable_last())
     }
 
-    /// Whether an [`Effect::Halt`] was emitted. Further inputs change nothing.
+    /// Whether the node has halted, see [`Effect::Halt`]. A halted node ignores all inputs.
     #[must_use]
     pub const fn is_halted(&self) -> bool {
         self.server.halted

@@ -1,17 +1,18 @@
-//! The jitter of election timeouts: a seeded generator, so that a run can be replayed.
+//! A seeded random number generator, for election timeouts and request ids. Generators with the same seed
+//! return the same numbers, so that a simulation can be repeated.
 
-/// SplitMix64: 64 bits of state, one multiply-xor round a draw. Not for secrets.
+/// The SplitMix64 generator. The output of this generator is predictable, so do not use it for secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// A generator whose whole sequence is determined by `seed`.
+    /// Creates a generator. `seed` determines all of its output.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub const fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -20,8 +21,8 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number in `0..bound`, near enough to uniform for jitter (bias below 2⁻³² for bounds below 2³²).
-    /// Zero when `bound` is zero.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0. The distribution is almost uniform: for
+    /// bounds below 2³², the bias is below 2⁻³².
     pub const fn below(&mut self, bound: u64) -> u64 {
         ((self.next_u64() as u128 * bound as u128) >> 64) as u64
     }

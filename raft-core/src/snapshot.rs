@@ -1,7 +1,8 @@
-//! Snapshots: what they describe, and how their files move between nodes.
+//! Defines snapshots, and the interfaces through which their files move between nodes.
 //!
-//! A leader offers a file, and the follower answers which chunks it has already. The transport then moves the others from a
-//! [`ChunkSource`] to a [`ChunkSink`]. The snapshot store provides both, and verifies the file.
+//! A leader offers a file, and the follower answers which chunks it already has. The transport then copies
+//! the other chunks from a [`ChunkSource`] to a [`ChunkSink`]. The snapshot store provides both, and verifies
+//! the file.
 
 use std::io;
 use std::sync::Arc;
@@ -11,54 +12,58 @@ use bytes::Bytes;
 use crate::membership::configuration::Configuration;
 use crate::types::{EntryId, LogIndex, Term};
 
-/// Describes a snapshot: the state after `last` was applied, and the configuration in force there.
+/// Describes a snapshot, which contains the state after `last` was applied, and the configuration at that
+/// entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// Last entry that the snapshot includes.
+    /// The last entry that the snapshot includes.
     pub last: EntryId,
-    /// Index of the entry that set `configuration`; 0 with none.
+    /// The index of the entry that set `configuration`, or 0 if there is none.
     pub configuration_index: LogIndex,
-    /// The newest configuration at or before `last`; `None` only "before the log" of a node that has none.
+    /// The newest configuration at or before `last`. It is `None` only in [`SnapshotMeta::NONE`].
     pub configuration: Option<Arc<Configuration>>,
 }
 
 impl SnapshotMeta {
-    /// Stands for no snapshot.
+    /// Means that there is no snapshot.
     pub const NONE: Self =
         Self { last: EntryId::ZERO, configuration_index: LogIndex::ZERO, configuration: None };
 
-    /// Whether a leader of `term` can have such a snapshot: none of its entries is of a later term, and its configuration is
-    /// there and in the log before its end. One that breaks this would leave a node that cannot start again.
+    /// Whether a leader of `term` can have this snapshot. The snapshot must not contain entries of a later
+    /// term. The snapshot must also have a configuration, whose entry is not after the last entry of the
+    /// snapshot. A node that installed an invalid snapshot could not start again.
     pub(crate) fn is_sound(&self, term: Term) -> bool {
         self.last.term <= term && self.configuration.is_some() && self.configuration_index <= self.last.index
     }
 }
 
-/// Identifies one transfer of a snapshot within this process.
+/// The id of a transfer of a snapshot, which is unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransferId(pub u64);
 
-/// A snapshot file as it is offered to a peer.
+/// Describes a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// What it stands for.
+    /// The contents of the snapshot.
     pub meta: SnapshotMeta,
-    /// Bytes of the whole file.
+    /// The length of the file in bytes.
     pub length: u64,
-    /// Bytes of each chunk but the last, which holds the rest. Never 0.
+    /// The length of a chunk in bytes, which is not 0. The last chunk can be shorter.
     pub chunk_bytes: u32,
-    /// BLAKE3 over the whole file: its identity. The same index gives the same bytes on every node.
+    /// The BLAKE3 hash of the whole file, which identifies the file. Snapshots of the same entry are
+    /// identical on all nodes.
     pub digest: [u8; 32],
 }
 
 impl SnapshotInfo {
-    /// Number of chunks.
+    /// The number of chunks.
     #[must_use]
     pub const fn chunk_count(&self) -> u64 {
         self.length.div_ceil(self.chunk_bytes as u64)
     }
 
-    /// Offset and length in bytes of chunk `number`; `None` past the last.
+    /// Returns the offset and the length of chunk `number` in bytes. The first chunk has number 0. Returns
+    /// `None` if there is no such chunk.
     #[must_use]
     pub fn chunk_range(&self, number: u64) -> Option<(u64, usize)> {
         if number >= self.chunk_count() {
@@ -70,16 +75,17 @@ impl SnapshotInfo {
     }
 }
 
-/// A leader offers its newest snapshot. `[Raft Figure 13]`
+/// A leader's offer to send its newest snapshot. `[Raft Figure 13]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     /// The leader's term.
     pub term: Term,
-    /// The file.
+    /// The offered file.
     pub info: SnapshotInfo,
 }
 
-/// Which chunks the receiver has already, so that a transfer resumes where it stopped.
+/// The chunks that a receiver already has. A transfer sends only the missing chunks, so it continues where an
+/// earlier transfer stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ChunkSet {
@@ -87,7 +93,7 @@ pub struct ChunkSet {
 }
 
 impl ChunkSet {
-    /// Whether chunk `number` is in the set.
+    /// Whether the set contains chunk `number`.
     #[must_use]
     pub fn contains(&self, number: u64) -> bool {
         let byte = usize::try_from(number / 8).ok().and_then(|at| self.bits.get(at));
@@ -97,7 +103,8 @@ impl ChunkSet {
     /// Adds chunk `number`.
     ///
     /// # Panics
-    /// If `number / 8` does not fit the address space; chunk numbers come from a checked [`SnapshotInfo`].
+    /// Panics if `number / 8` does not fit in a `usize`. This cannot happen with the chunk numbers of a
+    /// [`SnapshotInfo`].
     pub fn insert(&mut self, number: u64) {
         let at = usize::try_from(number / 8).expect("chunk numbers fit the address space");
         if at >= self.bits.len() {
@@ -107,45 +114,54 @@ impl ChunkSet {
     }
 }
 
-/// Reads a snapshot file chunk by chunk. Synchronous: called on a background thread, opened at the first call.
+/// Reads the chunks of a snapshot file. The source opens the file at the first call. Its methods run on a
+/// background thread and may wait for the disk.
 pub trait ChunkSource: Send {
-    /// The bytes of chunk `number`, as long as [`SnapshotInfo::chunk_range`] says.
+    /// Returns the bytes of chunk `number`. [`SnapshotInfo::chunk_range`] determines the length of the chunk.
     ///
     /// # Errors
-    /// The file is gone or damaged: give the transfer up.
+    /// The file is missing or damaged. The transfer fails.
     fn read_chunk(&mut self, number: u64) -> io::Result<Bytes>;
 }
 
-/// Takes a snapshot file chunk by chunk, in any order. Synchronous: called on a background thread.
+/// Writes the chunks of a snapshot file, in any order. Its methods run on a background thread and may wait
+/// for the disk.
 ///
-/// Dropped before [`finish`](Self::finish), it leaves nothing that a later start could take for a snapshot.
+/// If the sink is dropped before [`finish`](Self::finish), the store never uses the incomplete file as a
+/// snapshot.
 pub trait ChunkSink: Send {
-    /// The chunks that need not be sent. Called first, once.
+    /// Returns the chunks that the store already has. The transport calls this method once, before all
+    /// others.
     ///
     /// # Errors
-    /// The store cannot take a snapshot (disk full, say): refuse the offer with this reason.
+    /// The store cannot receive a snapshot, for example because the disk is full. The transport refuses the
+    /// offer with this reason.
     fn have(&mut self) -> io::Result<ChunkSet>;
 
     /// Writes chunk `number`.
     ///
     /// # Errors
-    /// Wrong length or number ([`io::ErrorKind::InvalidData`]), or the disk's own error: give the transfer up.
+    /// [`io::ErrorKind::InvalidData`] if the number or the length is wrong, or an error of the disk. The
+    /// transfer fails.
     fn write_chunk(&mut self, number: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes the file durable under a name that recovery ignores, and checks its digest. After that the store's
-    /// `publish` can make it the newest snapshot.
+    /// Makes the file durable and checks its digest. The file gets a name that the store does not treat as a
+    /// snapshot. [`SnapshotStore::publish`](crate::storage::SnapshotStore::publish) then makes the file the
+    /// newest snapshot.
     ///
     /// # Errors
-    /// Chunks are missing, or the digest differs ([`io::ErrorKind::InvalidData`]), or the disk's own error.
+    /// [`io::ErrorKind::InvalidData`] if chunks are missing or the digest is different, or an error of the
+    /// disk.
     fn finish(&mut self) -> io::Result<()>;
 }
 
-/// A frozen state that a background thread writes out. Dropped when written.
+/// A frozen copy of the state. A background thread writes this copy to a file and then drops the copy.
 pub trait SnapshotView: Send {
-    /// Writes the state in canonical order: equal states give equal bytes on every node.
+    /// Writes the state. Equal states must result in the same bytes on every node. For example, do not write
+    /// the elements of a hash map in its iteration order.
     ///
     /// # Errors
-    /// Passes on what `out` says.
+    /// The error of `out`.
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
 }
 

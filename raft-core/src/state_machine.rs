@@ -1,4 +1,4 @@
-//! The state machine: what committed commands do.
+//! Defines the trait of the replicated state machine, which an application implements.
 
 use std::error::Error;
 use std::io;
@@ -6,40 +6,45 @@ use std::io;
 use crate::block::{Block, EntryRef};
 use crate::snapshot::SnapshotView;
 
-/// Why a state machine cannot continue.
+/// The reason why a state machine cannot continue.
 pub type ApplyError = Box<dyn Error + Send + Sync>;
 
-/// A deterministic, synchronous state machine.
+/// The replicated state of an application. A state machine is deterministic and synchronous.
 ///
 /// # Contract
-/// * **Determinism.** State and replies depend only on the entries, and not on clocks, random numbers, the environment or addresses.
-/// * **Order.** Each entry of the log is applied once, in the order of the index. This includes no-ops and configurations, so that the
-///   state machine can count the index. After [`restore`](Self::restore), the entry after the snapshot follows.
-/// * **Errors.** If the application refuses a command, for example because a condition fails, that is a *reply*. An error stops the
-///   node, because the node can no longer follow the others.
+/// * **Determinism.** The state and the replies depend only on the entries, and not on clocks, random
+///   numbers, the environment or memory addresses.
+/// * **Order.** The node applies each entry of the log once, in the order of the index. The state machine
+///   also receives no-ops and configurations, so it can count the index itself. After
+///   [`restore`](Self::restore), the node continues with the entry after the snapshot.
+/// * **Errors.** If the application refuses a command, for example because a condition is false, it returns
+///   the refusal as a *reply*. An error of the state machine stops the node, because the state can no longer
+///   follow the log.
 pub trait StateMachine: Send + 'static {
-    /// The result of one entry. The caller that has proposed the entry gets it.
+    /// The result of one entry. The caller that proposed the entry receives it.
     type Reply: Send + 'static;
 
-    /// Applies contiguous blocks and pushes exactly one reply for each entry.
+    /// Applies contiguous blocks, and adds exactly one reply for each entry to `replies`.
     ///
     /// # Errors
-    /// The node stops and logs the error.
+    /// If this method returns an error, the node stops with
+    /// [`Halt::StateMachineFailed`](crate::Halt::StateMachineFailed).
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError>;
 
-    /// Whether applying this entry would take more than a few milliseconds. The node then applies it on a background thread. Meanwhile it
-    /// sends heartbeats and replicates entries, but reads and later entries wait.
+    /// Whether it takes more than a few milliseconds to apply this entry. The node applies such an entry on a
+    /// background thread. During that time the node still sends heartbeats and replicates entries, but reads
+    /// and later entries wait.
     fn takes_long(&self, _entry: &EntryRef<'_>) -> bool {
         false
     }
 
-    /// Returns a frozen copy of the state. A background thread writes it out while `apply` continues. The node waits for this call, so it
-    /// should cost the same for every size of the state.
+    /// Returns a frozen copy of the state. A background thread writes the copy, while `apply` continues. The
+    /// node waits for this call, so its cost should not depend on the size of the state.
     fn freeze(&self) -> Box<dyn SnapshotView>;
 
-    /// Replaces the state by the one in a snapshot. This can run on a background thread.
+    /// Replaces the state by the state in a snapshot. The node may call this on a background thread.
     ///
     /// # Errors
-    /// The snapshot is not one of this state machine, or is from a newer program. The node stops.
+    /// The snapshot belongs to another state machine, or a newer program has written it. The node then stops.
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError>;
 }

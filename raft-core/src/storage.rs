@@ -1,7 +1,57 @@
-//! The log store and the snapshot store: traits that you implement, or take from raft-log and raft-snapshot.
+//! Defines the traits of a node's log store and snapshot store. The crates raft-log and raft-snapshot
+//! implement these traits.
 //!
-//! No call waits for a disk. A store reports its results as events, to a [`Sink`] that it gets when it is opened. The module
-//! `testing` contains a test suite for each trait.
+//! No method waits for a disk. A store reports its results as events to a [`Sink`], which the store gets when
+//! it is opened.
+//!
+//! # Use your own stores
+//!
+//! 1. Implement [`LogStore`], and a function that opens the log and returns [`Recovered`].
+//! 2. Test the log store with `testing::log_store_suite`. This suite crashes the store at every operation.
+//!    `testing::snapshot_store_suite` tests a [`SnapshotStore`] in the same way.
+//! 3. Create the channels of the node, open the stores and the transport with them, and start the node:
+//!
+//! ```
+//! # use std::{error::Error, io, path::Path};
+//! # use raft_core::{state_machine::StateMachine, storage::*, transport::*};
+//! #
+//! # #[cfg(feature = "node")]
+//! # fn example<L, S, T, M>(
+//! #     (id, seed, dir, state_machine): (raft_core::NodeId, u64, &Path, M),
+//! #     open_snapshots: fn(&Path, Sink<SnapshotEvent>) -> io::Result<S>,
+//! #     open_log: fn(&Path, raft_core::EntryId, Sink<LogEvent>) -> io::Result<(L, Recovered)>,
+//! #     connect: fn(tokio::sync::mpsc::Sender<TransportEvent>) -> T,
+//! # ) -> Result<(raft_core::node::NodeHandle<M>, raft_core::node::NodeTask), Box<dyn Error>>
+//! # where
+//! #     L: LogStore + Send + 'static,
+//! #     S: SnapshotStore + Send + 'static,
+//! #     T: Transport + Send + 'static,
+//! #     M: StateMachine,
+//! # {
+//! use raft_core::driver::{Parts, SnapshotPolicy};
+//! use raft_core::{EntryId, Options, node};
+//!
+//! let (sinks, events) = node::channels();
+//! let snapshots = open_snapshots(dir, sinks.snapshots)?;
+//! // Open the log after the snapshots, because the log must fit the newest snapshot.
+//! let newest = snapshots.latest().map_or(EntryId::ZERO, |info| info.meta.last);
+//! let (log, recovered) = open_log(dir, newest, sinks.log)?;
+//! let transport = connect(sinks.transport);
+//! let parts = Parts {
+//!     id,
+//!     options: Options::default(),
+//!     policy: SnapshotPolicy::default(),
+//!     seed, // a new random number at each start
+//!     recovered,
+//!     log,
+//!     transport,
+//!     snapshots,
+//!     state_machine,
+//! };
+//! let (node, task) = node::start(parts, events)?;
+//! # Ok((node, task))
+//! # }
+//! ```
 
 use std::error::Error;
 use std::io::Read;
@@ -12,39 +62,46 @@ use crate::membership::configuration::Configuration;
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::types::{EntryId, HardState, LogIndex, WriteId};
 
-/// Takes the events of a store. The store calls it from its own threads, and it must not block.
+/// Receives the events of a store. The store calls this function from its own threads, so the function must
+/// not block.
 pub type Sink<E> = Arc<dyn Fn(E) + Send + Sync>;
 
-/// Why a store has failed. The message says where, what was found, what was expected, and what to do.
+/// The reason why a store has failed. The message states where the store has failed, what it has found, what
+/// it expected, and what to do.
 pub type StoreError = Arc<dyn Error + Send + Sync>;
 
-/// One write. Each part can be absent. The parts take effect in the order of the fields.
+/// A write to the log. Each field except `id` can be empty. The changes take effect in the order of the
+/// fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
-    /// Its place in the queue.
+    /// The id of the write. The ids count up from 1.
     pub id: WriteId,
-    /// The new term, vote and cluster.
+    /// The new term, vote and cluster id.
     pub hard_state: Option<HardState>,
-    /// Removes the whole log. The new log starts after this entry, which a published snapshot covers.
+    /// Removes the whole log. The new log starts after this entry, which is the last one of a published
+    /// snapshot.
     pub reset: Option<EntryId>,
-    /// Removes this entry and all entries after it. It can lie after the last entry: then there is nothing to remove.
+    /// Removes this entry and all entries after it. Removes nothing if this index is after the end of the
+    /// log.
     pub truncate_from: Option<LogIndex>,
-    /// Contiguous entries that follow the last one.
+    /// New entries, which are contiguous and start after the last entry of the log.
     pub append: Blocks,
-    /// Entries that replace damaged ones with the same index and term. Nothing else changes.
+    /// Copies of damaged entries, with the same index and term. These copies replace the damaged bytes and
+    /// change nothing else.
     pub fill: Blocks,
 }
 
-/// Asks for entries that are no longer in memory.
+/// A request for entries that the node no longer has in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReadRequest {
-    /// The answer repeats it.
+    /// The id of the request. The answer contains the same id.
     pub id: u64,
-    /// First entry (inclusive).
+    /// The first requested entry.
     pub from: LogIndex,
-    /// Last entry (inclusive).
+    /// The last requested entry (inclusive).
     pub through: LogIndex,
-    /// The answer ends before the block that would exceed this many encoded bytes. It has at least one entry.
+    /// The answer ends before the block that would exceed this many encoded bytes. The answer contains at
+    /// least one entry.
     pub max_bytes: usize,
 }
 
@@ -52,158 +109,188 @@ pub struct ReadRequest {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ReadFailure {
-    /// The log starts later. The peer needs a snapshot.
+    /// The store has removed the entries. A peer that needs them gets a snapshot instead.
     Compacted {
-        /// First entry of the log.
+        /// The first entry that the log still contains.
         first: LogIndex,
     },
     /// The entry at `index` is damaged.
     Damaged {
-        /// First damaged entry.
+        /// The first damaged entry.
         index: LogIndex,
-        /// Segment, offset, expected and found.
+        /// States where the entry is, what was found and what was expected.
         reason: StoreError,
     },
 }
 
-/// What a [`LogStore`] reports.
+/// An event of a [`LogStore`].
 #[derive(Clone, Debug)]
 pub enum LogEvent {
     /// This write and all writes before it are durable.
     Durable(WriteId),
-    /// Answers a [`ReadRequest`].
+    /// The answer to a [`ReadRequest`].
     Read {
         /// The id of the request.
         id: u64,
-        /// Contiguous blocks from the first entry on. Their payloads are verified.
+        /// Contiguous blocks, starting with the first requested entry. The store has verified their payloads.
         answer: Result<Vec<Block>, ReadFailure>,
     },
-    /// The disk is full, or has room again. The store reports each change. It starts with room.
+    /// Whether the disk is full. The store reports each change. Until the first report, the node assumes that
+    /// the disk has room.
     Full(bool),
     /// The store has failed, and no further write becomes durable. The node stops.
     Failed(StoreError),
 }
 
-/// What a log store finds when it opens: the input of [`Raft::new`](crate::Raft::new), which checks these rules.
+/// The contents of a log when it is opened. The function that opens the log returns this value, and the
+/// driver passes it to [`Raft::new`](crate::Raft::new).
 ///
-/// * A store is opened with the last entry of the newest published snapshot. If the log does not hold exactly this entry, the store
-///   removes the whole log. The new log starts after the entry, and is durable before opening returns.
-/// * No entry is of a later term than `hard_state.current_term`, nor is that snapshot.
+/// # Contract
+/// * **Snapshot.** The function that opens the log gets the last entry of the newest published snapshot. If
+///   the log ends before that entry, or has an entry of another term at its index, the function removes all
+///   entries. The log then starts after the snapshot. This change is durable before the function returns.
+/// * **No gap.** `base` is not after the last entry of the snapshot. Otherwise the entries between the
+///   snapshot and the log are lost.
+/// * **Terms.** No entry of the log or of the snapshot has a later term than `hard_state.current_term`. If an
+///   entry has a later term, the node has lost its term and vote.
+///
+/// If a rule is broken, the node does not start, and [`StartError`](crate::StartError) names the reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
-    /// The last durable hard state.
+    /// The newest durable hard state.
     pub hard_state: HardState,
-    /// The entry before the first one of the log. It is not after the snapshot's last entry.
+    /// The entry before the first entry of the log. This entry is not after the last entry of the snapshot.
     pub base: EntryId,
-    /// Last entry of the log. It equals `base` if the log is empty.
+    /// The last entry of the log, or `base` if the log is empty.
     pub last: EntryId,
-    /// Terms of the entries after `base`.
+    /// The terms of the entries after `base`.
     pub runs: Vec<TermRun>,
-    /// Configuration entries after `base`, ascending.
+    /// The configurations among the entries after `base`, with the indexes of their entries, in ascending
+    /// order.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// Entries after `base` whose bytes are damaged, and whose index and term are known; ascending.
+    /// The damaged entries after `base`, in ascending order. `runs` also contains the terms of the damaged
+    /// entries.
     pub damaged: Vec<LogIndex>,
-    /// The last entry that this node may have acknowledged.
+    /// The last entry that this node may have acknowledged. This entry can be after `last` if the end of the
+    /// log is lost.
     pub floor: VoteFloor,
 }
 
-/// The last entry that a node may have acknowledged. Others rely on that entry, so the node votes only for candidates that have it.
+/// The last entry that a node may have acknowledged. That entry may be committed, so the node votes only for
+/// candidates whose last entry is at least as up-to-date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum VoteFloor {
-    /// The last entry of the log. A log without damage always has this floor.
+    /// The last entry of the log. This is the value for every log that has not lost its end.
     #[default]
     LastEntry,
-    /// This entry, which was at the end of the log and is lost. The store reports it at each opening until the log reaches it again.
+    /// This entry was the last one of the log, and is lost. The store reports this value at each opening,
+    /// until the log ends with this entry or a later one.
     Entry(EntryId),
-    /// It is not known, so the node must never vote again. The store reports this permanently.
+    /// The store does not know which entries the log has lost, so the node must never vote again. The store
+    /// reports this value at each opening.
     Unknown,
 }
 
-/// The log, and the term and vote next to it.
+/// Stores the entries of the log, and the node's term and vote.
 ///
 /// # Contract
-/// * **Order.** Writes take effect and become durable in the order of `submit`. [`LogEvent::Durable`] names a write only when a power
-///   failure can no longer undo it, or any write before it. One sync can cover many writes.
+/// * **Opening** is not part of this trait, because each store has its own options. The function that opens
+///   the log follows the rules of [`Recovered`]. In particular, this function resets a log that does not fit
+///   the newest snapshot.
+/// * **Order.** Writes take effect and become durable in the order of `submit`. [`LogEvent::Durable`] names a
+///   write only when no power failure can undo this write or an earlier one. One sync can cover many writes.
 /// * **Hard state first.** The hard state of a write is durable before any of its entries.
-/// * **Damage** to durable entries does not stop the store. Opening and reads name the damaged entries. The store keeps their places in
-///   the log, and all entries after them.
-/// * **Fills** replace the bytes of damaged entries and change nothing else. They become durable like all writes. After that, the
-///   entries are no longer reported as damaged. A fill can contain entries that are intact or compacted: these stay as they are.
-/// * **Crashes.** After a crash, opening finds every durable write. Of the later writes it finds a prefix of the queue. The last write
-///   of that prefix can be partial: its hard state without its entries, or only its first entries.
-/// * **Errors.** After a failed write or sync, the store reports [`LogEvent::Failed`] once. It never retries a sync, and reports
-///   nothing durable any more.
-/// * **Full disks** do not stop the store. It reports [`LogEvent::Full`] before a write waits for room. Later writes wait as well, in
-///   order, and none is lost. A hard state needs no room: it becomes durable if no entries of earlier writes wait. A store also opens on
-///   a full disk.
-/// * **Reads** return durable entries with verified payloads: all of the range that the log has, unless `max_bytes` ends the answer.
-///   The first entry can exceed `max_bytes`. A read that races with a truncation can return old entries, because the caller compares
-///   the terms.
-/// * **Compaction** removes entries only through the last `through`. A published snapshot covers them, they are durable, and no later
-///   write truncates them.
-/// * No call waits for a disk.
+/// * **Damage** to durable entries does not stop the store. The store reports damaged entries when it is
+///   opened, and when they are read. Damaged entries keep their index and term, and the entries after them
+///   stay in the log.
+/// * **Fills** replace the bytes of damaged entries and change nothing else. Fills become durable like all
+///   writes. After that, the store no longer reports the entries as damaged. A fill can also contain entries
+///   that are intact or already removed. The store ignores such entries.
+/// * **Crashes.** After a crash, the log contains every durable write. The log can also contain writes that
+///   were not durable yet, but if one of them is lost, all writes after it are lost as well. The last write
+///   in the log can be partial: its hard state without its entries, or only its first entries.
+/// * **Errors.** After a failed write or sync, the store reports [`LogEvent::Failed`] once. The store never
+///   retries a failed sync, and then reports no further write as durable.
+/// * **Full disks** do not stop the store. The store reports [`LogEvent::Full`] before a write waits for
+///   room. Later writes also wait, in order, and the store loses none of them. A hard state needs no room, so
+///   it becomes durable unless the entries of an earlier write wait for room. A store can also be opened on a
+///   full disk.
+/// * **Reads** return durable entries with verified payloads. The answer contains all requested entries that
+///   the log has, unless `max_bytes` ends it earlier. The first entry can exceed `max_bytes`. A read during a
+///   truncation can return removed entries. The caller recognises removed entries by their terms.
+/// * **Compaction** removes only entries that a call of `compact` has allowed. The caller guarantees that a
+///   published snapshot covers these entries, that they are durable, and that no later write truncates them.
+/// * No method waits for a disk.
 pub trait LogStore {
     /// Queues a write.
     fn submit(&mut self, write: Write);
 
-    /// Queues a read. [`LogEvent::Read`] answers it.
+    /// Queues a read. The store answers it with [`LogEvent::Read`].
     fn read(&mut self, request: ReadRequest);
 
-    /// Allows the store to remove entries through `through` (inclusive).
+    /// Allows the store to remove all entries through `through` (inclusive).
     fn compact(&mut self, through: LogIndex);
 
-    /// Bytes that the store has written to its medium since it was opened, padding included. A node takes snapshots earlier if this is
-    /// much more than the entries have. 0 (the default) if the store does not count.
+    /// The number of bytes that the store has written since it was opened, including padding. If this number
+    /// is much larger than the size of the entries, the node takes snapshots earlier. The default is 0, for a
+    /// store that does not count these bytes.
     fn written_bytes(&self) -> u64 {
         0
     }
 }
 
-/// What a [`SnapshotStore`] reports.
+/// An event of a [`SnapshotStore`].
 #[derive(Clone, Debug)]
 pub enum SnapshotEvent {
-    /// A snapshot of the own state is published, verified and durable.
+    /// A snapshot of this node's state is published, verified and durable.
     Created(SnapshotInfo),
-    /// A received snapshot is published, verified and durable.
+    /// A snapshot from a leader is published, verified and durable.
     Published(SnapshotInfo),
-    /// No snapshot was published. The earlier ones are unchanged, and the node continues.
+    /// A snapshot could not be published. The earlier snapshots are unchanged, and the node continues.
     Failed {
-        /// Last entry of the snapshot that was to be created or published.
+        /// The last entry of the snapshot.
         last: EntryId,
-        /// Whether a leader had sent it.
+        /// Whether the snapshot came from a leader.
         received: bool,
         /// The reason.
         reason: StoreError,
     },
 }
 
-/// Snapshot files.
+/// Stores the snapshots of a node.
 ///
 /// # Contract
-/// * **Publishing is atomic.** After a crash, opening finds the old set of snapshots or the new one.
-/// * **Order.** [`SnapshotEvent::Created`] and [`SnapshotEvent::Published`] follow only when the file and its name are durable, and the
-///   file has its digest when it is read again.
-/// * **Retention.** The store keeps the newest two snapshots. It removes an older one only after it has published a newer one, or if
-///   there is no room for the next one.
-/// * **Errors** never lose a published snapshot. Opening renames a damaged snapshot, names it in the report, and never loads it.
-/// * No call waits for a disk. The returned objects do, on the thread that uses them.
+/// * **Publishing is atomic.** After a crash, opening finds either the old set of snapshots or the new one.
+/// * **Order.** The store reports [`SnapshotEvent::Created`] or [`SnapshotEvent::Published`] only after the
+///   file and its name are durable, and after it has read the file again and compared the digest.
+/// * **Retention.** The store keeps the newest two snapshots. The store removes the older snapshot only after
+///   it has published another one, or if the disk has no room for another one.
+/// * **Errors** never remove a published snapshot. If the store finds a damaged snapshot when it is opened,
+///   it renames and reports this snapshot, and never loads it.
+/// * No method waits for a disk. Only the returned sources, sinks and readers wait for the disk, on the
+///   thread that uses them.
 pub trait SnapshotStore {
-    /// The newest published snapshot.
+    /// Returns the newest published snapshot.
     fn latest(&self) -> Option<SnapshotInfo>;
 
-    /// Writes, verifies and publishes `view` in the background. [`SnapshotEvent::Created`] or `Failed` follows. Further calls wait
-    /// their turn.
+    /// Writes, verifies and publishes `view` in the background. The store then reports
+    /// [`SnapshotEvent::Created`] or [`SnapshotEvent::Failed`]. The store writes one snapshot after the
+    /// other.
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
-    /// Returns the newest published snapshot for sending. The first use opens the file.
+    /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is
+    /// first used.
     fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)>;
 
-    /// Receives a snapshot from a leader. The first use opens the file. A second sink for the same digest continues the work of the first.
+    /// Returns a sink for a snapshot from a leader. The sink creates the file when it is first used. A second
+    /// sink for the same digest continues the file of the first sink.
     fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink>;
 
-    /// Publishes the snapshot of a finished sink in the background. [`SnapshotEvent::Published`] or `Failed` follows.
+    /// Publishes the snapshot of a finished sink in the background. The store then reports
+    /// [`SnapshotEvent::Published`] or [`SnapshotEvent::Failed`].
     fn publish(&mut self, info: SnapshotInfo);
 
-    /// Returns the state in the newest published snapshot, as [`SnapshotView::write_to`] has written it. The first use opens the file.
+    /// Returns the state in the newest published snapshot, as [`SnapshotView::write_to`] has written it. The
+    /// reader opens the file when it is first used.
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)>;
 }

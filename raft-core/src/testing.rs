@@ -1,6 +1,6 @@
-//! A simulated world, invariant checkers and conformance suites.
+//! Tests for Raft and for implementations of its traits: a simulated cluster, the rules that it must keep, and conformance suites.
 
-/// Defines an enum of rules. The text of each is its documentation, and its `Display`.
+/// Defines an enum of rules or contract sentences. The text of a variant is also its documentation and its `Display` output.
 macro_rules! sentences {
     ($(#[$attribute:meta])* $rules:ident { $($name:ident: $text:literal,)* }) => {
         $(#[$attribute])*

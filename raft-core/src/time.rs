@@ -1,37 +1,39 @@
-//! Time as a parameter: the core never reads a clock.
+//! Defines the time that callers pass to [`Raft`](crate::Raft), which never reads a clock itself.
 //!
-//! The shell that owns the clock (`node`: `CLOCK_BOOTTIME`; the simulator: a drifting counter) turns a reading into a
-//! [`Time`] and hands it to [`Raft::step`](crate::Raft::step). Only differences between two readings of the same clock mean
-//! anything. Some messages carry a reading to another node, which sends it back or sends back a moment that it derived from it.
+//! The module `node` reads `CLOCK_BOOTTIME`. The simulator uses simulated clocks that drift. Compare only
+//! times of the same clock. Some messages contain a time of the sender's clock. The receiver does not compare
+//! this time with its own clock. The receiver sends back the same time, or a time that it has calculated from
+//! the received one.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A reading of a monotonic clock: nanoseconds since an origin chosen by the process.
+/// A time of a monotonic clock, in nanoseconds since the origin of the clock. The clocks of two nodes can
+/// have different origins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Time(u64);
 
 impl Time {
-    /// Later than every other reading: never.
+    /// The latest possible time, which means "never".
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The origin.
+    /// The origin of the clock.
     pub const ZERO: Self = Self(0);
 
-    /// A reading `nanos` nanoseconds after the origin.
+    /// Returns the time that is `nanos` nanoseconds after the origin.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the origin.
+    /// Returns the nanoseconds since the origin.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// Time passed since `earlier`; zero if `earlier` lies ahead.
+    /// The duration since `earlier`, or zero if `earlier` is later than `self`.
     #[must_use]
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -41,7 +43,7 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Self;
 
-    /// Saturates at the end of the range (584 years after the origin).
+    /// Returns [`Time::MAX`] if the sum would be later than 584 years after the origin of the clock.
     fn add(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))
@@ -51,7 +53,7 @@ impl Add<Duration> for Time {
 impl Sub<Duration> for Time {
     type Output = Self;
 
-    /// Saturates at the origin.
+    /// Returns [`Time::ZERO`] if the difference would be before the origin of the clock.
     fn sub(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_sub(nanos))

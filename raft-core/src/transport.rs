@@ -1,4 +1,4 @@
-//! The network: a trait that you implement, or take from raft-net.
+//! Defines the trait of the network between nodes. The crate raft-net implements this trait.
 
 use std::sync::Arc;
 
@@ -9,109 +9,118 @@ use crate::raft::message::Message;
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotOffer};
 use crate::types::{ClusterId, NodeId};
 
-/// Why a message was dropped at once.
+/// Why the transport has dropped a message immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// No address is known for the peer.
+    /// The transport does not know an address of the peer.
     #[error("peer {to}: no address known")]
     UnknownPeer {
-        /// The peer.
+        /// The receiver of the message.
         to: NodeId,
     },
-    /// The peer's bounded queue is full, or nothing is connected.
+    /// The transport is not connected to the peer, or the queue for the peer is full.
     #[error("peer {to}: not connected, or its queue is full")]
     Unavailable {
-        /// The peer.
+        /// The receiver of the message.
         to: NodeId,
     },
 }
 
-/// What a [`Transport`] reports.
+/// An event of a [`Transport`].
 #[derive(Clone, Debug)]
 pub enum TransportEvent {
-    /// A message from a peer that the handshake accepted. Payload checksums are verified.
+    /// A message from a peer. The handshake has accepted the peer, and the transport has verified the
+    /// checksums of the payloads.
     Message {
-        /// The sender.
+        /// The sender of the message.
         from: NodeId,
-        /// What it says.
+        /// The message.
         message: Message,
     },
-    /// Messages for this peer may be lost, because its connection broke or could not be made.
+    /// Messages to this peer may be lost, because its connection has broken or could not be opened.
     Unreachable {
-        /// The peer.
+        /// The peer whose connection is broken.
         peer: NodeId,
     },
-    /// The peer's process seems to be gone: it has closed a connection, and its address refuses new ones. A transport does not have to
-    /// report this, but it replaces a dead leader sooner. A wrong report costs a pre-vote. Wrong reports on a majority of nodes replace a
-    /// healthy leader, and break no promise.
+    /// The peer's process has probably ended: it has closed a connection, and its address refuses new
+    /// connections. A transport does not have to report this, but with this event the nodes replace a dead
+    /// leader sooner. A wrong report only causes a pre-vote. If a majority of nodes receives wrong reports,
+    /// these nodes replace a working leader, but no data is lost.
     Gone {
-        /// The peer.
+        /// The peer whose process has probably ended.
         peer: NodeId,
     },
-    /// A member of a cluster has connected to this node, which belongs to no cluster yet, and knows its id.
+    /// A member of a cluster has connected to this node and knows its node id. This node belongs to no
+    /// cluster yet, so it joins that cluster.
     Greeted {
-        /// The member's cluster.
+        /// The cluster of the member.
         cluster_id: ClusterId,
     },
-    /// A leader offers a snapshot. Answer with [`Transport::accept_snapshot`] or [`Transport::refuse_snapshot`].
+    /// A leader offers a snapshot. The driver answers with [`Transport::accept_snapshot`] or
+    /// [`Transport::refuse_snapshot`].
     SnapshotOffered {
         /// The leader.
         from: NodeId,
-        /// This transfer.
+        /// The id of the transfer.
         transfer: TransferId,
-        /// The file.
+        /// The offered file.
         offer: SnapshotOffer,
     },
-    /// An accepted transfer is over.
+    /// The driver had accepted the offer of a snapshot, and the transfer has ended.
     SnapshotReceived {
         /// The leader.
         from: NodeId,
-        /// Its offer.
+        /// The offer of the leader.
         offer: SnapshotOffer,
-        /// Whether the sink holds the whole file and has finished.
+        /// Whether the sink has the whole file, and has finished without an error.
         complete: bool,
     },
-    /// A transfer to a peer is over.
+    /// The transfer of a snapshot to a peer has ended.
     SnapshotSent {
-        /// The peer.
+        /// The peer that receives the snapshot.
         to: NodeId,
-        /// The file.
+        /// The snapshot file.
         info: SnapshotInfo,
-        /// Whether the peer has all of it.
+        /// Whether the peer has the whole file.
         complete: bool,
     },
 }
 
-/// Moves messages and snapshot files between nodes.
+/// Sends messages and snapshot files between nodes.
 ///
 /// # Contract
-/// * **Messages** can be lost, repeated, delayed and reordered. They are never changed, and never delivered with a wrong sender or from
-///   another cluster.
+/// * **Messages** can be lost, repeated, delayed and reordered. The transport never changes a message, never
+///   reports a wrong sender, and never delivers a message from another cluster.
 /// * **Lanes.** Votes, heartbeats and answers do not wait for entries, and entries do not wait for snapshots.
-/// * **Bounds.** Queues are bounded. If a message does not fit, the transport drops it and reports [`SendError`] or
-///   [`TransportEvent::Unreachable`].
-/// * No call blocks. The transport uses sources and sinks on background threads.
+/// * **Limits.** All queues are limited. If a message does not fit, the transport drops it. The transport
+///   then returns [`SendError`] or reports [`TransportEvent::Unreachable`].
+/// * No method blocks. The transport calls the methods of each [`ChunkSource`] and [`ChunkSink`] on
+///   background threads.
 pub trait Transport {
     /// Queues a message.
     ///
     /// # Errors
-    /// [`SendError`]: the message is dropped. The driver treats the peer as unreachable.
+    /// [`SendError`]: the transport has dropped the message. The driver treats the peer as unreachable.
     fn send(&mut self, to: NodeId, message: Message) -> Result<(), SendError>;
 
-    /// Sets the members to keep connections to. The list includes this node, which the transport ignores.
+    /// Sets the members to which the transport keeps connections. The list can include this node, which the
+    /// transport ignores.
     fn set_configuration(&mut self, configuration: &Arc<Configuration>);
 
-    /// Sets the cluster of this node. From now on the transport refuses peers of other clusters.
+    /// Sets the cluster of this node. From then on, the transport refuses peers of other clusters.
     fn set_cluster(&mut self, cluster_id: ClusterId);
 
-    /// Offers a snapshot and sends the chunks that the peer lacks. [`TransportEvent::SnapshotSent`] follows. There is at most one transfer
-    /// to a peer at a time: a second one fails at once, with the same event.
+    /// Offers a snapshot to a peer and sends the chunks that the peer lacks. At the end, the transport
+    /// reports [`TransportEvent::SnapshotSent`]. Each peer has at most one transfer at a time. If another
+    /// transfer to the same peer is under way, the new one fails at once, and the transport reports this with
+    /// the same event.
     fn send_snapshot(&mut self, to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource>);
 
-    /// Receives an offered snapshot into `sink`. [`TransportEvent::SnapshotReceived`] follows.
+    /// Accepts an offered snapshot and writes it to `sink`. At the end, the transport reports
+    /// [`TransportEvent::SnapshotReceived`].
     fn accept_snapshot(&mut self, transfer: TransferId, sink: Box<dyn ChunkSink>);
 
-    /// Refuses an offer.
+    /// Refuses an offered snapshot.
     fn refuse_snapshot(&mut self, transfer: TransferId);
 }

@@ -1,19 +1,19 @@
-//! Ids, terms, indexes, and the state that a node keeps across a crash.
+//! Defines ids, terms, log indexes, and the hard state of a node.
 
 use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
 
-/// Identifies one member permanently: 64 random bits, never zero, that are created together with the data folder.
+/// The permanent id of a member: 64 random bits, which are never all zero. A new data folder gets a new id.
 ///
-/// A new data folder gets a new id. So a node that has lost its folder, and its votes with it, cannot vote again under the old id.
-/// The text form has 16 hex digits.
+/// A node that has lost its data folder has also lost its votes. Such a node gets a new id, so it cannot vote
+/// again under the old one. The text form of a node id has 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(NonZeroU64);
 
 impl NodeId {
-    /// `None` if `bits` is zero, which stands for "no node" in every format.
+    /// Returns `None` if `bits` is zero, because zero means "no node" in every format.
     #[must_use]
     pub const fn new(bits: u64) -> Option<Self> {
         match NonZeroU64::new(bits) {
@@ -22,7 +22,7 @@ impl NodeId {
         }
     }
 
-    /// The 64 bits.
+    /// The 64 bits of the id.
     #[must_use]
     pub const fn get(self) -> u64 {
         self.0.get()
@@ -41,11 +41,11 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// A text that is not 16 hex digits of a non-zero number.
+/// The text is not a node id: it must have 16 hex digits, and at least one digit must not be zero.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("node id {found:?}: expected 16 hex digits, not all zero")]
 pub struct ParseNodeIdError {
-    /// The text.
+    /// The text that is not a node id.
     pub found: String,
 }
 
@@ -59,8 +59,9 @@ impl FromStr for NodeId {
     }
 }
 
-/// Identifies a cluster: a hash of its first configuration. If a [lone survivor](crate::lone_survivor) has created the cluster, the bits are
-/// random. Nodes refuse messages and data folders of other clusters. The text form has 32 hex digits.
+/// The id of a cluster: a hash of the cluster's first configuration. If a
+/// [lone survivor](crate::lone_survivor) has created the cluster, the id is random instead. Nodes refuse
+/// messages and data folders of other clusters. The text form of a cluster id has 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ClusterId(pub u128);
@@ -77,27 +78,30 @@ impl fmt::Debug for ClusterId {
     }
 }
 
-/// Logical time: at most one leader per term. `[Raft §5.1]`
+/// A term, the logical time of Raft. Each term has at most one leader. `[Raft §5.1]`
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Term(pub u64);
 
 impl Term {
-    /// Nodes ignore messages of this term and of later ones. No honest node reaches it: with an election each millisecond it would take
-    /// 146 million years. So a faulty peer cannot move a cluster to the last possible term.
+    /// Nodes ignore messages with this term or a later one. Otherwise a faulty peer could raise the term of a
+    /// cluster to the largest number, and no election would be possible any more. A correct cluster does not
+    /// reach the limit: with an election each millisecond, that takes 146 million years.
     pub const LIMIT: Self = Self(1 << 62);
 
-    /// A node ignores messages whose term is more than this ahead of its own. Otherwise one wrong number could move a whole cluster just
-    /// below [`LIMIT`](Self::LIMIT), where it could elect no leader any more.
+    /// A node ignores a message whose term exceeds the node's own term by more than this number. Otherwise
+    /// one wrong number could raise the term of a whole cluster to just below [`LIMIT`](Self::LIMIT), and
+    /// soon no election would be possible.
     ///
-    /// Honest nodes stay within it: with an election each 100 ms, a node would have to be away for 13 years. In that case, replace the
-    /// node by a new one. A new node is in term 0 and accepts every term below the limit.
+    /// If a cluster holds an election each 100 ms, a disconnected node lags by this number of terms after 13
+    /// years. Replace such a node by a new one. A new node is in term 0 and accepts every term below the
+    /// limit.
     pub const MAX_LEAP: u64 = 1 << 32;
 
     /// The term after this one.
     ///
     /// # Panics
-    /// After 2⁶⁴ terms, which [`Term::LIMIT`] keeps out of reach.
+    /// Panics if this term is the largest possible number. [`Term::LIMIT`] prevents this.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.checked_add(1).expect("terms stay below their limit"))
@@ -110,13 +114,13 @@ impl fmt::Display for Term {
     }
 }
 
-/// Position in the log. The first entry is 1; 0 means "before the log".
+/// A position in the log. The first entry has index 1. Index 0 is before the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogIndex(pub u64);
 
 impl LogIndex {
-    /// Before the first entry.
+    /// Index 0, before the first entry.
     pub const ZERO: Self = Self(0);
 
     /// The index after this one.
@@ -125,19 +129,19 @@ impl LogIndex {
         Self(self.0.saturating_add(1))
     }
 
-    /// The index before this one; 0 stays 0.
+    /// The index before this one. The index before 0 is 0.
     #[must_use]
     pub const fn prev(self) -> Self {
         Self(self.0.saturating_sub(1))
     }
 
-    /// The index `count` entries further on.
+    /// The index that is `count` entries after this one.
     #[must_use]
     pub const fn plus(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))
     }
 
-    /// How many entries lie in `earlier..self` (end exclusive); 0 if `earlier` is not earlier.
+    /// The number of entries in `earlier..self`, or 0 if `earlier` is after `self`.
     #[must_use]
     pub const fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -150,23 +154,24 @@ impl fmt::Display for LogIndex {
     }
 }
 
-/// Which entry. Two entries with equal ids are the same entry (Log Matching, `[Raft §5.3]`).
+/// The id of an entry. Two entries with the same id are identical. (Log Matching, `[Raft §5.3]`)
 ///
-/// The order (term first, then index) is the paper's "at least as up-to-date". `[Raft §5.4.1]`
+/// Ids are ordered by term, and then by index. A log is "at least as up-to-date" as another one if the id of
+/// its last entry is at least that of the other log's last entry. `[Raft §5.4.1]`
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct EntryId {
-    /// Term of the leader that created the entry.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// Position in the log.
+    /// The position of the entry in the log.
     pub index: LogIndex,
 }
 
 impl EntryId {
-    /// Before the first entry of every log.
+    /// The id before the first entry of every log.
     pub const ZERO: Self = Self { term: Term(0), index: LogIndex(0) };
 
-    /// The entry of `term` at `index`.
+    /// Creates the id of the entry of `term` at `index`.
     #[must_use]
     pub const fn new(term: Term, index: LogIndex) -> Self {
         Self { term, index }
@@ -174,26 +179,27 @@ impl EntryId {
 }
 
 impl fmt::Display for EntryId {
-    /// `index@term`, as in `812@7`.
+    /// Writes `index@term`, for example `812@7`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.index, self.term)
     }
 }
 
-/// What must be durable before a node answers for it: `currentTerm` and `votedFor` of `[Raft Figure 2]`, and the
-/// cluster the node belongs to (durable before its first vote).
+/// The state that must be durable before a node sends a message that depends on it: `currentTerm` and
+/// `votedFor` of `[Raft Figure 2]`, and the cluster id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
-    /// `None` until the node has founded a cluster or been greeted by a member of one.
+    /// The cluster of the node. `None` until the node creates a cluster, or until a member of a cluster
+    /// connects to the node.
     pub cluster_id: Option<ClusterId>,
-    /// Latest term the node has seen.
+    /// The latest term that the node knows.
     pub current_term: Term,
-    /// The candidate that got this node's vote in `current_term`.
+    /// The candidate that has this node's vote in `current_term`.
     pub voted_for: Option<NodeId>,
 }
 
-/// Names one write effect. Process-local, counts up from 1, first in first out: the completion of a write implies that
-/// of all earlier ones.
+/// The id of a [`Write`](crate::storage::Write). Each process counts its writes from 1. When a write is
+/// durable, all earlier ones are durable as well.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 

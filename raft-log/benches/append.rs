@@ -1,8 +1,9 @@
-//! Measures appends per second, beside the limit of the disk. The limit is a loop of one write and one fdatasync over
-//! a file full of zeros, with as many pages as the log writes. The measurements take turns within one run.
+//! Measures appends per second, and compares them with the limit of the disk. To find this limit, a loop
+//! overwrites a file of zeros, with one write and one fdatasync at a time. Each write has as many pages as a
+//! batch of the log. The measurements of the log and of the disk alternate within one run.
 //!
-//! `cargo bench -p raft-log [-- FOLDER]`: FOLDER is on the disk to measure. The default is the folder for temporary
-//! files.
+//! `cargo bench -p raft-log [-- FOLDER]`: FOLDER is on the disk to measure. The default is the folder for
+//! temporary files.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -82,7 +83,8 @@ fn durable(events: &Receiver<LogEvent>) -> WriteId {
     }
 }
 
-/// One way to append. Each call of `round` measures it for [`ROUND`].
+/// One of the measured ways to write. Each call of `round` writes for the time [`ROUND`] and returns the
+/// rate.
 struct Arm {
     name: String,
     round: Box<dyn FnMut() -> Rate>,
@@ -95,7 +97,7 @@ impl Arm {
     }
 }
 
-/// Measures the disk alone.
+/// Measures the limit of the disk, without the log.
 fn floor(folder: &Path, bytes: usize) -> Arm {
     let dir = tempfile::tempdir_in(folder).expect("a folder to write to");
     let file = File::create_new(dir.path().join("floor")).expect("a fresh file");
@@ -118,25 +120,25 @@ fn floor(folder: &Path, bytes: usize) -> Arm {
     })
 }
 
-/// Measures one write at a time on one thread, which is the cost of the log itself.
+/// Measures the log without threads, with one write at a time. This shows the cost of the log itself.
 fn stepped(folder: &Path, entries: u64) -> Arm {
     let Bench { mut log, events, dir } = new_log(folder);
     let mut blocks = Blocks { entries, next: LogIndex(1) };
     let mut id = WriteId(0);
     Arm::new(format!("log: batches of {entries}, one at a time"), move || {
         let _keep = &dir;
-        let (started, syncs, first) = (Instant::now(), log.stats().log_syncs.get(), id);
+        let (started, syncs, first) = (Instant::now(), log.stats().syncs.read().count(), id);
         while started.elapsed() < ROUND {
             id = id.next();
             log.submit(Write { id, append: vec![blocks.next()].into(), ..Write::default() });
             log.step();
             assert_eq!(durable(&events), id);
         }
-        Rate::of((id.0 - first.0) * entries, log.stats().log_syncs.get() - syncs, started)
+        Rate::of((id.0 - first.0) * entries, log.stats().syncs.read().count() - syncs, started)
     })
 }
 
-/// Measures many writes in flight to the thread of the log, which commits them in groups.
+/// Measures the log on its threads, with many writes in flight. The log commits them in groups.
 fn pipelined(folder: &Path, entries: u64) -> Arm {
     let Bench { log, events, dir } = new_log(folder);
     let mut log = LogThread::spawn(log).expect("a thread");
@@ -144,7 +146,7 @@ fn pipelined(folder: &Path, entries: u64) -> Arm {
     let (mut id, mut done) = (WriteId(0), WriteId(0));
     Arm::new(format!("log thread: batches of {entries}, {IN_FLIGHT} in flight"), move || {
         let _keep = &dir;
-        let (started, syncs, first) = (Instant::now(), log.stats().log_syncs.get(), done);
+        let (started, syncs, first) = (Instant::now(), log.stats().syncs.read().count(), done);
         let mut submitting = true;
         while done < id || submitting {
             while submitting && id.0 - done.0 < IN_FLIGHT {
@@ -154,7 +156,7 @@ fn pipelined(folder: &Path, entries: u64) -> Arm {
             done = durable(&events);
             submitting = started.elapsed() < ROUND;
         }
-        Rate::of((done.0 - first.0) * entries, log.stats().log_syncs.get() - syncs, started)
+        Rate::of((done.0 - first.0) * entries, log.stats().syncs.read().count() - syncs, started)
     })
 }
 
@@ -185,7 +187,7 @@ fn main() {
         let entries = entries as u64;
         let mut arms = [floor(&folder, bytes), stepped(&folder, entries), pipelined(&folder, entries)];
         for round in 0..ROUNDS {
-            // The order changes in each round, so that a temporarily busy disk affects all of them.
+            // The order changes in each round, so that a temporarily busy disk affects all measurements.
             for at in 0..arms.len() {
                 let arm = &mut arms[(at + round) % 3];
                 let rate = (arm.round)();

@@ -1,18 +1,19 @@
-//! Work on whole files that no write waits for: creates the next segment in advance, and removes old ones.
+//! Creates the file for the next segment (the *spare file*) in advance, and removes old segments. No write
+//! waits for this work.
 //!
-//! A removed segment becomes the next spare, because writing zeros is expensive. At most one such file waits next to the
-//! spare itself.
+//! The file of a removed segment becomes the next spare file, because writing zeros to a new file is
+//! expensive. The log keeps at most one removed file for this purpose, in addition to the current spare file.
 //!
-//! The log always keeps one spare, see [`spare`](crate::spare). If the disk has no room for it, the log reports
-//! [`LogEvent::Full`], and continues to write into the current segment. It tries again from time to time, and after each
-//! removal of a segment. If the current segment is full as well, writes wait in their order. They also wait if the disk
-//! has no room for a write to an existing file.
+//! The log always keeps a spare file, see [`spare`](crate::spare). If the disk has no space for this file,
+//! the log reports [`LogEvent::Full`] and continues to write to the current segment. The log tries again to
+//! create the file after a pause, and after each removal of a segment. If the current segment becomes full as
+//! well, writes wait in their order. Writes also wait if the disk has no space to overwrite an existing file.
 //!
-//! Invariant (no gap): a segment is removed only after the removal of the previous one is durable. The segments are
-//! therefore contiguous after any crash, and a gap always means that a file was lost.
+//! Invariant (no gap): the log removes a segment only after the removal of the previous segment is durable.
+//! So after any crash, the segments are contiguous, and a gap always means that a file was lost.
 //!
-//! An error other than a full disk while creating a spare does not stop the log. The spare is removed, and the log
-//! creates one when it needs it. Only an error at that time stops the log.
+//! If an error other than a full disk prevents the creation of the spare file, the log continues to write. It
+//! tries again when it needs the next segment. If this attempt fails too, the log stops.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -31,16 +32,17 @@ use crate::segment::Segment;
 use crate::spare::Spare;
 use crate::stats::LogStats;
 
-/// The pause between two attempts to create a spare on a full disk.
+/// The pause between two attempts to write to a full disk.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Shares the work between the writer and the background thread. Clones share their state.
+/// Creates and removes segment files. The writer and the background thread each have a clone, and all clones
+/// share one state.
 pub(crate) struct Background<F: Fs>(Arc<Shared<F>>);
 
 struct Shared<F: Fs> {
     folder: Folder<F>,
     node_id: NodeId,
-    /// Length of a usual segment.
+    /// Length of a segment in bytes, unless a large batch needs a longer segment.
     usual: u64,
     stats: Arc<LogStats>,
     sink: Sink<LogEvent>,
@@ -49,20 +51,22 @@ struct Shared<F: Fs> {
     /// Locked while files change, so that only one thread changes them.
     files: Mutex<Files<F>>,
     lacks: Mutex<Lacks>,
-    /// Keeps the folder locked while files may still change.
+    /// Keeps the folder locked while this struct exists, because the background thread may still change
+    /// files.
     _lock: Arc<F::Lock>,
 }
 
-/// Tells the log how many bytes it must leave free on the disk when it creates a segment in advance.
+/// Sets how many bytes the log must leave free on the disk when it creates a segment in advance.
 ///
-/// A snapshot is the only way to shorten the log. So the application should set the size of the next snapshot. If there is less room, the
-/// log gives back the segment that it has created in advance, and reports a full disk. It still uses this room if it has to
-/// write to the next segment.
+/// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
+/// for the next snapshot. If less space is free, the log removes the segment that it has created in advance,
+/// and reports a full disk. When the current segment is full, the log still uses the reserved space for the
+/// next one.
 #[derive(Clone)]
 pub struct Reserve(Arc<dyn Fn(u64) + Send + Sync>);
 
 impl Reserve {
-    /// Sets the number of bytes. It is 0 at the start.
+    /// Sets how many bytes must stay free. The initial value is 0.
     pub fn set(&self, bytes: u64) {
         (self.0)(bytes);
     }
@@ -74,41 +78,43 @@ impl fmt::Debug for Reserve {
     }
 }
 
-/// What is left to do. The lock is never held during an operation of the disk, so the writer does not wait for it.
+/// The work that the background thread still has to do. No thread locks these orders during a disk operation,
+/// so the writer can always add to them without a wait for the disk.
 struct Orders<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
     spare: Need,
     /// See [`Reserve`].
     reserve: u64,
-    /// Why a segment could not be removed. The writer reports it.
+    /// The error if a segment could not be removed. The writer reports it.
     failure: Option<IoFailure>,
     is_closed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Need {
-    /// The spare is missing or too short.
+    /// The spare file is missing or too short.
     Now,
-    /// The disk is full.
+    /// The disk is full, so the next attempt comes after a pause.
     AfterPause,
-    /// There is a spare, or it cannot be created.
+    /// The spare file exists, or an attempt to create it has failed.
     Nothing,
 }
 
 struct Files<F: Fs> {
     spare: Option<Spare<F>>,
-    /// A removed segment that replaces the spare when it is used.
+    /// The file of a removed segment. It becomes the next spare file.
     recycled: Option<Spare<F>>,
-    /// Length of the next segment. A large batch needs more than the usual one.
+    /// Length of the next segment in bytes. A large batch needs a longer segment than usual.
     wanted: u64,
 }
 
-/// What the disk has no room for. It is full if any of these is set.
+/// The operations that have failed because the disk is full. The log reports a full disk while any field is
+/// set.
 #[derive(Clone, Copy, Default)]
 struct Lacks {
     spare: bool,
-    /// A write to an existing file.
+    /// A write to an existing file has failed.
     write: bool,
 }
 
@@ -160,7 +166,8 @@ impl<F: Fs> Background<F> {
         }))
     }
 
-    /// Removes one segment, or else writes one piece of the spare. Returns `false` if nothing is left to do for now.
+    /// Removes one segment, or else writes one piece of the spare file. Returns `false` if nothing is left to
+    /// do for now.
     pub(crate) fn step(&self) -> bool {
         let files = &mut *lock(&self.0.files);
         let (unneeded, need, reserve) = {
@@ -199,7 +206,7 @@ impl<F: Fs> Background<F> {
         is_removed
     }
 
-    /// Removes the name of a segment durably. Keeps the file itself if `file` is given.
+    /// Removes a segment from the folder durably. If `file` is given, keeps this file for a later segment.
     fn remove_file(
         &self,
         files: &mut Files<F>,
@@ -213,11 +220,13 @@ impl<F: Fs> Background<F> {
                 folder.remove(&path)?;
                 None
             }
-            // Opening removes a file with this name.
+            // The recycled file gets a temporary name. If it still has this name when the log is opened
+            // again, opening removes the file.
             Some(file) => {
                 let name = Folder::<F>::unfinished_path(&folder.spare_path());
                 match Spare::recycle(folder, Created { path: path.clone(), file }, name, length) {
-                    // A new name may need room in the folder.
+                    // The new name may need disk space in the folder. On a full disk, remove the file
+                    // instead.
                     Err(error) if is_full(&error.source) => {
                         folder.remove(&path)?;
                         None
@@ -234,7 +243,8 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Gives back the room of the spare, and of the segment that waits next to it, if the disk has less room than `reserve`.
+    /// If less than `reserve` bytes are free, removes the file that is kept for a later segment. If this does
+    /// not free enough space, empties the spare file too.
     fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
         if folder.available()? < reserve && files.recycled.take().is_some() {
@@ -246,7 +256,8 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Writes a piece of the spare, if the disk has more room than `reserve`. Returns what is still needed.
+    /// Writes the next piece of the spare file, if the disk has space for the rest of the file and `reserve`
+    /// more bytes. Returns whether another call is needed, and when.
     fn extend_spare(&self, files: &mut Files<F>, reserve: u64) -> Result<Need, IoFailure> {
         let need = match self.write_piece(files, reserve) {
             Err(error) => {
@@ -275,14 +286,16 @@ impl<F: Fs> Background<F> {
         if spare.length() >= files.wanted {
             return Ok(());
         }
-        // Do not fill up a disk that cannot hold the whole spare: the next snapshot needs room as well.
+        // Do not start if the disk cannot hold the whole spare file, because the next snapshot needs disk
+        // space as well.
         if folder.available()? < (files.wanted - spare.length()).saturating_add(reserve) {
             return Err(IoFailure::on(Action::Write, &folder.spare_path())(ErrorKind::StorageFull.into()));
         }
         spare.extend(files.wanted)
     }
 
-    /// Gives back the room of an unfinished spare. If it was long enough for a usual segment, it remains one.
+    /// Frees the disk space of an unfinished spare file. If the file is long enough for a segment of the
+    /// usual length, it keeps that length.
     fn give_back(&self, files: &mut Files<F>) {
         let Some(spare) = &mut files.spare else { return };
         let length = if spare.length() < self.0.usual { 0 } else { self.0.usual };
@@ -293,8 +306,8 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Turns the error of a full disk into `None`. The caller keeps the data, and writes all of it again later: after a
-    /// failed sync, the kernel no longer writes these bytes by itself.
+    /// Returns `None` instead of an error if the disk is full. The caller must then keep the data and write
+    /// all of it again later, because the kernel does not write data again after a failed sync.
     pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
         let written = match written {
             Err(error) if is_full(&error.source) => None,
@@ -304,7 +317,7 @@ impl<F: Fs> Background<F> {
         Ok(written)
     }
 
-    /// Reports if the disk becomes full, or has room again.
+    /// Applies `change`, and reports if the disk has become full or has free space again.
     fn report(&self, change: impl FnOnce(&mut Lacks)) {
         let lacks = &mut *lock(&self.0.lacks);
         let was_full = lacks.is_any();
@@ -320,10 +333,12 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Makes the spare the segment `sequence`, with a length of at least `wanted`. Its name is durable when this returns.
-    /// Returns `None` if there is no such spare and the disk is full.
+    /// Turns the spare file into the segment `sequence`, with a length of at least `wanted` bytes. The name
+    /// of the segment file is durable when this method returns. Returns `None` if the disk has no space for
+    /// such a file.
     pub(crate) fn take(&self, sequence: u64, wanted: u64) -> Result<Option<Segment<F>>, IoFailure> {
-        // Waits for the piece that is being written.
+        // If the background thread is writing a piece of the spare file, this waits until the piece is
+        // written.
         let files = &mut *lock(&self.0.files);
         files.wanted = wanted.max(self.0.usual);
         let was_prepared = files.has_spare();
@@ -334,7 +349,8 @@ impl<F: Fs> Background<F> {
             }
         }
         let spare = files.spare.take().expect("the loop above has created it");
-        // If there is no room even for this, the next attempt opens the spare again.
+        // If the disk has no space for the header or the new name, the next attempt opens the spare file
+        // again.
         let segment = spare.into_segment(&self.0.folder, self.0.node_id, sequence);
         let Some(segment) = self.unless_full(segment)? else { return Ok(None) };
         self.0.folder.sync()?;
@@ -346,7 +362,7 @@ impl<F: Fs> Background<F> {
     }
 
     pub(crate) fn reserve(&self) -> Reserve {
-        // The folder stays locked as long as the log lives, but no longer.
+        // A weak reference, so that this handle does not keep the folder locked after the log is closed.
         let shared = Arc::downgrade(&self.0);
         Reserve(Arc::new(move |bytes| {
             let Some(shared) = shared.upgrade() else { return };
@@ -358,13 +374,13 @@ impl<F: Fs> Background<F> {
         }))
     }
 
-    /// Removes a segment in the background. Call this in the order of the segments.
+    /// Removes a segment in the background. The caller must discard the oldest segment first.
     pub(crate) fn discard(&self, segment: Arc<Segment<F>>) {
         lock(&self.0.orders).unneeded.push_back(segment);
         self.0.ordered.notify_all();
     }
 
-    /// Returns an error if a segment could not be removed. The log must stop then.
+    /// Returns an error if a segment could not be removed. In this case, the log must stop.
     pub(crate) fn check(&self) -> Result<(), IoFailure> {
         lock(&self.0.orders).failure.take().map_or(Ok(()), Err)
     }
@@ -384,7 +400,7 @@ impl<F: Fs> Background<F> {
         !orders.is_closed || !orders.unneeded.is_empty()
     }
 
-    /// Ends the work, because the log is closed. Only the removal of segments continues to its end.
+    /// Stops creating segments, because the log is closed. Discarded segments are still removed.
     pub(crate) fn close(&self) {
         lock(&self.0.orders).is_closed = true;
         self.0.ordered.notify_all();
@@ -397,7 +413,8 @@ impl<F: Fs> Background<F> {
     }
 }
 
-/// Ignores poisoning: after a panic during a piece, the files are as they were before that piece.
+/// Locks `mutex`, even if another thread has panicked while it held the lock. At worst, such a panic has
+/// closed the spare file, and the log opens or creates this file again.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,29 +1,30 @@
-//! The layout of a batch: one or more blocks of entries behind one header.
+//! The byte layout of a batch: one header, and the blocks of entries that share it. A mark has no blocks.
 //!
 //! ```text
 //!  0 magic "RLB1"          4 header CRC-32 u32 (over the place and bytes 8..72)
 //!  8 sequence u64          counts the batches of a log from 1, across segments
-//! 16 durable u64           the watermark: all batches through this one were durable when this batch was framed
-//! 24 base term u64        32 base index u64      the entry before the first one of the batch; for a fill or a mark, the
-//!                                                last entry of the log, because a segment may start with such a batch
+//! 16 durable u64           the watermark: the last batch that was durable when this one was encoded
+//! 24 base term u64        32 base index u64      the entry before the first one of the batch; for a fill or
+//!                                                a mark, the last entry of the log, because a segment may
+//!                                                start with such a batch
 //! 40 table bytes u64      48 payload bytes u64
 //! 56 table CRC-32 u32     60 header CRC-32 of the previous batch u32 (0 for the first batch)
 //! 64 kind u8              65 flags u8 (bit 0: sealed)      66 zero u8 × 2
-//! 68 entries u32          how many entries directly before the base have its term
+//! 68 entries u32          how many entries directly before the base have the same term as the base
 //! 72 table section        for each block its header and table, as raft_core::block lays them out
 //!    payload section      for each block its payload; covered by the checksums in the tables
 //!    zeros to a whole page
 //! ```
 //!
-//! The *place* consists of node id, segment and offset. It is part of the checksum, but not stored. So a page from
-//! another node, file or offset never passes for a batch. Such a page can come from a misdirected write, a copied
-//! file, or a value that a client stored.
+//! The *place* of a batch consists of node id, segment and offset. The header checksum covers the place, but
+//! the batch does not store it. So the log never accepts a batch that was written for another node, file or
+//! offset. Such a batch can come from a misdirected write, a copied file, or a value that a client stored.
 //!
-//! Invariant (chain): a batch contains the header checksum of the batch before it. After the log was cut, an older
-//! batch that is still on disk therefore never passes for its continuation.
+//! Invariant (chain): a batch contains the header checksum of the batch before it. So after opening has
+//! removed a torn tail, recovery never accepts an old batch of this tail as the next batch of the log.
 //!
-//! Invariant (identity): header and table have their own checksums, so that index and term of an entry stay readable
-//! when its payload is damaged.
+//! Invariant (identity): header and table have their own checksums, so that the index and term of an entry
+//! stay readable when its payload is damaged.
 
 #[cfg(test)]
 mod tests;
@@ -44,20 +45,21 @@ const SEALED: u8 = 1;
 /// Offset of the entry's kind in a table row.
 const ROW_KIND_AT: usize = 8;
 
-/// What a batch does to the log.
+/// How a batch changes the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum BatchKind {
-    /// Appends its entries after the last entry, which is the base.
+    /// Appends its entries after the last entry of the log, which is the base of the batch.
     Append = 1,
-    /// Removes all entries after the base, then appends its entries.
+    /// Removes all entries after the base of the batch, then appends the entries of the batch.
     Truncate = 2,
-    /// Replaces damaged entries by entries with the same index and term. Later entries stay. Each contiguous range
-    /// takes one batch.
+    /// Replaces damaged entries by entries with the same index and term. Later entries stay. Each contiguous
+    /// range of entries needs its own batch.
     Fill = 3,
-    /// Removes all entries. The log starts again after the base.
+    /// Removes all entries of the log, which then starts after the base of the batch.
     Reset = 4,
-    /// Has no entries, only a newer watermark. With the flag `sealed`, it is the last batch of its segment.
+    /// Records a newer watermark and has no entries. With the flag `sealed`, it is the last batch of its
+    /// segment.
     Mark = 5,
 }
 
@@ -78,18 +80,18 @@ impl BatchKind {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BatchFault {
-    /// Zeros: no batch was written here.
+    /// There are only zeros, so no batch was written here.
     #[error("found zeros (expected a batch header)")]
     Blank,
-    /// Neither zeros nor a batch.
+    /// There is neither a batch nor zeros.
     #[error("batch magic is {found:#010x} (expected {expected:#010x})")]
     Magic {
-        /// The first four bytes there.
+        /// The first four bytes at the offset of the batch.
         found: u32,
         /// The first four bytes of every batch.
         expected: u32,
     },
-    /// The header is torn or damaged, or belongs to another place.
+    /// The header is torn or damaged, or it was written for another place.
     #[error("batch header checksum is {found:#010x} (expected {expected:#010x})")]
     HeaderChecksum {
         /// CRC-32 of the place and the header bytes.
@@ -105,16 +107,17 @@ pub enum BatchFault {
         /// CRC-32 stored in the header.
         expected: u32,
     },
-    /// An intact batch with the wrong number. Either it was written before the log was cut, or a batch before it is
-    /// missing.
+    /// The batch is intact but has the wrong sequence number. Either it is left from a torn tail that was
+    /// removed, or a batch before it is missing.
     #[error("batch sequence number is {found} (expected {expected})")]
     Sequence {
         /// Sequence number of the batch.
         found: u64,
-        /// Sequence number of the next batch.
+        /// The sequence number that this batch must have.
         expected: u64,
     },
-    /// An intact batch that follows another batch than the one before it: it was written before the log was cut.
+    /// The batch is intact, but it was written after another batch than the one that is now before it. It is
+    /// left from a torn tail that was removed.
     #[error("checksum of the previous batch header is {found:#010x} (expected {expected:#010x})")]
     Previous {
         /// Checksum stored in this batch.
@@ -125,12 +128,12 @@ pub enum BatchFault {
     /// The batch would reach past the end of its segment.
     #[error("batch is {found} bytes long (expected at most {room})")]
     Length {
-        /// Bytes of the batch, by its header.
+        /// Length of the batch in bytes, according to its header.
         found: u64,
-        /// Bytes to the end of the segment.
+        /// Bytes from the start of the batch to the end of the segment.
         room: u64,
     },
-    /// This program does not know the kind or one of the flags.
+    /// This program does not know the kind of the batch, or one of its flags.
     #[error(
         "batch kind is {kind} with flags {flags:#04x} (expected a kind and flags that this program knows)"
     )]
@@ -146,9 +149,9 @@ pub enum BatchFault {
     /// The payload lengths of the blocks do not add up to the length in the header.
     #[error("batch holds {found} payload bytes (expected {expected})")]
     PayloadLength {
-        /// Sum over the blocks.
+        /// Payload bytes of all blocks.
         found: u64,
-        /// Payload bytes, by the header.
+        /// Payload bytes, according to the header.
         expected: u64,
     },
     /// The entries of the batch do not follow the entries before it.
@@ -156,7 +159,7 @@ pub enum BatchFault {
     Base {
         /// The base of the batch, or the entry before one of its blocks.
         found: EntryId,
-        /// The entry in the log at that position.
+        /// The entry that the log has at this index.
         expected: EntryId,
     },
 }
@@ -177,7 +180,7 @@ impl BatchFault {
     }
 }
 
-/// Where a batch is. This is part of its checksum.
+/// The place of a batch, which its header checksum covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) node_id: NodeId,
@@ -196,17 +199,17 @@ impl Place {
     }
 }
 
-/// The values that link the next batch to the one before it.
+/// The sequence number and the checksum that a batch must contain to be the next batch of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
     /// Sequence number of the next batch.
     pub(crate) sequence: u64,
-    /// Header checksum of the batch before it.
+    /// Header checksum of the last batch.
     pub(crate) previous: u32,
 }
 
 impl Link {
-    /// The link to the first batch of a log.
+    /// The values that the first batch of a log contains.
     pub(crate) const FIRST: Self = Self { sequence: 1, previous: 0 };
 }
 
@@ -216,7 +219,8 @@ pub(crate) struct Draft {
     pub(crate) kind: BatchKind,
     pub(crate) sealed: bool,
     pub(crate) base: EntryId,
-    /// The first entry with the term of the base, as far as the log knows.
+    /// The first entry with the term of the base. If that entry was compacted, this is the first entry that
+    /// is left in the log.
     pub(crate) term_start: LogIndex,
     pub(crate) blocks: Vec<Block>,
 }
@@ -290,7 +294,8 @@ pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
     pub(crate) durable: u64,
     pub(crate) base: EntryId,
-    /// How many entries directly before the base have its term. Tells the terms of entries whose batch is lost.
+    /// How many entries directly before the base have the same term as the base. Recovery uses this to find
+    /// the terms of damaged entries.
     pub(crate) same_term: u32,
     pub(crate) table_bytes: u64,
     pub(crate) payload_bytes: u64,
@@ -319,7 +324,8 @@ impl BatchHeader {
         crc
     }
 
-    /// Reads the header of the batch at `place`. `room` is the number of bytes from there to the end of the segment.
+    /// Reads the header of the batch at `place`. `room` is the number of bytes from the start of the batch to
+    /// the end of the segment.
     pub(crate) fn read(bytes: &[u8; HEADER], place: Place, room: u64) -> Result<Self, BatchFault> {
         match u32_at(bytes, 0) {
             MAGIC => {}
@@ -352,7 +358,7 @@ impl BatchHeader {
         Ok(header)
     }
 
-    /// Checks that this batch is the next one after `link`.
+    /// Checks that this batch contains the values of `link`, and is therefore the next one.
     pub(crate) const fn check_link(&self, link: Link) -> Result<(), BatchFault> {
         if self.sequence != link.sequence {
             return Err(BatchFault::Sequence { found: self.sequence, expected: link.sequence });
@@ -363,12 +369,12 @@ impl BatchHeader {
         Ok(())
     }
 
-    /// The link to the batch after this one.
+    /// The values that the batch after this one must contain.
     pub(crate) const fn next_link(&self) -> Link {
         Link { sequence: self.sequence + 1, previous: self.crc }
     }
 
-    /// Whether this is a mark, and all batches before it are at or below the watermark.
+    /// Whether this is a mark that records all earlier batches as durable.
     pub(crate) fn is_fresh_mark(&self) -> bool {
         self.kind == BatchKind::Mark && self.durable + 1 == self.sequence
     }
@@ -410,13 +416,13 @@ impl BatchHeader {
     }
 }
 
-/// Where one block of a batch is.
+/// The header of one block in a batch, and the ranges of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BatchBlock {
     pub(crate) header: BlockHeader,
-    /// Range of its table in the table section.
+    /// Range of the block's table in the table section of the batch.
     pub(crate) table: Range<usize>,
-    /// Range of its payload in the payload section.
+    /// Range of the block's payload in the payload section of the batch.
     pub(crate) payload: Range<u64>,
 }
 

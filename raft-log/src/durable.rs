@@ -9,23 +9,24 @@ use raft_core::fs::Fs;
 use crate::index::{Change, Index, Position};
 use crate::segment::{FIRST_BATCH, Segment};
 
-/// Shared by the writer and the readers. The writer changes it after each sync. A reader holds the lock only for a
-/// lookup.
+/// The index and the segments, which the writer and the readers share. The writer changes them after each
+/// sync. A reader holds the lock only for a lookup.
 pub(crate) struct Durable<F: Fs>(RwLock<State<F>>);
 
 struct State<F: Fs> {
     index: Index,
-    /// Ascending and contiguous. The log writes to the last one.
+    /// The segments in ascending order. Their sequence numbers have no gap. The log writes to the last
+    /// segment.
     segments: VecDeque<Arc<Segment<F>>>,
 }
 
-/// Where an entry is.
+/// The result of a search for an entry.
 pub(crate) enum Found<F: Fs> {
-    /// In this segment, in the batch at this position.
+    /// The entry is in this segment, in the batch at this position.
     At(Arc<Segment<F>>, Position),
-    /// Before the start of the log.
+    /// The entry is before the start of the log.
     Compacted { first: LogIndex },
-    /// After the last durable entry.
+    /// The entry is after the last durable entry.
     Nothing,
 }
 
@@ -56,8 +57,8 @@ impl<F: Fs> Durable<F> {
 
     /// The oldest segment, if it has no entry after `through`.
     ///
-    /// Returns `None` if the next segment has no batch yet, because the base of its first batch tells where the log
-    /// starts.
+    /// Returns `None` if the next segment has no batch yet. Once the oldest segment is removed, only the
+    /// first batch of the next segment records where the log starts.
     pub(crate) fn oldest_without_entries_after(&self, through: LogIndex) -> Option<Arc<Segment<F>>> {
         let state = self.state();
         let (oldest, next) = (state.segments.front()?, state.segments.get(1)?);
@@ -65,15 +66,16 @@ impl<F: Fs> Durable<F> {
         (unneeded && next.durable_end() > FIRST_BATCH).then(|| oldest.clone())
     }
 
-    /// Removes the oldest segment from the list. Returns the entry before the first one that is left.
+    /// Removes the oldest segment from the list. Returns the index before the first entry that is left in the
+    /// log.
     pub(crate) fn forget_oldest(&self) -> LogIndex {
         let state = &mut *self.state_mut();
         let oldest = state.segments.pop_front().expect("a log has a segment");
         state.index.forget_oldest(oldest.sequence)
     }
 
-    /// Ignores poisoning: only a broken invariant of the index can cause a panic under the lock. Readers also verify
-    /// the checksums of every batch that they find here.
+    /// Ignores poisoning: only a broken invariant of the index can cause a panic under the lock. Readers also
+    /// verify the checksums of every batch that the index returns.
     fn state(&self) -> RwLockReadGuard<'_, State<F>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }

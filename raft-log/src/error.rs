@@ -1,5 +1,5 @@
-//! The errors of opening, writing and reading. Each message says where the error is, what was found, what was
-//! expected, and what to do.
+//! The errors of opening, writing and reading. Each message contains the place of the error, what was found,
+//! what was expected, and what to do.
 
 use std::fmt;
 use std::io;
@@ -13,13 +13,13 @@ use crate::page::PageFault;
 
 /// What to do when files of a folder are lost or damaged.
 ///
-/// An older copy is dangerous. A node that has lost its vote may vote twice in one term. A node that has lost
-/// acknowledged entries may make the cluster lose them.
+/// An older copy of the folder is dangerous. A node that has lost its vote may vote twice in one term. If a
+/// node has lost acknowledged entries, the cluster may lose committed entries.
 const ADVICE: &str = "restore this folder exactly as it last was, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, replace this node by a new one with an empty folder and a new id, \
     through a membership change";
 
-/// What the log asked of the operating system.
+/// An operation of the operating system that the log uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
@@ -72,11 +72,11 @@ impl fmt::Display for Action {
 #[derive(Debug, thiserror::Error)]
 #[error("{}: cannot {action}: {source}; check the path, its permissions, and the disk", path.display())]
 pub struct IoFailure {
-    /// What the log asked for.
+    /// The operation that failed.
     pub action: Action,
     /// The file or folder.
     pub path: PathBuf,
-    /// The answer of the operating system.
+    /// The error of the operating system.
     pub source: io::Error,
 }
 
@@ -103,8 +103,9 @@ pub struct Damage {
 
 /// Why a log cannot be opened or created.
 ///
-/// On an error, the folder is unchanged, except that it may have a new, empty lock file. Only [`Io`](Self::Io) can
-/// also occur later, while opening repairs what a crash left. Opening can then be retried.
+/// On an error, the folder is unchanged, except that it may have a new, empty lock file. Only
+/// [`Io`](Self::Io) and [`NoRoom`](Self::NoRoom) can also occur after opening has begun to repair what a
+/// crash left. In this case, open the log again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -120,8 +121,8 @@ pub enum OpenError {
         /// The folder.
         dir: PathBuf,
     },
-    /// The disk has no room for a segment. A new log needs one. An existing log needs one if the snapshot replaces all of its
-    /// entries and its last segment is full.
+    /// The disk has no space for a segment. A new log needs a segment. An existing log needs another one if
+    /// the snapshot replaces all of its entries and its last segment is full.
     #[error("{}: found no room for a segment (expected {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
         /// The folder.
@@ -135,13 +136,13 @@ pub enum OpenError {
         /// The folder.
         dir: PathBuf,
     },
-    /// The log is already open, in this process or another. Close it there first.
+    /// The log is already open, in this process or another. Close it first.
     #[error("{}: the log is already open in a process (expected none); stop that process first", dir.display())]
     InUse {
         /// The folder.
         dir: PathBuf,
     },
-    /// There are entries, but term and vote are lost.
+    /// The folder has segments but no metadata, so term and vote are lost.
     #[error(
         "{}: found {segments} segment files but no file \"meta\", so term and vote are lost; {ADVICE}",
         dir.display()
@@ -152,8 +153,8 @@ pub enum OpenError {
         /// Number of segment files in it.
         segments: usize,
     },
-    /// Both copies of a metadata generation are unreadable. No crash causes that. They may have held the newest term
-    /// and vote.
+    /// Both copies of a metadata generation are unreadable. No crash causes that. The copies may have
+    /// contained the newest term and vote.
     #[error(
         "{}: both copies in slots {} and {} are damaged (first copy: {first}; second copy: {second}), so the newest term \
          and vote may be lost; {ADVICE}",
@@ -174,9 +175,9 @@ pub enum OpenError {
     MetadataMixed {
         /// The metadata file.
         path: PathBuf,
-        /// One node.
+        /// One of the two nodes.
         first: NodeId,
-        /// The other node.
+        /// The other one of the two nodes.
         second: NodeId,
     },
     /// A newer program wrote the file. Start that program.
@@ -187,19 +188,19 @@ pub enum OpenError {
     NewerFormat {
         /// The file.
         path: PathBuf,
-        /// Its format version.
+        /// Format version of the file.
         found: u32,
         /// The newest format version that this program reads.
         newest: u32,
     },
-    /// The length of a file has changed since it was created. The log never does that.
+    /// The length of a file has changed since it was created. The log itself never changes this length.
     #[error("{}: file length is {found} bytes (expected {expected}); {ADVICE}", path.display())]
     FileLength {
         /// The file.
         path: PathBuf,
-        /// Its length in bytes.
+        /// Length of the file in bytes.
         found: u64,
-        /// The length it should have.
+        /// The length that the file should have, in bytes.
         expected: u64,
     },
     /// The first page of a segment is damaged.
@@ -220,13 +221,13 @@ pub enum OpenError {
         /// The node that the folder belongs to.
         expected: NodeId,
     },
-    /// The folder has metadata but no segment. A log always has at least one.
+    /// The folder has metadata but no segment. A log always has at least one segment.
     #[error("{}: found no segment file (expected at least one), so the log is lost; {ADVICE}", dir.display())]
     NoSegment {
         /// The folder.
         dir: PathBuf,
     },
-    /// A segment is missing between others, or at the end.
+    /// A segment file is missing between two others, or after the last one.
     #[error("{}: found no such file (expected a segment), so its entries are lost; {ADVICE}", path.display())]
     MissingSegment {
         /// The missing file.
@@ -235,7 +236,8 @@ pub enum OpenError {
     /// Acknowledged entries are damaged.
     #[error("{0}; these entries were acknowledged; {ADVICE}")]
     Damaged(Damage),
-    /// A configuration entry has a valid checksum but cannot be decoded. A newer program wrote it, or there is a bug.
+    /// A configuration entry has a valid checksum but cannot be decoded. A newer program wrote it, or there
+    /// is a bug.
     #[error(
         "{}, offset {offset}: configuration entry {index}: {source}; start the newer program that wrote it, or report \
          a bug if there is none",
@@ -244,14 +246,15 @@ pub enum OpenError {
     Configuration {
         /// The segment file.
         path: PathBuf,
-        /// Start of the batch that holds it, in bytes.
+        /// Offset of the batch that contains the entry, in bytes.
         offset: u64,
         /// Index of the entry.
         index: LogIndex,
-        /// Why it cannot be decoded.
+        /// Why the entry cannot be decoded.
         source: ConfigurationError,
     },
-    /// The log has an entry of a later term than the stored one. So the metadata is older than the log.
+    /// The last entry has a later term than the metadata. So the metadata is older than the log or the
+    /// snapshot.
     #[error(
         "{}: the stored term is {current_term} (expected at least the term of entry {last}), so the newest term and vote \
          are lost; {ADVICE}",
@@ -265,14 +268,14 @@ pub enum OpenError {
         /// The stored term.
         current_term: Term,
     },
-    /// Entries between the newest intact snapshot and the log are lost. A newer snapshot covered them when the log
-    /// was compacted.
+    /// Entries between the newest intact snapshot and the log are lost. They were compacted because a newer
+    /// snapshot contained them, but that snapshot is missing or damaged.
     #[error(
         "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor} (expected {base} or \
          later), so the entries between them are lost; restore the newer snapshot that covered them, or else {ADVICE}",
         dir.display()
     )]
-    Hole {
+    EntriesLost {
         /// The folder of the log.
         dir: PathBuf,
         /// Last entry of the newest intact snapshot.
@@ -282,11 +285,12 @@ pub enum OpenError {
     },
 }
 
-/// Why the log stopped writing. It reports nothing as durable after this error. Stop the node.
+/// Why the log stopped writing. After this error, it reports no further write as durable. Stop the node.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// The operating system reported an error. The write may or may not be on disk. The next opening finds out.
+    /// The operating system reported an error. The write may be on disk or not. The next opening determines
+    /// this.
     #[error(transparent)]
     Io(#[from] IoFailure),
     /// The new entries do not follow the last one. The caller violated the contract of `LogStore`.
@@ -309,7 +313,7 @@ pub enum WriteError {
         /// The entry before the first one in the log.
         base: EntryId,
     },
-    /// The entry that is to replace a damaged one has another index or term. The caller violated the contract of
+    /// A fill contains an entry whose index and term are not in the log. The caller violated the contract of
     /// `LogStore`.
     #[error(
         "repair of the log: found entry {found} (expected an entry of the log, {expected:?}); report this bug"

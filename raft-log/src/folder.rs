@@ -11,8 +11,8 @@ const LOCK: &str = "lock";
 const METADATA: &str = "meta";
 const SEGMENT_SUFFIX: &str = ".seg";
 const SPARE: &str = "spare";
-/// Suffix of a file that is being created. The file gets its final name when its contents are durable. Opening
-/// removes files with this suffix.
+/// Suffix of a file that is being created. The file gets its final name when its contents are durable.
+/// Opening removes all files with this suffix.
 const UNFINISHED_SUFFIX: &str = ".tmp";
 
 /// The folder of one log in a file system.
@@ -22,7 +22,7 @@ pub(crate) struct Folder<F> {
     pub(crate) path: PathBuf,
 }
 
-/// A file that has not got its final name yet.
+/// An open file that does not have its final name yet.
 pub(crate) struct Created<F: Fs> {
     pub(crate) path: PathBuf,
     pub(crate) file: F::File,
@@ -102,25 +102,26 @@ impl<F: Fs> Folder<F> {
         })
     }
 
-    /// Opens a file for reading and writing, so that a log that cannot write fails at opening.
+    /// Opens a file for reading and writing. If the file is read-only, this fails at opening instead of at
+    /// the first write.
     pub(crate) fn open(&self, path: &Path) -> Result<F::File, IoFailure> {
         self.fs.open(path, true).map_err(IoFailure::on(Action::Open, path))
     }
 
-    /// The temporary name of a file that will be called `path`.
+    /// The temporary name of the file that later gets the name `path`.
     pub(crate) fn unfinished_path(path: &Path) -> PathBuf {
         let mut name = path.as_os_str().to_owned();
         name.push(UNFINISHED_SUFFIX);
         name.into()
     }
 
-    /// Creates a file. No file may have this name yet.
+    /// Creates a file. Fails if a file with this name exists.
     pub(crate) fn create(&self, path: PathBuf) -> Result<Created<F>, IoFailure> {
         let file = self.fs.create_new(&path).map_err(IoFailure::on(Action::Create, &path))?;
         Ok(Created { path, file })
     }
 
-    /// Opens a file, or creates it if there is none.
+    /// Opens a file, or creates it if it does not exist.
     pub(crate) fn open_or_create(&self, path: PathBuf) -> Result<Created<F>, IoFailure> {
         match self.fs.open(&path, true) {
             Ok(file) => Ok(Created { path, file }),
@@ -129,14 +130,14 @@ impl<F: Fs> Folder<F> {
         }
     }
 
-    /// Gives a file its final name. The contents must be synced before. The name is durable after the next
-    /// [`sync`](Self::sync). Replaces a file that already has the name.
+    /// Gives a file its final name. The caller must have synced the contents. The name is durable after the
+    /// next [`sync`](Self::sync). If another file already has this name, the renamed file replaces it.
     pub(crate) fn rename(&self, created: Created<F>, path: &Path) -> Result<F::File, IoFailure> {
         self.fs.rename(&created.path, path).map_err(IoFailure::on(Action::Rename, &created.path))?;
         Ok(created.file)
     }
 
-    /// Bytes that new files can have, as far as the file system knows.
+    /// The free space for new files in bytes, as the file system reports it.
     pub(crate) fn available(&self) -> Result<u64, IoFailure> {
         self.fs.available(&self.path).map_err(IoFailure::on(Action::Measure, &self.path))
     }

@@ -20,7 +20,7 @@ pub(crate) struct Position {
     pub(crate) segment: u64,
     /// Start of the batch in the segment, in bytes.
     pub(crate) offset: u64,
-    /// Length of its table section, in bytes.
+    /// Length of the table section of the batch, in bytes.
     pub(crate) table_bytes: u64,
 }
 
@@ -43,15 +43,17 @@ impl Change {
 
 /// The positions of all batches with entries in the log.
 ///
-/// Invariant (index): the positions cover the entries after `base` without a gap. Segment and offset never decrease.
+/// Invariant (index): the positions cover the entries after `base` without a gap. Segment and offset never
+/// decrease.
 ///
-/// Invariant (original place): a fill does not change the positions. Compaction keeps a segment as long as the log
-/// needs an entry that was first written there. So a segment is never removed too early because of a fill.
+/// Invariant (original place): a fill does not change the positions. The position of an entry is the batch
+/// that first contained the entry, even after a fill has replaced it. So compaction removes the segments in
+/// their order, and never too early.
 #[derive(Debug)]
 pub(crate) struct Index {
     base: LogIndex,
     positions: VecDeque<Position>,
-    /// Batches that replace damaged entries, oldest first. There are few.
+    /// Batches that replace damaged entries, oldest first. There are only a few.
     fills: Vec<Position>,
 }
 
@@ -60,7 +62,7 @@ impl Index {
         Self { base, positions: VecDeque::new(), fills: Vec::new() }
     }
 
-    /// The entry before the first one.
+    /// The index before the first entry in the log.
     pub(crate) const fn base(&self) -> LogIndex {
         self.base
     }
@@ -94,8 +96,9 @@ impl Index {
         self.fills.iter_mut().for_each(|fill| fill.last = fill.last.min(base));
     }
 
-    /// Finds the newest batch of entry `index`. Its `last` is the last entry to read from it: a fill may replace later
-    /// entries. Returns `None` if the entry is not in the log.
+    /// Finds the newest batch that contains entry `index`. In the returned position, `last` is the last entry
+    /// to read from this batch, because a fill may replace later entries. Returns `None` if the entry is not
+    /// in the log.
     pub(crate) fn find(&self, index: LogIndex) -> Option<Position> {
         let at = self.positions.partition_point(|position| position.last < index);
         let original = self.positions.get(at).filter(|position| position.first <= index)?;
@@ -105,8 +108,16 @@ impl Index {
         Some(Position { last: next_fill.map_or(found.last, |next| found.last.min(next.prev())), ..*found })
     }
 
-    /// The last entry in the oldest segment, whose number is `segment`. `None` if the segment has no entry of the
-    /// log.
+    /// The first and the last entry in the segment with this number. `None` if the segment has no entry of
+    /// the log.
+    pub(crate) fn entries_in(&self, segment: u64) -> Option<(LogIndex, LogIndex)> {
+        let start = self.positions.partition_point(|position| position.segment < segment);
+        let end = self.positions.partition_point(|position| position.segment <= segment);
+        (start < end).then(|| (self.positions[start].first, self.positions[end - 1].last))
+    }
+
+    /// The last entry in the oldest segment, whose number is `segment`. `None` if the segment has no entry of
+    /// the log.
     pub(crate) fn last_in_oldest(&self, segment: u64) -> Option<LogIndex> {
         let end = self.positions.partition_point(|position| position.segment <= segment);
         end.checked_sub(1).map(|at| self.positions[at].last)

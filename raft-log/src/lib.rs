@@ -1,11 +1,12 @@
-//! A segmented, checksummed, memory-mapped log: the [`LogStore`](raft_core::storage::LogStore) for production.
+//! A segmented, checksummed, memory-mapped log: the [`LogStore`](raft_core::storage::LogStore) for
+//! production.
 //!
 //! ```text
 //! folder/  lock    held while the log is open
 //!          meta    term, vote, cluster id and node id in four slots, see `metadata`
 //!          0000000000000007.seg    the oldest segment that is still needed
 //!          0000000000000008.seg    the segment that the log writes to
-//!          spare   room for the next segment, see `spare`
+//!          spare   the file for the next segment, see `spare`
 //!
 //! segment  ┌────────┬───────────────────┬─────────┬──────┬ … ┬──────┬─────────
 //!          │ header │ batch             │ batch   │ mark │   │ seal │ unused
@@ -15,35 +16,42 @@
 //!          │ previous batch, base, CRC   │ CRC                      │ a CRC each        │       │
 //!          └─────────────────────────────┴──────────────────────────┴───────────────────┴───────┘
 //! ```
-//! Every part starts on a 4 KiB page. All numbers are little-endian. The modules `page`, `metadata`, `segment` and
-//! `batch` document the byte layouts.
+//! Each header, batch, mark and seal starts on a 4 KiB page. All numbers are little-endian. The modules
+//! `page`, `metadata`, `segment` and `batch` document the byte layouts.
 //!
-//! A *mark* is a batch without entries, which records that all earlier batches are durable. A *seal* is the mark at
-//! the end of a full segment. A *torn tail* is an incomplete write at the end of the log.
+//! A *mark* is a batch without entries, which records that all earlier batches are durable. A *seal* is the
+//! mark at the end of a full segment. A *torn tail* is an incomplete write that a crash left at the end of
+//! the log.
 //!
 //! # Guarantees
-//! * Every write that was reported durable survives any crash. Of later writes, a prefix may survive. The stored term
-//!   and vote never go back.
-//! * Damage to durable data is never mistaken for a torn tail once a later batch or a mark is on disk. Opening reports the
-//!   damaged entries that it finds. A read of a damaged entry fails, and the error names segment, offset, index, the value
-//!   found and the value expected. Damaged data is never returned.
-//! * Damaged entries keep their places until the core writes them again (a *fill*). Opening refuses a damaged log only if
-//!   the terms of the lost entries are not clear, or if a segment file, its header or the metadata are damaged.
-//! * A full disk does not stop the log. It needs new room only for the next segment, and creates that in advance. Without
-//!   room it reports [`LogEvent::Full`](raft_core::storage::LogEvent::Full), and writes wait once the segments that it has
-//!   are full. Writes wait earlier if the disk has no room to overwrite a file. That happens with sparse copies, and on
-//!   file systems like Btrfs and ZFS. The log then writes the same bytes again until they are durable.
-//! * The log writes a mark after it has been idle for [`LogOptions::idle_mark`]. Until then, damage to the newest
-//!   batches looks like a torn tail after a crash.
-//! * A log that cannot be opened is not changed.
-//! * After any other disk error, the log reports no write as durable and never retries a sync.
+//! * Every write that the log has reported as durable survives any crash. Of the writes that it has not
+//!   reported yet, the oldest ones may survive as well. After a crash, the log never returns an older term or
+//!   vote than the last one that it reported durable.
+//! * Damage to durable data is never mistaken for a torn tail once a later batch or a mark is on disk.
+//!   Opening reports the damaged entries that it finds. A read of a damaged entry fails, and the error names
+//!   segment, offset, index, the value found and the value expected. Damaged data is never returned.
+//! * A damaged entry keeps its index and term. The core gets the entry from another node and writes it again
+//!   (a *fill*). Opening refuses a log if the terms of its damaged entries are unknown. It also refuses
+//!   missing segment files, damaged segment headers, and metadata without an intact copy.
+//! * A full disk does not stop the log. The log needs new disk space only for the next segment, and it
+//!   creates this segment in advance. If there is no space for this segment, the log reports
+//!   [`LogEvent::Full`](raft_core::storage::LogEvent::Full) and continues to write to the segments that it
+//!   has. When these segments are full, writes wait until the disk has space again.
+//! * File systems like Btrfs and ZFS need new space even to overwrite a file, and so does a sparse copy of a
+//!   log. If the disk has no space for such a write, the log repeats the whole write until it succeeds.
+//! * The log writes a mark after it has been idle for [`LogOptions::idle_mark`]. If a crash comes before this
+//!   mark, opening cannot distinguish damage to the newest batches from a torn tail.
+//! * If opening refuses a log, the files of the log are unchanged.
+//! * After any disk error except a full disk, the log stops. It reports no further write as durable, and
+//!   never retries a sync.
 //!
 //! # Usage
 //! Call [`create`] once for a new node, then [`open`].
 //!
-//! [`SegmentedLog`] does its work inside [`SegmentedLog::step`], so that a simulation can run it. [`LogThread`] runs
-//! the log on three threads: the first writes, and marks an idle log. The second reads. The third creates the next
-//! segment in advance, and removes old ones. [`LogReader`] reads from any other thread.
+//! [`SegmentedLog`] does its work inside [`SegmentedLog::step`], so that a simulator can run it without
+//! threads. [`LogThread`] runs the log on three threads. The first writes entries and marks. The second
+//! reads. The third creates the next segment in advance, and removes old segments. [`LogReader`] reads
+//! entries on any thread. [`inspect`] reads a log without opening it, even if it is damaged or in use.
 //!
 //! ```
 //! use std::sync::{Arc, mpsc};
@@ -87,12 +95,14 @@ mod durable;
 mod error;
 mod folder;
 mod index;
+mod inspect;
 mod log;
 mod map;
 mod metadata;
 mod open;
 mod options;
 mod page;
+mod read_only;
 mod reader;
 mod recovery;
 mod report;
@@ -108,11 +118,12 @@ mod writer;
 pub use background::Reserve;
 pub use batch::{BatchFault, BatchKind};
 pub use error::{Action, Damage, IoFailure, OpenError, ReadError, WriteError};
+pub use inspect::{DamagedEntries, Inspection, MetadataContents, SegmentContents, inspect, inspect_metadata};
 pub use log::SegmentedLog;
 pub use open::{create, identify, open};
 pub use options::{LogOptions, Verify};
 pub use page::{Magic, PageFault};
 pub use reader::LogReader;
 pub use report::{Opened, RecoveryReport, TornTail};
-pub use stats::{Counter, LogStats};
+pub use stats::LogStats;
 pub use thread::LogThread;

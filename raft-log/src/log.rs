@@ -1,5 +1,5 @@
-//! The log without threads: calls queue work, and [`SegmentedLog::step`] does it. Production calls `step` from a
-//! thread, a simulation calls it directly.
+//! The log without threads. Its methods queue work, and [`SegmentedLog::step`] does the work. In production,
+//! a thread calls `step`. A simulator calls `step` directly.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::reader::LogReader;
 use crate::stats::LogStats;
 use crate::writer::Writer;
 
-/// A [`LogStore`] over segment files, opened by [`open`](crate::open).
+/// A [`LogStore`] on segment files. [`open`](crate::open) returns it.
 ///
-/// Its queues need no bound of their own: the core limits the bytes that are not durable yet, and the number of reads
-/// in progress.
+/// The queues have no bound, because the core limits the bytes that are not durable yet, and the number of
+/// reads in progress.
 pub struct SegmentedLog<F: Fs> {
     writer: Writer<F>,
     reader: LogReader<F>,
@@ -34,16 +34,17 @@ pub struct SegmentedLog<F: Fs> {
 impl<F: Fs> SegmentedLog<F> {
     pub(crate) fn new(writer: Writer<F>, node_id: NodeId, sink: Sink<LogEvent>) -> Self {
         let reader = LogReader::new(node_id, writer.durable.clone(), writer.stats.clone());
-        // Opening may have reset the log. Compaction then removes the segments from before the reset.
+        // If opening has reset the log, compaction removes the segments that were written before the reset.
         let compact_through = writer.span.base().index;
         let (writes, reads) = (VecDeque::new(), VecDeque::new());
         Self { writer, reader, writes, reads, compact_through, poisoned: false, sink }
     }
 
-    /// Does one round of the queued work: compaction, then one group commit, then all reads. A group commit covers as
-    /// many writes as may share one sync. Returns `true` if there is more to do: call it again.
+    /// Does the queued work: compacts the log, commits one group of writes, and then answers all reads.
+    /// Returns `true` if writes are left. The caller then calls `step` again.
     ///
-    /// If the disk is full, writes wait, and this returns `false`. Call it again after a pause.
+    /// If the disk is full, writes wait, and `step` returns `false`. The caller then calls `step` again after
+    /// a pause.
     pub fn step(&mut self) -> bool {
         if let Err(error) = self.write() {
             self.poison(error);
@@ -55,16 +56,16 @@ impl<F: Fs> SegmentedLog<F> {
         !self.writes.is_empty() && !self.is_waiting()
     }
 
-    /// Whether writes wait for room on the disk.
+    /// Whether writes wait for free disk space.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.poisoned && self.writer.is_waiting()
     }
 
-    /// Writes a mark: a batch which records that everything reported durable is durable. Later damage to that data
-    /// can then not be mistaken for a torn tail.
+    /// Writes a mark, which records that all earlier batches are durable. After that, damage to these batches
+    /// cannot be mistaken for a torn tail.
     ///
-    /// Call it when the log is idle or about to close. Costs one page and one sync, or nothing if the newest batch is
-    /// already a mark.
+    /// Call this when the log is idle or about to close. It costs one page and one sync, or nothing if the
+    /// newest batch is already a mark.
     pub fn mark(&mut self) {
         if self.is_marked() {
             return;
@@ -72,28 +73,29 @@ impl<F: Fs> SegmentedLog<F> {
         self.writer.tail.frame_mark();
         match self.writer.commit() {
             Ok(last) => {
-                self.writer.stats.marks.add(1);
+                self.writer.stats.marks.add(u64::from(!self.writer.is_waiting()));
                 self.report(last);
             }
             Err(error) => self.poison(error.into()),
         }
     }
 
-    /// Whether another mark would record nothing new.
+    /// Whether another mark is useless, because it would record nothing new or because the log has stopped.
     pub(crate) const fn is_marked(&self) -> bool {
         self.poisoned || self.writer.tail.is_marked()
     }
 
-    /// Removes a compacted segment, or writes a piece of the next one. Returns `false` if nothing is left to do for now.
-    /// On a full disk, call it again after a pause.
+    /// Removes a compacted segment, or else writes a part of the file for the next segment. Returns `false`
+    /// if nothing is left to do for now. On a full disk, call this again after a pause.
     ///
-    /// [`LogThread`](crate::LogThread) calls this from a separate thread. Without these calls, compacted segments stay,
-    /// and a write that fills a segment waits until the next one is created.
+    /// [`LogThread`](crate::LogThread) calls this on a separate thread. Without these calls, the log never
+    /// removes compacted segments. A write that fills a segment then waits until the next segment is created.
     pub fn prepare(&mut self) -> bool {
         self.writer.tail.background().step()
     }
 
-    /// Sets how many bytes the log must leave free on the disk, from any thread.
+    /// Returns a handle that sets how many bytes the log must leave free on the disk. The handle works on any
+    /// thread.
     #[must_use]
     pub fn reserve(&self) -> Reserve {
         self.writer.tail.background().reserve()
@@ -107,7 +109,7 @@ impl<F: Fs> SegmentedLog<F> {
         self.writer.tail.options()
     }
 
-    /// A reader that works on any thread.
+    /// Returns a reader that works on any thread.
     #[must_use]
     pub fn reader(&self) -> LogReader<F> {
         self.reader.clone()
@@ -145,8 +147,8 @@ impl<F: Fs> SegmentedLog<F> {
         }
     }
 
-    /// Handles every write error: reports it once and stops the log. The log never retries a sync, because the kernel
-    /// marks pages as clean even when it failed to write them.
+    /// Handles every write error: reports it once and stops the log. The log never retries a sync, because
+    /// the kernel marks pages as clean even when it failed to write them.
     fn poison(&mut self, error: WriteError) {
         tracing::error!(%error, "the log stops after a write error");
         self.poisoned = true;

@@ -1,13 +1,14 @@
 //! Read-only memory maps of segment files. This file contains all `unsafe` code of the workspace.
 //!
-//! Invariant (immutable prefix): the bytes of a segment before its durable end never change. No other process changes
-//! them either while this one holds the lock of the folder. [`Segment`](crate::segment::Segment) ensures this: only
-//! it calls [`Map::view`] and writes to the file, and it asserts the range in both places. The file of a removed segment is
-//! used again only if no view of it is left.
+//! Invariant (immutable prefix): the bytes of a segment before its durable end never change. Other processes
+//! do not change them either, because this process holds the lock of the folder.
+//! [`Segment`](crate::segment::Segment) is the only caller of [`Map::view`] and the only writer of the file,
+//! and asserts the range in both places. The file of a removed segment is used again only if no view of it is
+//! left.
 //!
-//! Two cases remain. Another program may ignore the lock and change or truncate the file; that is a misuse. The
-//! kernel may drop a mapped page and fail to read it again later; then SIGBUS ends the process. A page that cannot be
-//! read during [`Map::view`] is a normal error.
+//! Two risks remain. Another program may ignore the lock and change or truncate the file. And the kernel may
+//! drop a mapped page that was already loaded, and fail to read it again. In this case, SIGBUS ends the
+//! process. If a page cannot be read during [`Map::view`], that method returns an error instead.
 #![allow(unsafe_code, reason = "a mapped file can only be read through a raw pointer")]
 
 use std::io;
@@ -23,7 +24,7 @@ use memmap2::{Advice, MmapOptions, MmapRaw};
 pub(crate) struct Map(Arc<MmapRaw>);
 
 impl Map {
-    /// Maps the file. On an error, read from the file itself.
+    /// Maps the file. If this fails, the caller reads from the file itself.
     pub(crate) fn new(file: BorrowedFd<'_>) -> io::Result<Self> {
         Ok(Self(Arc::new(MmapOptions::new().map_raw_read_only(&file)?)))
     }
@@ -33,12 +34,13 @@ impl Map {
         Arc::into_inner(self.0).is_some()
     }
 
-    /// The bytes `start..start + length`, without a copy. Loads them from the disk first. They stay valid as long as
-    /// the returned value lives, even if the file is removed. The caller ensures the invariant of this module.
+    /// The bytes `start..start + length`, without a copy. This first loads the bytes from the disk. They stay
+    /// valid as long as the returned value exists, even if the file is removed. The caller ensures the
+    /// invariant of this module.
     ///
     /// # Errors
-    /// The disk cannot read the bytes, or the kernel is older than 5.14 and cannot load them in advance. Read from
-    /// the file instead.
+    /// The disk cannot read the bytes, or the kernel is older than 5.14 and cannot load them in advance. The
+    /// caller then reads from the file instead.
     pub(crate) fn view(&self, start: usize, length: usize) -> io::Result<Bytes> {
         let end = start.checked_add(length).filter(|&end| end <= self.0.len());
         if end.is_none() {
@@ -47,7 +49,8 @@ impl Map {
         if length == 0 {
             return Ok(Bytes::new());
         }
-        // Loads the pages now: an unreadable page is an error here, but a signal at the first access.
+        // Load the pages now. An unreadable page causes an error here, but would cause a SIGBUS at the first
+        // access.
         self.0.advise_range(Advice::PopulateRead, start, length)?;
         Ok(Bytes::from_owner(View { map: self.0.clone(), start, length }))
     }
@@ -62,9 +65,9 @@ struct View {
 
 impl AsRef<[u8]> for View {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `Map::view` checked that the range lies inside the map, and `self.map` keeps the map alive. Mapped
-        // bytes are initialised. Nothing writes to them while the reference lives: the caller of `Map::view` ensures
-        // the invariant (immutable prefix).
+        // SAFETY: `Map::view` checked that the range lies inside the map, and `self.map` keeps the map alive.
+        // Mapped bytes are initialised. Nothing writes to them while the reference lives: the caller of
+        // `Map::view` ensures the invariant (immutable prefix).
         unsafe { slice::from_raw_parts(self.map.as_ptr().add(self.start), self.length) }
     }
 }

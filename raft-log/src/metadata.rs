@@ -1,22 +1,23 @@
-//! Term, vote and cluster id, which a node cannot get back from its peers. The file has four slots.
+//! Stores term, vote, cluster id and node id in a file with four slots. The file has two copies of the newest
+//! values, because a node cannot get a lost vote back from other nodes.
 //!
 //! ```text
 //! file  slot 0 | slot 1 | slot 2 | slot 3           one stamped page each (see `page`)
 //! slot  12 slot number u32 | 16 generation u64 | 24 node id u64 | 32 current term u64
 //!       40 voted for u64 (0: no vote) | 48 cluster id known u64 (0 or 1) | 56 cluster id u128 | zeros
 //! ```
-//! Each update is a new generation `g`. The log writes it to slot `g % 2`, syncs, writes it to slot `g % 2 + 2`, and
-//! syncs again. A crash therefore leaves at least one intact copy in each pair of slots. A generation that was
-//! reported durable survives the loss of either copy.
+//! Each update is a new generation `g`. The log writes it to slot `g % 2`, syncs, writes it to slot
+//! `g % 2 + 2`, and syncs again. A crash therefore leaves at least one intact copy in each pair of slots. A
+//! generation that was reported durable survives damage to one of its copies.
 //!
-//! Invariant (two copies): a generation is reported durable only when both copies are. If both copies of a pair are
-//! unreadable, the cause is damage and not a crash. The pair may have held the newest vote, so opening refuses. With
-//! an older term and vote, a node could vote twice in one term. `[Raft §5.4.1]`
+//! Invariant (two copies): a generation is reported durable only when both copies are. If both copies of a
+//! pair are unreadable, the cause is damage and not a crash. The pair may have contained the newest vote, so
+//! opening fails. With an older term and vote, a node could vote twice in one term. `[Raft §5.4.1]`
 
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use raft_core::fs::{File, Fs};
 use raft_core::{ClusterId, HardState, NodeId, Term};
@@ -30,17 +31,24 @@ const SLOTS: usize = 4;
 
 /// The contents of one slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Slot {
+pub(crate) struct Slot {
     generation: u64,
     node_id: NodeId,
     hard_state: HardState,
 }
+
+/// All slots of the file, in their order.
+type Slots = Vec<Result<Slot, PageFault>>;
 
 impl Slot {
     /// The two slots of this generation, in the order of writing.
     const fn numbers(&self) -> [usize; 2] {
         let first = (self.generation % 2) as usize;
         [first, first + 2]
+    }
+
+    pub(crate) const fn state(&self) -> (NodeId, HardState) {
+        (self.node_id, self.hard_state)
     }
 
     fn encode(&self, number: usize) -> [u8; PAGE] {
@@ -99,9 +107,17 @@ impl<F: Fs> Metadata<F> {
         folder.sync()
     }
 
-    /// Reads the file without changing it. Reads from the disk, because the page cache may hold bytes that were never
-    /// written. The caller must pass the returned repairs to [`repair`](Self::repair).
+    /// Reads the file without changing it. The caller must pass the returned repairs to
+    /// [`repair`](Self::repair).
     pub(crate) fn load(folder: &Folder<F>) -> Result<(Self, Repairs), OpenError> {
+        let (file, slots) = Self::read(folder)?;
+        let path = folder.metadata_path();
+        let (newest, repairs) = judge(&slots, &path)?;
+        Ok((Self { file, path, newest }, repairs))
+    }
+
+    /// Reads all slots. This does not use the page cache, which may contain bytes that never reach the disk.
+    pub(crate) fn read(folder: &Folder<F>) -> Result<(F::File, Slots), OpenError> {
         let path = folder.metadata_path();
         let file = folder.open(&path)?;
         file.sync_data().map_err(IoFailure::on(Action::Sync, &path))?;
@@ -122,8 +138,7 @@ impl<F: Fs> Metadata<F> {
                 slot => slots.push(slot),
             }
         }
-        let (newest, repairs) = judge(&slots, &path)?;
-        Ok((Self { file, path, newest }, repairs))
+        Ok((file, slots))
     }
 
     pub(crate) const fn node_id(&self) -> NodeId {
@@ -134,7 +149,8 @@ impl<F: Fs> Metadata<F> {
         self.newest.hard_state
     }
 
-    /// Rewrites the slots that differ from the better copy of their pair. Returns whether there were any.
+    /// Rewrites each slot that is damaged or older than the other copy of its pair. Returns whether it has
+    /// rewritten a slot.
     pub(crate) fn repair(&self, repairs: &Repairs) -> Result<bool, IoFailure> {
         for (number, slot) in &repairs.0 {
             self.write(*number, slot)?;
@@ -167,8 +183,8 @@ pub(crate) const SYNCS_PER_STORE: u64 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct Repairs(Vec<(usize, Slot)>);
 
-/// Finds the newest generation, and the slots to rewrite so that it has two copies again.
-fn judge(slots: &[Result<Slot, PageFault>], path: &std::path::Path) -> Result<(Slot, Repairs), OpenError> {
+/// Finds the newest generation, and the slots to rewrite so that both copies of each pair are equal again.
+pub(crate) fn judge(slots: &[Result<Slot, PageFault>], path: &Path) -> Result<(Slot, Repairs), OpenError> {
     let mut better = Vec::with_capacity(2);
     let mut repairs = Repairs::default();
     for pair in [[0, 2], [1, 3]] {

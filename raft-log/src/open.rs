@@ -1,10 +1,11 @@
-//! Creating and opening a log.
+//! Creates and opens logs.
 //!
-//! Invariant (refusal changes nothing): opening reads and checks everything before it writes. If opening fails, the
-//! files are unchanged.
+//! Invariant (refusal changes nothing): opening reads and checks everything before it writes. If a check
+//! fails, the files are unchanged.
 //!
-//! Invariant (never without a segment): a folder counts as initialised once its metadata file has its name. The first
-//! segment is durable before that. A folder with metadata but no segment has therefore lost a segment.
+//! Invariant (never without a segment): a folder is initialised once its metadata file has its final name.
+//! The first segment is durable before that. So if a folder has metadata but no segment, a segment file was
+//! lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,13 +31,17 @@ use crate::stats::LogStats;
 use crate::tail::{End, Tail};
 use crate::writer::{Group, Writer};
 
-/// Creates a folder with an empty log for a new node. `node_id` must be new: no other folder may ever have had it.
+/// Creates a folder with an empty log for a new node. `node_id` must be new: no other folder may ever have
+/// had this id.
 ///
-/// Creates `dir` if it is missing. Its parent folder must be durable.
+/// Creates `dir` if it does not exist. The parent folder must be durable. After a crash during creation, call
+/// this again.
 ///
 /// # Errors
-/// [`OpenError::AlreadyInitialised`] if the folder has a log. [`OpenError::MetadataMissing`] if it has the remains of
-/// one. [`OpenError::NoRoom`] if the disk is full. [`OpenError::Io`] for errors of the operating system. After a crash during creation, call this again.
+/// * [`OpenError::AlreadyInitialised`]: the folder has a log.
+/// * [`OpenError::MetadataMissing`]: the folder has segments of a log, but no metadata.
+/// * [`OpenError::NoRoom`]: the disk is full.
+/// * [`OpenError::Io`]: the operating system reported another error.
 pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -> Result<(), OpenError> {
     let folder = Folder::new(fs, dir);
     folder.fs.create_dir_all(dir).map_err(IoFailure::on(Action::CreateFolder, dir))?;
@@ -55,7 +60,8 @@ pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -
         if !is_full(&error.source) {
             return error.into();
         }
-        // Give the room back. If this fails as well, the next attempt removes the files.
+        // Remove the new files, to free their disk space. If this fails as well, the next call of `create`
+        // uses or replaces them.
         [folder.spare_path(), folder.segment_path(1)].iter().for_each(|path| _ = folder.remove(path));
         OpenError::NoRoom { dir: dir.to_owned(), needed }
     })
@@ -71,8 +77,8 @@ fn create_files<F: Fs>(folder: &Folder<F>, node_id: NodeId, length: u64) -> Resu
     Metadata::create(folder, node_id)
 }
 
-/// Reads node id and hard state of the log in `dir` without opening or changing it. Returns `None` if there is no
-/// log.
+/// Reads the node id and the hard state of the log in `dir`. Does not open or change the log. Returns `None`
+/// if there is no log.
 ///
 /// # Errors
 /// The errors of [`open`] that concern the metadata.
@@ -85,10 +91,12 @@ pub fn identify<F: Fs>(dir: &Path, fs: F) -> Result<Option<(NodeId, HardState)>,
     Ok(Some((metadata.node_id(), metadata.hard_state())))
 }
 
-/// Opens a log. `floor` is the newest verified snapshot, or [`SnapshotMeta::NONE`]. If the log contains the last
-/// entry of the snapshot, it keeps its entries. Otherwise it is reset and starts after the snapshot.
+/// Opens a log. `floor` is the newest verified snapshot, or [`SnapshotMeta::NONE`]. If the log contains the
+/// last entry of this snapshot, it keeps its entries. Otherwise, opening removes all entries, and the log
+/// starts after the snapshot.
 ///
-/// Reads all headers, and all of the last segment. With [`Verify::All`](crate::Verify::All), it reads every file.
+/// Opening reads all headers, and all of the last segment. With [`Verify::All`](crate::Verify::All), it reads
+/// every file completely.
 ///
 /// # Errors
 /// See [`OpenError`]. Each error says what to do.
@@ -122,8 +130,8 @@ pub fn open<F: Fs>(
 
     // All checks have passed. From here on, opening changes the folder.
     let unfinished = listing.unfinished;
-    let mending = Mending { folder, lock, options, repairs, unfinished, reset_to, sink: sink.clone() };
-    let (writer, report) = mending.mend(metadata, recovery)?;
+    let changes = Changes { folder, lock, options, repairs, unfinished, reset_to, sink: sink.clone() };
+    let (writer, report) = changes.make(metadata, recovery)?;
     let recovered = Recovered {
         hard_state: writer.metadata.hard_state(),
         base: writer.span.base(),
@@ -131,14 +139,14 @@ pub fn open<F: Fs>(
         runs: writer.span.runs().to_vec(),
         configurations,
         damaged,
-        // Index and term of every damaged entry are known. Otherwise, recovery has refused the log.
+        // Recovery knows index and term of every damaged entry. Otherwise it would have refused the log.
         floor: VoteFloor::LastEntry,
     };
     Ok((SegmentedLog::new(writer, node_id, sink), Opened { node_id, recovered, report }))
 }
 
-/// Refuses segments without metadata, because they mean that a vote is lost. A single segment without a batch is
-/// fine: a crash during [`create`] leaves that.
+/// Fails if there are segments without metadata, because the vote of this node is lost. A single segment
+/// without a batch is allowed, because a crash during [`create`] can leave one.
 fn refuse_orphans<F: Fs>(folder: &Folder<F>, listing: &Listing) -> Result<(), OpenError> {
     let blank = match listing.segments[..] {
         [] => true,
@@ -151,8 +159,8 @@ fn refuse_orphans<F: Fs>(folder: &Folder<F>, listing: &Listing) -> Result<(), Op
     Err(OpenError::MetadataMissing { dir: folder.path.clone(), segments: listing.segments.len() })
 }
 
-/// Checks that log, metadata and snapshot fit together. Returns the entry after which the log must start again, if it
-/// needs a reset.
+/// Checks that log, metadata and snapshot are consistent. Returns the last entry of the snapshot if the log
+/// does not contain it. The log must then start again after this entry.
 fn judge<F: Fs>(
     folder: &Folder<F>,
     recovery: &Recovery<F>,
@@ -167,13 +175,13 @@ fn judge<F: Fs>(
     }
     if floor.index < span.base().index {
         let dir = folder.path.clone();
-        return Err(OpenError::Hole { dir, floor, base: span.base() });
+        return Err(OpenError::EntriesLost { dir, floor, base: span.base() });
     }
     Ok((span.entry(floor.index) != Some(floor)).then_some(floor))
 }
 
 /// The changes that opening makes after all checks have passed.
-struct Mending<'a, F: Fs> {
+struct Changes<'a, F: Fs> {
     folder: Folder<F>,
     lock: Arc<F::Lock>,
     options: &'a LogOptions,
@@ -183,8 +191,8 @@ struct Mending<'a, F: Fs> {
     sink: Sink<LogEvent>,
 }
 
-impl<F: Fs> Mending<'_, F> {
-    fn mend(
+impl<F: Fs> Changes<'_, F> {
+    fn make(
         self,
         metadata: Metadata<F>,
         mut recovery: Recovery<F>,
@@ -219,8 +227,9 @@ impl<F: Fs> Mending<'_, F> {
         Ok((writer, report))
     }
 
-    /// Removes unfinished files. If the last segment was never used, it becomes the spare again. The name of that segment
-    /// may not be durable, because an earlier sync of the folder may have failed.
+    /// Removes unfinished files. If the last segment was never used, its file gets the name of the spare file
+    /// again. The log does not use this segment directly, because its name may not be durable after a failed
+    /// sync of the folder.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
         if let Some(unused) = &recovery.unused {
             let unused = self.folder.open_or_create(unused.path.clone())?;
@@ -259,8 +268,9 @@ impl<F: Fs> Mending<'_, F> {
     }
 }
 
-/// Clears the pages after the end of the log. This comes after the mark, which replaces the first of them: such a page
-/// may contain the only record that a damaged batch before it was durable.
+/// Overwrites the batches after the end of the log with zeros. The caller must write a mark first. One of
+/// these batches may contain the only record that an earlier, damaged batch was durable, and the mark
+/// replaces this record.
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
     for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {

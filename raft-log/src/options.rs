@@ -8,36 +8,39 @@ use crate::tail::RESERVED_PAGES;
 
 const IDLE_MARK: Duration = Duration::from_millis(20);
 
-/// How much of the log opening reads.
+/// How much of the log is verified when it is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verify {
-    /// All headers, and the payloads of the last segment. Damage to older payloads is found when they are read.
+    /// Verifies all headers, and the payloads of the last segment. Damage to an older payload is found when
+    /// the entry is read.
     #[default]
     Tail,
-    /// All headers and payloads. Finds any damage at once, but reads every file.
+    /// Verifies all headers and payloads. This finds all damage at once, but reads every file completely.
     All,
 }
 
-/// Sizes, times, and how much opening verifies.
+/// The options of a log: sizes, times, and how much is verified at opening.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Size of a segment file in bytes, rounded up to whole pages. Default 64 MiB. A batch that needs more space gets
-    /// a segment of its own size.
+    /// Size of a segment file in bytes, rounded up to whole pages. Default 64 MiB. A batch that does not fit
+    /// gets a larger segment.
     ///
-    /// The log always creates one segment in advance, so it needs at least twice this space. With smaller segments,
-    /// compaction frees space sooner and opening reads less. With larger segments, there are fewer files.
+    /// The log always creates one segment in advance, so it needs at least twice this disk space. With
+    /// smaller segments, compaction frees disk space sooner and opening reads less. With larger segments,
+    /// there are fewer files.
     pub segment_bytes: u64,
-    /// A group commit takes queued writes until they hold this many bytes of entries. Default 4 MiB. The write that
-    /// reaches the limit is included as a whole. This also bounds the memory for framing a group, except for larger
-    /// single writes.
+    /// The size of a group commit, in bytes of entries. Default 4 MiB. A group commit takes queued writes
+    /// until they reach this size. The last of these writes is always included as a whole, so the group can
+    /// be larger. While the log writes a group, it needs about as much memory as the group has bytes.
     pub group_bytes: usize,
-    /// How much opening reads. Default [`Verify::Tail`].
+    /// How much of the log is verified at opening. Default [`Verify::Tail`].
     pub verify: Verify,
-    /// A [`LogThread`](crate::LogThread) that has been idle for this long [marks](crate::SegmentedLog::mark) the log,
-    /// once after the last write. Default 20 ms. With [`Duration::MAX`], it marks the log only when it closes.
+    /// A [`LogThread`](crate::LogThread) that has been idle for this long writes a
+    /// [mark](crate::SegmentedLog::mark). Default 20 ms. It writes only one mark after the last write. With
+    /// [`Duration::MAX`], it writes a mark only when the log closes.
     ///
-    /// Until the mark is written, damage to the newest batches looks like a torn tail after a crash. If this time is
-    /// shorter than the pauses between writes, each write costs a second sync.
+    /// Until the mark is written, damage to the newest batches looks like a torn tail after a crash. If this
+    /// time is shorter than the pauses between writes, each write costs a second sync.
     pub idle_mark: Duration,
 }
 
@@ -48,8 +51,8 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// Size of a segment for a batch of `batch_bytes`, which must be whole pages. It includes the header page and the
-    /// reserved pages at the end.
+    /// Size of a segment that has space for a batch of `batch_bytes`, which must be whole pages. The size
+    /// includes the header page and the reserved pages at the end.
     pub(crate) fn capacity_for(&self, batch_bytes: u64) -> u64 {
         page_multiple(self.segment_bytes).max(FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64)
     }

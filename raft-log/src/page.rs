@@ -1,12 +1,12 @@
-//! Pages: the unit of all writes in this crate. A *stamped* page has a magic number, a version and a checksum. Each
-//! segment starts with one, and each metadata slot is one.
+//! The page, which is the unit of all writes in this crate. A *stamped* page has a magic number, a version
+//! and a checksum. The header of a segment is a stamped page, and so is each metadata slot.
 //!
 //! ```text
-//! 0 magic 8 bytes | 8 format version u32 | 12 … contents, by kind of page … | 4092 CRC-32 u32 of all bytes before it
+//! 0 magic 8 bytes | 8 format version u32 | 12 … contents, by page kind … | 4092 CRC-32 u32 of bytes 0..4092
 //! ```
-//! Magic, version and checksum stay in place in every format version, so that an old program can distinguish a newer page
-//! from a damaged one. The checksum is at the end of the page, so that a page of which only some sectors were written
-//! fails the check.
+//! Magic number, version and checksum have the same offsets in every format version. So an old program can
+//! distinguish a newer page from a damaged one. The checksum is at the end of the page, so that it fails if a
+//! crash left only some sectors of the page written.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ pub(crate) const fn page_multiple(bytes: u64) -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PageFault {
-    /// It is another kind of page, or no stamped page.
+    /// The page is a stamped page of another kind, or not a stamped page.
     #[error("page starts with {found} (expected {expected})")]
     Magic {
         /// The first eight bytes of the page.
@@ -58,9 +58,9 @@ pub enum PageFault {
     Field {
         /// The name of the field.
         field: &'static str,
-        /// Its value.
+        /// The value in the page.
         found: u64,
-        /// The value that it must have.
+        /// The value that the field must have.
         expected: u64,
     },
 }
@@ -86,7 +86,7 @@ impl fmt::Debug for Magic {
 pub(crate) struct Page([u8; PAGE]);
 
 impl Page {
-    /// An empty page of this kind.
+    /// Creates an empty page of the kind `magic`.
     pub(crate) fn new(magic: Magic) -> Self {
         let mut page = Self([0; PAGE]);
         page.0[..VERSION_AT].copy_from_slice(&magic.0);

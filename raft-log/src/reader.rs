@@ -15,8 +15,8 @@ use crate::index::Position;
 use crate::segment::Segment;
 use crate::stats::LogStats;
 
-/// Reads entries from the durable part of the log. It is cheap to clone and works on any thread, in parallel with the
-/// writer.
+/// Reads entries from the durable part of the log. It is cheap to clone and works on any thread, in parallel
+/// with the writer.
 pub struct LogReader<F: Fs> {
     node_id: NodeId,
     durable: Arc<Durable<F>>,
@@ -29,14 +29,15 @@ impl<F: Fs> Clone for LogReader<F> {
     }
 }
 
-/// The blocks found so far, and how many more bytes the answer may have.
+/// The blocks that a read has found so far, and how many more bytes the answer may have.
 struct Answer {
     blocks: Vec<Block>,
     room: usize,
 }
 
 impl Answer {
-    /// Adds `block`. If the first block does not fit, adds the part that fits. Returns `false` if the answer is full.
+    /// Adds `block`. If not even the first block fits, adds the entries of this block that fit. Returns
+    /// `false` if the answer is full.
     fn push(&mut self, block: Block) -> bool {
         let bytes = block.encoded_bytes();
         if bytes <= self.room {
@@ -52,7 +53,8 @@ impl Answer {
     }
 }
 
-/// The last entry of `block` that fits into `room` bytes. Always at least the first one.
+/// The last entry of `block` that fits into `room` bytes. If not even the first entry fits, this is still the
+/// first entry.
 fn last_that_fits(block: &Block, room: usize) -> LogIndex {
     let mut bytes = block.encoded_bytes() - block.table().len() - block.payload().len();
     let fits = block.entries().take_while(|entry| {
@@ -67,14 +69,15 @@ impl<F: Fs> LogReader<F> {
         Self { node_id, durable, stats }
     }
 
-    /// Reads the requested entries, as far as they are durable. The answer is empty if the first one is not durable
-    /// yet.
+    /// Reads the requested entries, as far as they are durable. The answer is empty if the first one is not
+    /// durable yet.
     ///
-    /// Costs one lookup for each batch and the checksums of the returned entries. Does not copy bytes of mapped
-    /// files.
+    /// This costs one lookup for each batch, and the checksums of the returned entries. The bytes of mapped
+    /// files are not copied.
     ///
     /// # Errors
-    /// The first requested entry is compacted or damaged. If a later entry is damaged, the answer ends before it.
+    /// The first requested entry is compacted or damaged. If a later entry is damaged, the answer ends before
+    /// it.
     pub fn read(&self, request: ReadRequest) -> Result<Vec<Block>, ReadFailure> {
         let mut answer = Answer { blocks: Vec::new(), room: request.max_bytes };
         let mut next = request.from;
@@ -106,8 +109,8 @@ impl<F: Fs> LogReader<F> {
         }
     }
 
-    /// Adds the entries `from..=through` of one batch. Returns `false` once the answer is full. An error names the
-    /// first entry that could not be added.
+    /// Adds the entries `from..=through` of one batch. Returns `false` once the answer is full. An error
+    /// names the first entry that could not be added.
     fn read_batch(
         &self,
         segment: &Segment<F>,
@@ -156,8 +159,8 @@ pub(crate) fn assemble(block: &BatchBlock, table: &Bytes, payload: Bytes) -> Res
     Block::from_parts(block.header.clone(), table.slice(block.table.clone()), payload)
 }
 
-/// Checks the payloads of `block`. Returns the part before the first damaged entry, and the index and error of that
-/// entry.
+/// Checks the payloads of `block`. Returns the part before the first damaged entry, and the index and error
+/// of that entry.
 pub(crate) fn verified(block: Block) -> (Option<Block>, Option<(LogIndex, BlockError)>) {
     match block.verify() {
         Ok(()) => (Some(block), None),

@@ -1,28 +1,31 @@
 //! Reads the files of a log and decides which contents are valid. This module writes nothing.
 //!
-//! Recovery follows the chain of batches from the first segment to the end of the log. When a batch cannot be read, the
-//! *watermark* decides what that means. It is the highest one in any intact header, also in headers after that batch.
+//! Recovery follows the chain of batches from the first segment to the end of the log. If a batch cannot be
+//! read, the *watermark* decides whether the batch is damaged or torn. The watermark is the number of the
+//! last batch that is known to be durable. Each batch header contains one, and recovery uses the highest one
+//! that it finds in the whole log.
 //!
 //! | batch that cannot be read | meaning | reason |
 //! |---|---|---|
-//! | at or below the watermark | damage: continue after it | the batch was durable, so no crash explains this |
-//! | in an earlier segment | damage: continue after it | invariant (sealed) |
-//! | above the watermark, in the last segment | torn tail: cut off | the batch was never reported durable |
-//! | invalid contents with a valid checksum | refuse | neither a crash nor damage produces valid checksums |
+//! | at or below the watermark | damage: continue after it | the batch was durable, so no crash caused this |
+//! | in an earlier segment | damage: continue after it | all batches of an earlier segment were durable |
+//! | above the watermark, in the last segment | torn tail: remove it | nothing records that it was durable |
+//! | invalid contents with a valid checksum | refuse the log | neither a crash nor damage causes this |
 //!
-//! Damaged entries keep their places in the log, and the core gets them again from other nodes. If header or table of a
-//! batch are damaged, the next intact header tells which entries the batch had, see [`Recovery::bridge`]. Recovery
-//! refuses the log only if that is not clear.
+//! Damaged entries keep their indexes and terms, and the core gets them again from other nodes. If the header
+//! or table of a batch is damaged, the next intact header shows which entries the batch had, see
+//! [`Recovery::bridge`]. If that header leaves several possibilities, recovery refuses the log.
 //!
-//! Recovery checks all payloads in the last segment that has batches. It checks older payloads only on request, or if
-//! their block contains a configuration.
+//! Recovery checks all payloads in the last segment that has batches. It checks older payloads only on
+//! request, or if their block contains a configuration.
 //!
 //! Two kinds of damage look exactly like a torn tail:
 //!
-//! * Damage to the newest batches, which are above the watermark until another batch or a mark follows. Opening and
-//!   closing write marks, and so does an idle log. So this can happen only after a crash within
-//!   [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write.
-//! * Damage to a batch and to every later one, because only later batches record that it was durable.
+//! * Damage to the newest batches. These batches are above the watermark until another batch or a mark
+//!   follows. The log writes a mark when it is opened, closed or idle. So opening can mistake such damage for
+//!   a torn tail only after a crash within [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a
+//!   write.
+//! * Damage to a batch and to all later batches, because only later batches record that a batch was durable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -45,7 +48,7 @@ use crate::scan::{Scanned, Window, survey};
 use crate::segment::{FIRST_BATCH, Segment};
 use crate::span::Span;
 
-/// What recovery found. The files are still unchanged.
+/// The contents of the log, as recovery found them. The files are still unchanged.
 pub(crate) struct Recovery<F: Fs> {
     node_id: NodeId,
     verify: Verify,
@@ -57,18 +60,20 @@ pub(crate) struct Recovery<F: Fs> {
     /// All readable configuration entries in the log.
     configurations: BTreeMap<LogIndex, ConfigurationEntry>,
     watermark: u64,
-    /// The link to the next batch. `None` if it is unknown, because the first segment was compacted and no batch was
-    /// found yet.
+    /// The sequence number and the checksum that the next batch must contain. `None` if the first segments
+    /// were compacted and recovery has found no batch yet.
     pub(crate) link: Option<Link>,
-    /// The damage after the last readable header.
+    /// The first damaged batch for which recovery has not determined the lost entries yet.
+    /// [`Recovery::bridge`] determines them.
     lost: Option<Damage>,
     /// Header of the last batch.
     pub(crate) newest: Option<BatchHeader>,
-    /// Offset of the next batch.
+    /// Offset of the next batch, at first in the first segment and finally in the last one.
     pub(crate) offset: u64,
-    /// Offsets of batches after the end of the log. Opening clears them, so that they never count again.
+    /// Offsets of batches after the end of the log. Opening overwrites these batches, so that no later
+    /// recovery accepts them.
     pub(crate) dirty_pages: Vec<u64>,
-    /// A segment that was created when the previous one was full, but never used.
+    /// The last segment file, if the log has created it but has never written a batch to it.
     pub(crate) unused: Option<Arc<Segment<F>>>,
     pub(crate) report: RecoveryReport,
 }
@@ -76,7 +81,7 @@ pub(crate) struct Recovery<F: Fs> {
 /// A configuration entry that is not decoded yet.
 struct ConfigurationEntry {
     payload: Bytes,
-    /// Segment and offset of its batch.
+    /// Segment and offset of the batch that contains the entry.
     segment: u64,
     offset: u64,
 }
@@ -88,15 +93,15 @@ struct Payloads {
     damaged: Vec<(LogIndex, BlockError)>,
 }
 
-/// Why the log ends at an offset.
+/// Where the log ends, and why there is no valid batch at this offset.
 struct Stop {
     offset: u64,
     fault: BatchFault,
 }
 
-/// Opens the segments of a folder. They must be contiguous and belong to this node. Only the last two can contain
-/// bytes that were never synced. So these two are synced first, and then read from the disk instead of the page
-/// cache.
+/// Opens the segments of a folder. They must be contiguous and belong to this node. Only the last two
+/// segments can contain bytes that were never synced. So recovery first syncs these two, and then reads them
+/// from the disk instead of the page cache.
 pub(crate) fn open_segments<F: Fs>(
     folder: &Folder<F>,
     node_id: NodeId,
@@ -109,7 +114,10 @@ pub(crate) fn open_segments<F: Fs>(
         return Err(OpenError::MissingSegment { path: folder.segment_path(pair[0] + 1) });
     }
     let settled_from = sequences.len().saturating_sub(2);
-    let open = |(at, &sequence)| Segment::open(folder, node_id, sequence, at >= settled_from).map(Arc::new);
+    let open = |(at, &sequence)| {
+        let opened = Segment::open(folder, Some(node_id), sequence, at >= settled_from);
+        opened.map(|(segment, _owner)| Arc::new(segment))
+    };
     sequences.iter().enumerate().map(open).collect()
 }
 
@@ -121,8 +129,22 @@ impl<F: Fs> Recovery<F> {
         verify: Verify,
         segments: VecDeque<Arc<Segment<F>>>,
     ) -> Result<Self, OpenError> {
-        let link = (segments[0].sequence == 1).then_some(Link::FIRST);
-        let mut recovery = Self {
+        let mut recovery = Self::new(node_id, verify, segments, FIRST_BATCH);
+        recovery.walk(folder)?;
+        recovery.report.segments = recovery.segments.len();
+        recovery.report.damaged = recovery.damaged.len();
+        Ok(recovery)
+    }
+
+    /// A recovery that has read nothing yet. [`walk`](Self::walk) starts at `offset` in the first segment.
+    pub(crate) fn new(
+        node_id: NodeId,
+        verify: Verify,
+        segments: VecDeque<Arc<Segment<F>>>,
+        offset: u64,
+    ) -> Self {
+        let link = (segments[0].sequence == 1 && offset == FIRST_BATCH).then_some(Link::FIRST);
+        Self {
             node_id,
             verify,
             segments,
@@ -134,15 +156,11 @@ impl<F: Fs> Recovery<F> {
             link,
             lost: None,
             newest: None,
-            offset: FIRST_BATCH,
+            offset,
             dirty_pages: Vec::new(),
             unused: None,
             report: RecoveryReport::default(),
-        };
-        recovery.walk(folder)?;
-        recovery.report.segments = recovery.segments.len();
-        recovery.report.damaged = recovery.damaged.len();
-        Ok(recovery)
+        }
     }
 
     /// Decodes the configuration entries in the log, in ascending order.
@@ -157,13 +175,16 @@ impl<F: Fs> Recovery<F> {
         self.configurations.iter().map(decode).collect()
     }
 
-    fn walk(&mut self, folder: &Folder<F>) -> Result<(), OpenError> {
+    /// Reads the segments up to the end of the log. After an error, this value contains the entries before
+    /// the damage.
+    pub(crate) fn walk(&mut self, folder: &Folder<F>) -> Result<(), OpenError> {
         self.set_aside_unused()?;
         let last = self.segments.len() - 1;
         for at in 0..last {
             let segment = self.segments[at].clone();
             self.read(&segment, u64::MAX, self.verify == Verify::All)?;
             segment.publish(segment.capacity);
+            self.offset = FIRST_BATCH;
         }
         let segment = self.segments[last].clone();
         let remains = survey(&segment, self.node_id, FIRST_BATCH)?;
@@ -192,8 +213,8 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Removes the last segment from the list if it was created but never used. The log writes to a segment only after
-    /// the seal of the previous one is durable.
+    /// Removes the last segment from the list if it was created but never used. The log writes to a segment
+    /// only after the seal of the previous segment is durable.
     fn set_aside_unused(&mut self) -> Result<(), IoFailure> {
         let Some(before_last) = self.segments.len().checked_sub(2) else { return Ok(()) };
         let last = &self.segments[before_last + 1];
@@ -206,11 +227,11 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Reads the batches of a segment. All batches through number `durable` were durable. Returns where the log ends,
-    /// or `None` if it continues in the next segment.
+    /// Reads the batches of a segment from `self.offset` on. `durable` is the number of the last batch that
+    /// was durable. Returns where the log ends, or `None` if the log continues in the next segment.
     fn read(&mut self, segment: &Segment<F>, durable: u64, check: bool) -> Result<Option<Stop>, OpenError> {
         let mut window = Window::new(segment, self.node_id);
-        let mut offset = FIRST_BATCH;
+        let mut offset = self.offset;
         loop {
             let header = window.header(offset)?.and_then(|header| self.check_link(header));
             if let Ok(header) = &header {
@@ -251,7 +272,8 @@ impl<F: Fs> Recovery<F> {
         }
     }
 
-    /// Checks that a batch follows the one before it. After lost batches, any later batch does.
+    /// Checks that a batch follows the last readable one. If there are damaged batches between them, the
+    /// sequence number may skip some values.
     fn check_link(&self, header: BatchHeader) -> Result<BatchHeader, BatchFault> {
         match (self.link, &self.lost) {
             (Some(link), None) => header.check_link(link)?,
@@ -284,13 +306,15 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Finds out which entries the lost batches had. `next` is the first readable header after them, and its base tells
-    /// where the log ended.
+    /// Determines the entries of damaged batches. `next` is the first readable header after them. Its base is
+    /// the last entry of the log before that batch.
     ///
-    /// Two logs with the same entry are equal up to it. `[Raft §5.3, Log Matching]` So if the base is in the log, no
-    /// entry is missing, and later entries were truncated. If the base is after the end of the log, the entries up to it
-    /// are missing. Their terms are clear if the term of the base starts right with them, or before the last entry.
-    /// Else a truncation may be lost as well, and recovery refuses the log.
+    /// * If the log contains the base, no entry is missing, because two logs with the same entry are equal up
+    ///   to that entry. `[Raft §5.3, Log Matching]` In this case, the damaged batches have truncated all
+    ///   entries after the base.
+    /// * If the base is after the end of the log, the entries up to the base are missing. Their terms are
+    ///   known if they all have the term of the base. `next` records where this term starts.
+    /// * Otherwise, the damaged batches may have truncated entries as well, and recovery refuses the log.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
         let (last, base) = (self.span.last(), next.base);
@@ -311,7 +335,7 @@ impl<F: Fs> Recovery<F> {
         self.damaged.extend((first.0..=base.index.0).map(LogIndex));
         let segment = self.segments.iter().find(|segment| segment.path == lost.path);
         let segment = segment.expect("the damage is in one of these segments").sequence;
-        // A read finds the damaged header or table there, and reports it.
+        // A read of these entries finds the damaged header or table at this position, and reports it.
         let position = Position { first, last: base.index, segment, offset: lost.offset, table_bytes: 0 };
         let change = Change { kind: BatchKind::Append, base: last.index, position: Some(position) };
         self.index.apply(change);
@@ -341,7 +365,7 @@ impl<F: Fs> Recovery<F> {
         Ok(payloads)
     }
 
-    /// Accepts one batch.
+    /// Adds a valid batch to the recovered log.
     fn accept(&mut self, segment: &Segment<F>, batch: &Scanned, payloads: Payloads) -> Result<(), OpenError> {
         let (offset, header) = (batch.offset, &batch.header);
         let added = self.move_to_base(header).and_then(|()| self.add_entries(batch));
@@ -369,7 +393,8 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Appends the entries of a batch. The entries of a fill are in the log already, or were compacted.
+    /// Appends the entries of a batch. A fill appends nothing, because its entries are in the log already, or
+    /// were compacted.
     fn add_entries(&mut self, batch: &Scanned) -> Result<(), BatchFault> {
         for block in &batch.blocks {
             if batch.header.kind == BatchKind::Fill {
@@ -390,11 +415,12 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Moves the end or the start of the log to the base of a batch, depending on its kind.
+    /// Truncates or resets the log to the base of a batch, depending on the kind of the batch.
     fn move_to_base(&mut self, header: &BatchHeader) -> Result<(), BatchFault> {
         let base = header.base;
-        // The first batch tells where the log starts, because earlier batches were compacted. A truncation to before
-        // the start of the log would keep only compacted entries, so the log starts at its base as well.
+        // The log starts at the base of its first batch, because earlier batches were compacted. If a
+        // truncation removes entries before the start of the log, no entry remains, and the log starts at the
+        // base of that batch.
         let starts_here = self.link.is_none()
             || header.kind == BatchKind::Reset
             || header.kind == BatchKind::Truncate && base.index < self.span.base().index;
@@ -424,7 +450,7 @@ impl<F: Fs> Recovery<F> {
         self.damaged.split_off(&base.index.next());
     }
 
-    /// Describes damage that starts after the last accepted batch.
+    /// Describes damage that starts after the last readable batch.
     fn damage(&self, segment: &Segment<F>, offset: u64, fault: BatchFault) -> Damage {
         Damage { path: segment.path.clone(), offset, index: self.span.last().index.next(), fault }
     }

@@ -24,34 +24,36 @@ pub struct Opened {
 pub struct RecoveryReport {
     /// Number of segment files.
     pub segments: usize,
-    /// Number of batches in them.
+    /// Number of valid batches in these files.
     pub batches: u64,
-    /// Sequence number of the newest batch that was known to be durable.
+    /// The watermark: number of the last batch that was known to be durable.
     pub watermark: u64,
     /// Number of entries in the log that are damaged. The core gets them again from other nodes.
     pub damaged: usize,
-    /// What opening cut off after a crash during a write.
+    /// The incomplete write that opening removed from the end of the log.
     pub torn_tail: Option<TornTail>,
-    /// Whether a copy of term and vote was torn or damaged. Opening has written it again from the other copy.
+    /// Whether a copy of term and vote was torn or damaged. Opening has repaired it from the other copy.
     pub metadata_repaired: bool,
-    /// Set if the log did not contain the last entry of the newest snapshot. The log now starts after this entry.
+    /// Set if the log did not contain the last entry of the newest snapshot. The log now starts after this
+    /// entry.
     pub reset_to: Option<EntryId>,
     /// Unfinished files that a crash left and opening removed.
     pub removed: Vec<PathBuf>,
 }
 
-/// Bytes at the end of the log that were never acknowledged.
+/// An incomplete write at the end of the log, which opening has removed.
 ///
-/// Damage to the newest batches looks the same if the log had no mark yet, that is, if the crash came within
-/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. Their entries were acknowledged, but nothing
-/// on disk records that. The leader sends them again. In a cluster of one node, they are lost.
+/// Damage to the newest batches looks like an incomplete write if no mark follows them, because nothing on
+/// disk records that they were durable. Opening can make this mistake only after a crash within
+/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. The leader then sends the lost entries
+/// again. In a cluster of one node, these entries are lost permanently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The segment file.
     pub path: PathBuf,
     /// Where the log ends now, in bytes from the start of the file.
     pub offset: u64,
-    /// Number of batches after that offset. Opening has cleared them.
+    /// Number of batches that were found after `offset`. Opening has overwritten them with zeros.
     pub pages: usize,
     /// The last entry that is left in the log.
     pub after: EntryId,

@@ -1,4 +1,4 @@
-//! Reads the batches of a segment from its file. `recovery` decides which of them are valid.
+//! Reads the batches of a segment from its file. The module `recovery` decides which of them are valid.
 
 use bytes::Bytes;
 use raft_core::NodeId;
@@ -21,7 +21,7 @@ pub(crate) struct Scanned {
     pub(crate) blocks: Vec<BatchBlock>,
 }
 
-/// What a segment contains, whether its batches are valid or not.
+/// What the intact batch headers of a segment contain, whether the batches belong to the log or not.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Remains {
     /// The highest watermark in any intact batch header.
@@ -32,7 +32,7 @@ pub(crate) struct Remains {
     pub(crate) headers: Vec<u64>,
 }
 
-/// Examines every page from `offset` to the end of the segment.
+/// Looks for a batch header at the start of every page from `offset` to the end of the segment.
 pub(crate) fn survey<F: Fs>(
     segment: &Segment<F>,
     node_id: NodeId,
@@ -50,7 +50,7 @@ pub(crate) fn survey<F: Fs>(
     Ok(remains)
 }
 
-/// Reads the file in larger pieces and keeps the newest one in memory.
+/// Reads a segment in pieces of [`WINDOW_BYTES`], and keeps the last piece in memory.
 pub(crate) struct Window<'a, F: Fs> {
     segment: &'a Segment<F>,
     node_id: NodeId,
@@ -63,7 +63,7 @@ impl<'a, F: Fs> Window<'a, F> {
         Self { segment, node_id, start: 0, bytes: Vec::new() }
     }
 
-    /// Returns bytes of the file. The caller checks that they lie inside it.
+    /// Returns bytes of the file. The caller checks that the range is inside the file.
     fn get(&mut self, offset: u64, length: usize) -> Result<&[u8], IoFailure> {
         let end = offset + length as u64;
         if offset < self.start || end > self.start + self.bytes.len() as u64 {

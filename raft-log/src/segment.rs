@@ -1,15 +1,15 @@
-//! A segment: a file of fixed length with a header page, batches, and zeros.
+//! A segment: a file of fixed length with a header page and batches.
 //!
 //! ```text
 //! page 0   stamped page (see `page`): 16 sequence u64 | 24 node id u64 | 32 length of the file u64
 //! page 1…  batches, each on whole pages (see `batch`)
-//!          anything to the end of the file
+//!          unused pages to the end of the file: zeros, or old bytes without meaning
 //! ```
-//! The whole file is written before it gets its name (see `spare`). Later writes only overwrite bytes. So a shorter file
-//! means that something else changed it.
+//! The log writes the whole file before the file gets its name (see `spare`). Later writes only overwrite
+//! bytes, so the length never changes. If it has changed, another program has changed the file.
 //!
-//! The file may have been a segment before. Its old batches are invalid now, because the sequence number of the segment
-//! is part of the checksum of each batch.
+//! The file of a removed segment can become a new segment. The old batches in it are invalid, because the
+//! checksum of a batch also covers the sequence number of its segment.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,9 +38,9 @@ pub(crate) struct Segment<F: Fs> {
     /// Length of the file in bytes.
     pub(crate) capacity: u64,
     file: F::File,
-    /// End of the durable batches. The bytes before it never change: see [`crate::map`].
+    /// End of the durable batches. The bytes before this offset never change: see [`crate::map`].
     durable_end: AtomicU64,
-    /// Created at the first read. `None` if the file cannot be mapped.
+    /// The memory map, which is created at the first read. `None` if the file cannot be mapped.
     map: OnceLock<Option<Map>>,
 }
 
@@ -60,17 +60,18 @@ impl<F: Fs> Segment<F> {
         Self { sequence, path, capacity, file, durable_end, map: OnceLock::new() }
     }
 
-    /// Opens a segment of this folder and checks its header. Does not change its contents.
+    /// Opens a segment of this folder and checks its header. Does not change its contents. Returns the
+    /// segment, and the node that has created it. With `node_id`, the segment of another node is an error.
     ///
-    /// With `settle`, it first syncs the file and then reads from the disk instead of the page cache. The page cache
-    /// may contain bytes of another process that are not durable yet. After a failed sync, it may also contain bytes
-    /// that never reach the disk.
+    /// With `settle`, this first syncs the file and then reads from the disk instead of the page cache. The
+    /// page cache may contain bytes of another process that are not durable yet. After a failed sync, it may
+    /// also contain bytes that never reach the disk.
     pub(crate) fn open(
         folder: &Folder<F>,
-        node_id: NodeId,
+        node_id: Option<NodeId>,
         sequence: u64,
         settle: bool,
-    ) -> Result<Self, OpenError> {
+    ) -> Result<(Self, NodeId), OpenError> {
         let path = folder.segment_path(sequence);
         let file = folder.open(&path)?;
         if settle {
@@ -91,9 +92,13 @@ impl<F: Fs> Segment<F> {
             Err(fault) => return Err(OpenError::SegmentHeader { path, fault }),
         };
         let (named, owner, capacity) = (header.u64(16), header.u64(24), header.u64(32));
-        if owner != node_id.get() {
-            return Err(OpenError::Foreign { path, found: owner, expected: node_id });
+        if let Some(expected) = node_id.filter(|node_id| node_id.get() != owner) {
+            return Err(OpenError::Foreign { path, found: owner, expected });
         }
+        let Some(owner) = NodeId::new(owner) else {
+            let fault = PageFault::Field { field: "node id", found: 0, expected: 1 };
+            return Err(OpenError::SegmentHeader { path, fault });
+        };
         if named != sequence {
             let fault = PageFault::Field { field: "sequence number", found: named, expected: sequence };
             return Err(OpenError::SegmentHeader { path, fault });
@@ -101,10 +106,10 @@ impl<F: Fs> Segment<F> {
         if found != capacity {
             return Err(OpenError::FileLength { path, found, expected: capacity });
         }
-        Ok(Self::new(sequence, path, capacity, file))
+        Ok((Self::new(sequence, path, capacity, file), owner))
     }
 
-    /// Returns the file of a removed segment, if no reader uses it any more.
+    /// Returns the file of a removed segment, or `None` if a reader still uses it.
     pub(crate) fn into_unused_file(self: Arc<Self>) -> Option<F::File> {
         let Self { file, map, .. } = Arc::into_inner(self)?;
         map.into_inner().flatten().is_none_or(Map::release).then_some(file)
@@ -125,7 +130,7 @@ impl<F: Fs> Segment<F> {
         self.file.sync_data().map_err(IoFailure::on(Action::Sync, &self.path))
     }
 
-    /// Marks the bytes before `end` as durable. They never change from now on.
+    /// Records that the bytes before `end` are durable. They never change after this call.
     pub(crate) fn publish(&self, end: u64) {
         self.durable_end.store(end, Ordering::Release);
     }
@@ -153,7 +158,7 @@ impl<F: Fs> Segment<F> {
             return Err(failure(std::io::ErrorKind::FileTooLarge.into()));
         };
         let map = self.map.get_or_init(|| self.file.descriptor().and_then(|file| Map::new(file).ok()));
-        // If the map fails, read the file itself: this works, or returns a more precise error.
+        // If the map fails, read the file itself. This works, or returns a more precise error.
         match map.as_ref().and_then(|map| map.view(start, length).ok()) {
             Some(bytes) => Ok(bytes),
             None => Ok(self.load(offset, length)?.into()),
@@ -161,7 +166,7 @@ impl<F: Fs> Segment<F> {
     }
 }
 
-/// Whether the file at `path` is a segment without batches, of any node.
+/// Whether the file at `path` is a segment without batches. The segment may belong to any node.
 pub(crate) fn is_blank<F: Fs>(folder: &Folder<F>, path: &Path) -> Result<bool, IoFailure> {
     let file = folder.open(path)?;
     let mut bytes = vec![0; WINDOW_BYTES];

@@ -1,4 +1,5 @@
-//! Index and term of all entries in the log. The writer checks new entries against them, and recovery reports them.
+//! Records index and term of all entries in the log. The writer checks new entries against them, and recovery
+//! reports them to the core.
 
 #[cfg(test)]
 mod tests;
@@ -8,8 +9,8 @@ use raft_core::{EntryId, LogIndex};
 
 /// The entries after `base`, up to and including `last`.
 ///
-/// Invariant (span): the runs start right after `base`, increase strictly in index and term, and end at `last`.
-/// Without entries, there are no runs.
+/// Invariant (span): the runs start right after `base`, increase strictly in index and term, and end at
+/// `last`. Each run is a range of entries with the same term. Without entries, there are no runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     base: EntryId,
@@ -53,20 +54,22 @@ impl Span {
         started.checked_sub(1).map_or(entry.index, |run| self.runs[run].first)
     }
 
-    /// The first or last entry of a term in a block that is not in the span. `runs` and `last` are those of the block.
-    /// `None` if the span contains the whole block: two logs with the same entry are equal up to it.
-    /// `[Raft §5.3, Log Matching]`
+    /// Compares a block with the span, and returns an entry of the block that is not in the span. `runs` and
+    /// `last` describe this block. `None` if the span contains the whole block. This checks only the first
+    /// entry of each term and the last entry. That is enough, because two logs with the same entry are equal
+    /// up to that entry. `[Raft §5.3, Log Matching]`
     pub(crate) fn first_other(&self, runs: &[TermRun], last: EntryId) -> Option<EntryId> {
         let starts = runs.iter().map(|run| EntryId::new(run.term, run.first));
         starts.chain([last]).find(|&id| id.index <= self.base.index || self.entry(id.index) != Some(id))
     }
 
-    /// Whether a block that starts with `first` may follow the last entry.
+    /// Whether a block that starts with `first` may follow the last entry of the span.
     pub(crate) fn is_followed_by(&self, first: EntryId) -> bool {
         first.index == self.last.index.next() && first.term >= self.last.term
     }
 
-    /// Adds entries that [follow](Self::is_followed_by) the last one. `runs` and `last` are those of their block.
+    /// Adds entries that [follow](Self::is_followed_by) the last one. `runs` and `last` describe the block
+    /// that contains these entries.
     pub(crate) fn append(&mut self, runs: &[TermRun], last: EntryId) {
         for run in runs {
             if self.runs.last().is_none_or(|newest| newest.term < run.term) {

@@ -1,11 +1,14 @@
-//! The file for the next segment. Creating it takes long and needs room on the disk, so this happens in advance.
+//! The spare file, which becomes the next segment. Its creation is slow and needs free disk space, so the log
+//! creates it in advance.
 //!
-//! Invariant (room in advance): a segment is a file that was completely written before. So a write to it needs no new
-//! room, and only the creation of a spare finds a full disk.
+//! Invariant (room in advance): the log writes a spare file completely before the file becomes a segment. So
+//! a write to a segment needs no new disk space, and a full disk normally affects only the creation of a
+//! spare file.
 //!
-//! Invariant (any length is valid): each byte of a spare has room on the disk, and its contents have no meaning. So a
-//! spare that was interrupted by a crash or a full disk is a shorter spare, and the log can continue it. It gets its
-//! header, and the name of a segment, when the log needs it. A removed segment can become a spare for the same reason.
+//! Invariant (any length is valid): every byte of a spare file has its space on the disk, and the contents
+//! have no meaning. So if a crash or a full disk interrupts the creation, the log can extend the shorter file
+//! later. The file gets a header and the name of a segment only when the log needs the segment. For the same
+//! reason, the file of a removed segment can become a spare file.
 
 use std::path::PathBuf;
 
@@ -17,18 +20,18 @@ use crate::folder::{Created, Folder};
 use crate::page::PAGE;
 use crate::segment::Segment;
 
-/// Size of the pieces in which zeros are written.
+/// The log writes a new spare file in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// A file for the next segment.
+/// The file that becomes the next segment.
 pub(crate) struct Spare<F: Fs> {
     file: Created<F>,
-    /// Its length in bytes.
+    /// Length of the file in bytes.
     length: u64,
 }
 
 impl<F: Fs> Spare<F> {
-    /// Opens the spare that is left from before, or creates an empty one.
+    /// Opens the spare file if it exists, or creates an empty one.
     pub(crate) fn open(folder: &Folder<F>) -> Result<Self, IoFailure> {
         let file = folder.open_or_create(folder.spare_path())?;
         let found = file.len()?;
@@ -39,7 +42,7 @@ impl<F: Fs> Spare<F> {
         Ok(spare)
     }
 
-    /// Makes a removed segment a spare under the name `path`.
+    /// Renames a removed segment to `path`, so that it can become the spare file.
     pub(crate) fn recycle(
         folder: &Folder<F>,
         removed: Created<F>,
@@ -50,7 +53,7 @@ impl<F: Fs> Spare<F> {
         Ok(Self { file: Created { path, file }, length })
     }
 
-    /// Renames the file to the usual name of a spare. Replaces another spare.
+    /// Gives the file the name of the spare file. If another spare file exists, it is replaced.
     pub(crate) fn promote(self, folder: &Folder<F>) -> Result<Self, IoFailure> {
         Self::recycle(folder, self.file, folder.spare_path(), self.length)
     }
@@ -59,8 +62,8 @@ impl<F: Fs> Spare<F> {
         self.length
     }
 
-    /// Extends the file by one piece at most, but not past `length`. Syncs one piece at a time, so that a sync of the log
-    /// waits for at most one piece.
+    /// Extends the file by at most one piece, but not past `length`. Each piece has its own sync, so that a
+    /// sync of the log waits for at most one piece.
     pub(crate) fn extend(&mut self, length: u64) -> Result<(), IoFailure> {
         let bytes = (length - self.length).min(PIECE_BYTES as u64);
         self.file.write(&vec![0; bytes as usize], self.length)?;
@@ -69,14 +72,14 @@ impl<F: Fs> Spare<F> {
         Ok(())
     }
 
-    /// Gives back the room after the first `length` bytes.
+    /// Frees the disk space after the first `length` bytes.
     pub(crate) fn shorten(&mut self, length: u64) -> Result<(), IoFailure> {
         self.file.set_len(length)?;
         self.length = length;
         Ok(())
     }
 
-    /// Makes the file a segment. Its name is not durable yet.
+    /// Turns the file into a segment. Its new name is not durable yet.
     pub(crate) fn into_segment(
         self,
         folder: &Folder<F>,

@@ -1,12 +1,13 @@
-//! The end of the log. Batches are framed in a buffer, then written and synced together.
+//! Writes batches to the end of the log. The log first encodes several batches into a buffer. Then it writes
+//! the buffer with one write and makes it durable with one sync.
 //!
-//! Invariant (watermark): the watermark in a batch is the last batch that was durable when this one was framed. The
-//! number increases in one place only, after the sync.
+//! Invariant (watermark): the watermark in a batch is the number of the last batch that was durable when this
+//! batch was encoded. Only [`Tail::commit`] increases the watermark, after a successful sync.
 //!
-//! Invariant (sealed): the last batch of a full segment is its seal. It is framed after all other batches of the
-//! segment are durable, and written after the next segment exists durably. So any invalid byte in a sealed segment is
-//! damage, and a seal without a next segment means that a segment is lost. Only the last segment can have a torn
-//! tail.
+//! Invariant (sealed): the last batch of a full segment is its seal. Before the log writes the seal, all
+//! other batches of the segment and the file of the next segment are durable. So invalid bytes before a seal
+//! are always damage, and a seal without a next segment means that a segment was lost. Only the last segment
+//! can have a torn tail.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,11 +25,11 @@ use crate::page::PAGE;
 use crate::segment::{FIRST_BATCH, Segment};
 use crate::stats::LogStats;
 
-/// Pages at the end of a segment that are reserved for a mark and for the seal. With the reserved page, opening and
-/// closing can write a mark even if segment and disk are full.
+/// Number of pages at the end of a segment that are reserved for a mark and for the seal. So the log can
+/// write a mark when it opens or closes, even if the segment and the disk are full.
 pub(crate) const RESERVED_PAGES: u64 = 2;
 
-/// A longer sync is logged as a warning. A leader with such a slow disk hands over its leadership.
+/// The log warns about a sync that takes at least this long.
 const LONG_SYNC: Duration = Duration::from_millis(500);
 
 /// The end of the log, as recovery found it.
@@ -38,13 +39,13 @@ pub(crate) struct End<F: Fs> {
     pub(crate) offset: u64,
     pub(crate) link: Link,
     pub(crate) last: EntryId,
-    /// The first entry with the term of the last one.
+    /// The first entry that has the same term as `last`.
     pub(crate) term_start: LogIndex,
-    /// Whether the newest batch is a mark, and all batches before it are at or below the watermark.
+    /// Whether the newest batch is a mark that records all earlier batches as durable.
     pub(crate) marked: bool,
 }
 
-/// Frames, writes and syncs batches.
+/// Encodes, writes and syncs batches.
 pub(crate) struct Tail<F: Fs> {
     background: Background<F>,
     node_id: NodeId,
@@ -52,22 +53,22 @@ pub(crate) struct Tail<F: Fs> {
     durable: Arc<Durable<F>>,
     stats: Arc<LogStats>,
     segment: Arc<Segment<F>>,
-    /// End of the durable batches in the segment. The buffer is written there.
+    /// End of the durable batches in the segment. The log writes the buffer to this offset.
     offset: u64,
-    /// The link to the next batch.
+    /// The sequence number and the checksum that the next batch must contain.
     link: Link,
-    /// All batches up to and including this one are durable.
+    /// Number of the last durable batch.
     watermark: u64,
-    /// The last framed entry.
+    /// The last entry of the log, including the entries in the buffer.
     last: EntryId,
-    /// The first entry with the term of the last one.
+    /// The first entry that has the same term as `last`.
     term_start: LogIndex,
-    /// Whether the newest batch is a mark, and all batches before it are at or below the watermark.
+    /// Whether the newest batch is a mark that records all earlier batches as durable.
     marked: bool,
-    /// The framed batches that are not durable yet.
+    /// The encoded batches that are not durable yet.
     buffer: Vec<u8>,
     changes: Vec<Change>,
-    /// The next segment, from the time when the seal of the current one is framed until it is durable.
+    /// The next segment. Set while the seal of the current segment is encoded but not durable yet.
     next: Option<Segment<F>>,
 }
 
@@ -101,11 +102,12 @@ impl<F: Fs> Tail<F> {
         }
     }
 
-    /// Frames a batch. Writes to the disk only if the segment is full. Returns `false` if the batch must wait, because the
-    /// disk is full.
+    /// Encodes a batch into the buffer. Writes to the disk only if the segment is full. Returns `false` if
+    /// the disk is full and the batch must wait.
     pub(crate) fn frame(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
         let bytes = draft.disk_bytes();
-        // A reset without entries may use the page of the mark, because opening must succeed on a full disk.
+        // A reset without entries may use the page that is reserved for a mark, because opening must succeed
+        // on a full disk.
         let is_reset = draft.kind == BatchKind::Reset && draft.blocks.is_empty();
         let reserved = if is_reset { 1 } else { RESERVED_PAGES };
         let fits = self.end() + bytes + reserved * PAGE as u64 <= self.segment.capacity;
@@ -116,16 +118,17 @@ impl<F: Fs> Tail<F> {
         Ok(true)
     }
 
-    /// Frames a mark, which records on disk that all earlier batches are durable. Does nothing if the segment has no
-    /// room left for it. That happens only right after another mark, which already says the same.
+    /// Encodes a mark into the buffer. A mark records that all earlier batches are durable. Does nothing if
+    /// the segment has no page left for the mark. This happens only directly after another mark or after a
+    /// reset, when the log has no entry that needs the mark.
     pub(crate) fn frame_mark(&mut self) {
         if self.end() + 2 * PAGE as u64 <= self.segment.capacity {
             self.encode(&self.mark(false));
         }
     }
 
-    /// Writes the framed batches and makes them durable, with one write and one sync. Returns `false` if the disk is full.
-    /// The next call then writes all of them again.
+    /// Writes the batches in the buffer with one write, and makes them durable with one sync. Returns `false`
+    /// if the disk is full. The next call then writes all of these batches again.
     pub(crate) fn commit(&mut self) -> Result<bool, IoFailure> {
         if self.buffer.is_empty() {
             return Ok(true);
@@ -150,7 +153,7 @@ impl<F: Fs> Tail<F> {
         Ok(started.elapsed())
     }
 
-    /// Whether all framed batches are durable.
+    /// Whether all encoded batches are durable.
     pub(crate) const fn is_durable(&self) -> bool {
         self.buffer.is_empty()
     }
@@ -168,10 +171,7 @@ impl<F: Fs> Tail<F> {
             let segment = self.segment.path.display();
             tracing::warn!("{segment}: a sync took {sync:.0?}; writes waited meanwhile; check the disk");
         }
-        let micros = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
-        self.stats.log_syncs.add(1);
-        self.stats.last_sync_micros.set(micros);
-        self.stats.total_sync_micros.add(micros);
+        self.stats.syncs.record(sync);
         self.stats.bytes_written.add(self.buffer.len() as u64);
         self.stats.batches.add(self.link.sequence - 1 - self.watermark);
         self.stats.entries.add(self.changes.iter().filter_map(Change::entries).sum());
@@ -182,13 +182,13 @@ impl<F: Fs> Tail<F> {
         self.marked
     }
 
-    /// Offset of the next batch to frame.
+    /// Offset of the next batch to encode.
     const fn end(&self) -> u64 {
         self.offset + self.buffer.len() as u64
     }
 
-    /// Seals the segment and continues in the next one, which has room for a batch of `bytes`. Returns `false` if the disk
-    /// is full.
+    /// Seals the segment and continues in the next one, which has space for a batch of `bytes`. Returns
+    /// `false` if the disk is full.
     fn rotate(&mut self, bytes: u64) -> Result<bool, IoFailure> {
         if self.next.is_none() {
             if !self.commit()? {

@@ -1,5 +1,6 @@
-//! Runs the log on three threads. The first writes. The second reads, so that a slow read does not delay a write. The
-//! third creates the next segment in advance and removes old ones, so that this does not delay a write either.
+//! Runs the log on three threads. The first writes. The second reads, so that a slow read does not delay a
+//! write. The third creates the next segment in advance and removes old segments, which would also delay
+//! writes.
 //!
 //! While a sync runs, the writes of the next group wait in the channel.
 
@@ -30,16 +31,17 @@ enum Command {
     Compact(LogIndex),
 }
 
-/// A [`SegmentedLog`] that runs on its own threads. The event sink is called from these threads.
+/// A [`SegmentedLog`] that runs on its own threads. These threads also call the event sink.
 ///
-/// The channels have no bound, because a full channel would make the caller wait for the disk, which [`LogStore`]
-/// forbids. They stay short all the same: the core limits the bytes that are not durable yet, and the number of reads
-/// in progress.
+/// The channels have no bound, because a full channel would make the caller wait for the disk, which
+/// [`LogStore`] forbids. They still stay short: the core limits the bytes that are not durable yet, and the
+/// number of reads in progress.
 ///
-/// Dropping it finishes the queued work, marks the log, and waits for the threads to end.
+/// When a `LogThread` is dropped, it finishes the queued work, writes a mark, and waits for its threads to
+/// end.
 #[derive(Debug)]
 pub struct LogThread {
-    /// `None` only while this is dropped.
+    /// `None` only while the `LogThread` is dropped.
     commands: Option<Sender<Command>>,
     reads: Option<Sender<ReadRequest>>,
     threads: Vec<JoinHandle<()>>,
@@ -71,13 +73,14 @@ impl LogThread {
         self.stats.clone()
     }
 
-    /// Sets how many bytes the log must leave free on the disk, from any thread.
+    /// Returns a handle that sets how many bytes the log must leave free on the disk. The handle works on any
+    /// thread.
     #[must_use]
     pub fn reserve(&self) -> Reserve {
         self.reserve.clone()
     }
 
-    /// Starts a thread. If the thread panics, it reports [`LogEvent::Failed`].
+    /// Starts a thread. If the thread panics, the sink gets [`LogEvent::Failed`].
     fn start(
         &mut self,
         name: &str,
@@ -86,7 +89,7 @@ impl LogThread {
     ) -> io::Result<()> {
         let thread = name.to_owned();
         let guarded = move || {
-            // Unwind safe, because everything that `body` owns is dropped after a panic.
+            // This is unwind safe, because everything that `body` owns is dropped after a panic.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(body)) {
                 let message = panic_message(&*panic);
                 tracing::error!(%thread, %message, "a thread of the log panicked");
@@ -116,8 +119,8 @@ impl LogStore for LogThread {
     }
 }
 
-/// Sends a command to a thread. If the thread has ended, it has already reported [`LogEvent::Failed`]. The command
-/// then gets no answer, which the contract of [`LogStore`] allows.
+/// Sends a command to a thread. The send fails only if the thread has ended. That thread has then already
+/// reported [`LogEvent::Failed`], and the contract of [`LogStore`] allows the command to get no answer.
 fn send<T>(channel: Option<&Sender<T>>, message: T) {
     if channel.is_some_and(|channel| channel.send(message).is_err()) {
         tracing::debug!("ignored a command, because the log has stopped");
@@ -149,8 +152,9 @@ fn write_all<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
     log.mark();
 }
 
-/// Waits for the next command, or for the next attempt on a full disk. Returns `false` once the channel is closed. Marks
-/// the log if it is idle for long enough.
+/// Waits for the next command. If the disk is full, waits only until the next attempt to write. Returns
+/// `false` once the channel is closed. If no command arrives within
+/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark), writes a mark and continues to wait.
 fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
     if log.is_waiting() {
         let command = queue.recv_timeout(RETRY_PAUSE);
@@ -165,7 +169,11 @@ fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
                 return true;
             }
             Err(RecvTimeoutError::Disconnected) => return false,
-            Err(RecvTimeoutError::Timeout) => log.mark(),
+            Err(RecvTimeoutError::Timeout) => {
+                // On a full disk, the mark waits for room like any other write.
+                log.mark();
+                return true;
+            }
         }
     }
     queue.recv().map(|command| take(log, command)).is_ok()

@@ -1,12 +1,14 @@
 //! Group commit: decides which writes share a sync, and in which order their parts become durable.
 //!
-//! Invariant (hard state first): the hard state of a write is durable before its entries, or any later write, are
-//! written. So if an entry survives a crash, its term survives as well.
+//! Invariant (hard state first): the hard state of a write is durable before its entries, or any later write,
+//! are written. So if an entry survives a crash, its term survives as well.
 //!
-//! Invariant (queue order): a hard state is stored only after all entries of earlier writes are durable. So a crash
-//! always leaves a prefix of the queue. Consecutive hard states without entries between them are stored as one.
+//! Invariant (queue order): the log stores a hard state only after all entries of earlier writes are durable.
+//! So after a crash, the durable writes are always a prefix of the queue. Of consecutive hard states without
+//! entries between them, the log stores only the last one.
 //!
-//! If the disk is full, the rest of a group waits. Later writes wait as well, to keep the order of the queue.
+//! If the disk is full, the rest of a group waits. Later writes wait as well, because writes must stay in
+//! their order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,16 +27,16 @@ use crate::span::Span;
 use crate::stats::LogStats;
 use crate::tail::Tail;
 
-/// Turns writes into metadata and batches.
+/// Stores hard states in the metadata, and turns entries into batches.
 pub(crate) struct Writer<F: Fs> {
     pub(crate) durable: Arc<Durable<F>>,
     pub(crate) stats: Arc<LogStats>,
     pub(crate) metadata: Metadata<F>,
     pub(crate) tail: Tail<F>,
-    /// The entries in the log after all added writes.
+    /// Index and term of the entries that the log has after all writes of the group.
     pub(crate) span: Span,
     pub(crate) group_bytes: usize,
-    /// The writes that were added and are not durable yet.
+    /// The writes that share the next sync.
     pub(crate) group: Group,
 }
 
@@ -43,16 +45,17 @@ pub(crate) struct Writer<F: Fs> {
 pub(crate) struct Group {
     hard_state: Option<HardState>,
     drafts: VecDeque<Draft>,
-    /// Bytes of all entries and batches in the group.
+    /// Bytes of all entries in the group, plus one page for each batch.
     bytes: usize,
-    /// The writes in the group. Each is durable once this many batches were written since the log was opened.
+    /// The writes in the group, each with a number of batches. A write is complete when `written` has reached
+    /// its number.
     writes: VecDeque<(WriteId, u64)>,
-    /// Number of batches that were written since the log was opened.
+    /// Number of batches that were encoded since the log was opened.
     written: u64,
 }
 
 impl<F: Fs> Writer<F> {
-    /// Whether the group must be committed before `write` can be added to the next one.
+    /// Whether the log must commit the current group first, so that `write` joins the next group.
     pub(crate) fn must_commit_before(&self, write: &Write) -> bool {
         let full = self.group.bytes >= self.group_bytes;
         !self.group.drafts.is_empty()
@@ -84,8 +87,8 @@ impl<F: Fs> Writer<F> {
         Ok(())
     }
 
-    /// Makes the group durable: first the hard state, if there is one, then the entries with one sync. Returns the last
-    /// write that became durable.
+    /// Makes the group durable: first the hard state, if there is one, then the entries with one sync.
+    /// Returns the last write that became durable.
     pub(crate) fn commit(&mut self) -> Result<Option<WriteId>, IoFailure> {
         if let Some(state) = self.group.hard_state {
             let stored = self.metadata.store(state);
@@ -119,12 +122,12 @@ impl<F: Fs> Writer<F> {
         Ok(last)
     }
 
-    /// Whether the group waits for room on the disk. No write can be added meanwhile.
+    /// Whether the group waits for free disk space. Meanwhile, no write can be added to the group.
     pub(crate) fn is_waiting(&self) -> bool {
         self.group.hard_state.is_some() || !self.group.drafts.is_empty() || !self.tail.is_durable()
     }
 
-    /// The hard state after all added writes.
+    /// The hard state after all writes of the group.
     fn hard_state(&self) -> HardState {
         self.group.hard_state.unwrap_or(self.metadata.hard_state())
     }
@@ -163,7 +166,7 @@ impl<F: Fs> Writer<F> {
         self.group.drafts.back_mut().expect("the caller has begun a batch").blocks.push(block);
     }
 
-    /// Starts the log again after `base`.
+    /// Removes all entries. The log then starts after `base`.
     pub(crate) fn reset(&mut self, base: EntryId) {
         self.span = Span::new(base);
         self.begin(BatchKind::Reset, base);

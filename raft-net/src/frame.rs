@@ -1,17 +1,18 @@
-//! Cuts a byte stream into messages. Does no I/O, bounds every length, and does not copy large payloads.
+//! Splits a byte stream into frames, one for each message. This module does no I/O, limits every length, and
+//! does not copy large payloads.
 //!
 //! ```text
 //! head length u32 | tail length u32 | CRC-32 u32 | head | tail
 //! ```
-//! All numbers are little-endian. The CRC (IEEE) covers both lengths and the head. The head carries headers and
-//! block tables. The tail carries payload bytes; they have their own checksums, computed where the payload was
-//! created.
+//! All numbers are little-endian. The CRC (IEEE) covers both lengths and the head. The head contains headers
+//! and block tables. The tail contains payload bytes. Payloads have their own checksums, which are computed
+//! where the payload is created.
 //!
-//! [`WriteBuffer`] collects frames for vectored writes. [`FrameDecoder`] cuts a read buffer into [`Frame`]s that
-//! share its memory.
+//! [`WriteBuffer`] collects frames for vectored writes. [`FrameDecoder`] splits a read buffer into [`Frame`]s
+//! that share its memory.
 //!
-//! Invariant (bounded-frame): the reader never waits for, or reserves memory for, more bytes than [`FrameLimits`]
-//! allow. It waits for a tail only after the CRC has confirmed the tail's length.
+//! Invariant (bounded-frame): the reader never waits for more bytes than [`FrameLimits`] allow, and never
+//! reserves memory for more. It waits for a tail only after the CRC has confirmed the tail's length.
 
 mod decoder;
 #[cfg(test)]
@@ -25,15 +26,15 @@ use std::fmt;
 
 use bytes::Bytes;
 
-/// Bytes before the head.
+/// Number of bytes before the head of a frame: two lengths and the CRC.
 pub const HEADER_BYTES: usize = 12;
 
-/// One frame as read. Both parts share the read buffer's memory.
+/// A frame that was read. Both parts share the memory of the read buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// Headers and tables. The CRC has been verified.
     pub head: Bytes,
-    /// Payload bytes. Not verified at this level.
+    /// Payload bytes. This module does not verify them.
     pub tail: Bytes,
 }
 
@@ -89,11 +90,11 @@ impl fmt::Display for FramePart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("frame {part} of {found} bytes (allowed {allowed})")]
 pub struct TooLong {
-    /// Which part.
+    /// The part that is too long.
     pub part: FramePart,
-    /// Its length, in bytes.
+    /// Length of this part, in bytes.
     pub found: u64,
-    /// The limit, in bytes.
+    /// Maximum length of this part, in bytes.
     pub allowed: u32,
 }
 
@@ -101,22 +102,22 @@ pub struct TooLong {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// A length exceeds the limits. The peer speaks another protocol, sends noise, or has higher limits.
+    /// A length exceeds the limits. The peer uses another protocol, sends random bytes, or has higher limits.
     #[error("byte {offset} of the stream: {too_long}")]
     TooLong {
         /// Offset of the frame, in bytes from the start of the stream, preamble included.
         offset: u64,
-        /// Which part, its length, and the limit.
+        /// The part that is too long, its length, and the limit.
         too_long: TooLong,
     },
-    /// The lengths or the head changed on the way.
+    /// The lengths or the head were changed during transmission.
     #[error("byte {offset} of the stream: frame crc is {found:#010x} (expected {expected:#010x})")]
     Checksum {
         /// Offset of the frame, in bytes from the start of the stream, preamble included.
         offset: u64,
         /// CRC of the bytes that arrived.
         found: u32,
-        /// CRC that the frame carries.
+        /// CRC that is stored in the frame.
         expected: u32,
     },
     /// The stream ended inside a frame.
@@ -124,7 +125,7 @@ pub enum FrameError {
     Truncated {
         /// Offset of the frame, in bytes from the start of the stream, preamble included.
         offset: u64,
-        /// Bytes of the frame that arrived.
+        /// Number of bytes that arrived of the incomplete frame.
         found: usize,
     },
 }

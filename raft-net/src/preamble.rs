@@ -1,41 +1,41 @@
 //! The first four bytes of every stream. They identify the protocol and the version of its frame layout.
 //!
-//! The side that opens the connection sends them first. In the peer protocol the other side replies with them too;
-//! in the client protocol it replies with frames at once.
+//! The side that opens the connection sends these bytes first. In the peer protocol, the other side replies
+//! with the same bytes. In the client protocol, the other side replies with frames at once.
 //!
-//! They precede all frames. So a server can tell a peer from a client or an HTTP request by four bytes, and each
-//! side can report a misdirected connection.
+//! With these bytes, a server can distinguish peers, clients and HTTP requests. Each side can also report
+//! that a connection has reached the wrong port.
 
 use std::fmt;
 
 /// Length of a preamble, in bytes.
 pub const PREAMBLE_BYTES: usize = 4;
 
-/// A protocol that travels in [frames](crate::frame).
+/// A protocol whose messages are sent in [frames](crate::frame).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Preamble {
-    /// Node to node.
+    /// The protocol between nodes.
     Peer,
-    /// Client to node.
+    /// The protocol between clients and nodes.
     Client,
 }
 
 impl Preamble {
     const ALL: [Self; 2] = [Self::Peer, Self::Client];
 
-    /// The bytes that start a stream of this protocol. The last one is the version of the frame layout.
+    /// The bytes that start a stream of this protocol. The last byte is the version of the frame layout.
     #[must_use]
     pub const fn bytes(self) -> [u8; PREAMBLE_BYTES] {
         match self {
             Self::Peer => *b"RFT\x01",
-            // The first byte is zero. HTTP requests, RESP commands and TLS hellos never start so, and the port
-            // could serve them later.
+            // No HTTP request, RESP command or TLS handshake starts with a zero byte. So the same port could
+            // also serve these protocols later.
             Self::Client => *b"\0kv\x01",
         }
     }
 
-    /// The protocol that starts with the bytes `first`; `None` if they match none. For ports that serve several
-    /// protocols.
+    /// Finds the protocol that starts with the bytes `first`. Returns `None` if no protocol starts with them.
+    /// A server that accepts several protocols on one port uses this function.
     #[must_use]
     pub fn sniff(first: [u8; PREAMBLE_BYTES]) -> Option<Self> {
         Self::ALL.into_iter().find(|known| known.bytes() == first)
@@ -44,7 +44,7 @@ impl Preamble {
     /// Checks that a stream starts with the bytes of this protocol.
     ///
     /// # Errors
-    /// [`PreambleError`]: the stream is of another protocol. Close it.
+    /// [`PreambleError`]: the stream starts with another protocol. Close the stream.
     pub fn check(self, found: [u8; PREAMBLE_BYTES]) -> Result<(), PreambleError> {
         match found == self.bytes() {
             true => Ok(()),
@@ -62,7 +62,7 @@ impl fmt::Display for Preamble {
     }
 }
 
-/// The stream is of another protocol.
+/// The stream starts with the bytes of another protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the stream starts with \"{}\" (expected \"{}\", {expected}): check the port in the address",

@@ -1,4 +1,4 @@
-//! Connects nodes with each other. This module holds everything that needs raft-core and an async runtime.
+//! Connects nodes with each other. This module contains everything that needs raft-core and an async runtime.
 //!
 //! ```text
 //!        node ──send──► lane_queue ─► link ──────────┐                 (one task per peer and lane)
@@ -10,7 +10,6 @@
 mod backoff;
 mod cancellation;
 pub mod codec;
-pub mod connector;
 mod directory;
 mod error;
 mod framed_stream;
@@ -34,4 +33,4 @@ pub use handshake::Local;
 pub use lane_queue::LaneBounds;
 pub use net_transport::NetTransport;
 pub use options::Options;
-pub use statistics::{Counter, Statistics};
+pub use statistics::Statistics;

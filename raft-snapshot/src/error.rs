@@ -1,7 +1,8 @@
-//! The errors of this crate. Each message says where the error is, what was found, what was expected, and what to do.
+//! The errors of this crate. Each message contains the place of the error, what was found, what was expected,
+//! and what to do.
 //!
-//! Opening returns an [`OpenError`]. [`SnapshotEvent::Failed`] contains a [`JobError`]. The `io::Error` of a source,
-//! sink or reader contains a [`FileError`], [`TransferError`] or [`FsError`].
+//! Opening returns an [`OpenError`]. [`SnapshotEvent::Failed`] contains a [`JobError`]. The `io::Error` of a
+//! source, sink or reader contains a [`FileError`], [`TransferError`] or [`FsError`].
 //!
 //! [`SnapshotEvent::Failed`]: raft_core::storage::SnapshotEvent::Failed
 
@@ -20,7 +21,7 @@ use crate::flaw::FileError;
 pub struct OptionsError {
     /// Name of the option.
     pub field: &'static str,
-    /// Its value.
+    /// Value of the option.
     pub found: u32,
     /// Lowest allowed value.
     pub least: u32,
@@ -32,16 +33,16 @@ pub struct OptionsError {
 #[derive(Debug, Error)]
 #[error("{}: cannot {doing}: {source}; check the path, its permissions, and the disk", path.display())]
 pub struct FsError {
-    /// What the store tried to do.
+    /// The operation that failed.
     pub doing: &'static str,
-    /// The file or folder.
+    /// The file or folder that the operation needed.
     pub path: PathBuf,
     /// The error of the operating system.
     pub source: io::Error,
 }
 
-/// An earlier sync of the folder failed. After that, a successful sync does not prove that file names are durable.
-/// See the contract of [`Fs`](raft_core::fs::Fs).
+/// An earlier sync of the folder failed. After that, even a successful sync does not prove that file names
+/// are durable. See the contract of [`Fs`](raft_core::fs::Fs).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
     "an earlier sync of the folder failed, so its file names may not be durable; repair the disk and restart the node"
@@ -53,15 +54,15 @@ pub struct SyncFailedBefore;
 #[error("the store is closing")]
 pub(crate) struct Closing;
 
-/// Why a folder of snapshots cannot be opened. Opening has changed nothing, except that it may have created the
-/// folder and a lock file.
+/// Why a folder of snapshots cannot be opened. Opening has changed nothing, except that it may have created
+/// the folder and a lock file.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
     /// An option is out of range. Correct it.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// Another process uses the folder. Stop it, or choose another folder.
+    /// Another process uses the folder. Stop that process, or choose another folder.
     #[error("{}: another process holds this lock (expected none); stop it, or choose another folder", path.display())]
     Locked {
         /// The lock file.
@@ -70,14 +71,14 @@ pub enum OpenError {
     /// The file system reported an error. Fix its cause.
     #[error(transparent)]
     Fs(#[from] FsError),
-    /// The newest snapshot cannot be read, or only by a newer program. It may be intact, so the store does not fall
-    /// back to an older one by itself. Repair the disk, or start the newer program. To use the older snapshot, move
-    /// this file out of the folder.
+    /// The disk cannot read the newest snapshot, or a newer program wrote it. The snapshot may be intact, so
+    /// the store does not use an older one instead. Repair the disk, or start the newer program. To use the
+    /// older snapshot, move the file of the newest snapshot out of the folder.
     #[error("{0}; to use an older snapshot instead, move this file out of the folder")]
     File(#[source] FileError),
 }
 
-/// Why a snapshot was not created or published. Snapshots that were published before are still there.
+/// Why a snapshot was not created or published. Earlier published snapshots are still available.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum JobError {
@@ -100,7 +101,7 @@ pub enum JobError {
         /// Last entry of the snapshot.
         last: EntryId,
     },
-    /// Writing the view failed.
+    /// The view of the state machine could not be written to the file.
     #[error("{}: writing the view failed after {bytes} bytes: {source}; check the disk and the state machine", path.display())]
     View {
         /// The partial file.
@@ -118,7 +119,7 @@ pub enum JobError {
         /// Message of the panic.
         message: String,
     },
-    /// Too many jobs are waiting. Try again when one is done.
+    /// Too many jobs are waiting. Try again when a job is done.
     #[error(
         "snapshot of entry {last}: {waiting} jobs are already waiting (expected fewer); retry when one is done"
     )]
@@ -128,7 +129,7 @@ pub enum JobError {
         /// Number of waiting jobs, which is the limit.
         waiting: usize,
     },
-    /// The store is closing. Try again after opening it.
+    /// The store is closing. Open it again, then retry the job.
     #[error("snapshot of entry {last}: the store is closing; retry after opening it again")]
     Closing {
         /// Last entry of the snapshot.
@@ -143,7 +144,7 @@ pub enum JobError {
 }
 
 impl JobError {
-    /// Whether the disk, or the quota of the user, has no room.
+    /// Whether the disk is full, or the quota of the user is used up.
     pub(crate) fn is_full(&self) -> bool {
         match self {
             Self::View { source, .. } | Self::Fs(FsError { source, .. }) => is_full(source),
@@ -152,8 +153,8 @@ impl JobError {
     }
 }
 
-/// Why a sink refuses a snapshot or a chunk, or why a source has no such chunk. Damaged files are a [`FileError`],
-/// and errors of the file system are an [`FsError`].
+/// Why a sink refuses a snapshot or a chunk, or why a source has no such chunk. For a damaged file, the error
+/// is a [`FileError`]. For an error of the file system, it is an [`FsError`].
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TransferError {
@@ -166,7 +167,7 @@ pub enum TransferError {
         last: EntryId,
         /// Name of the value.
         field: &'static str,
-        /// Its value.
+        /// The value in the offer.
         found: u64,
         /// Lowest allowed value.
         least: u64,
@@ -184,14 +185,14 @@ pub enum TransferError {
         /// Last entry of the published snapshot.
         latest: EntryId,
     },
-    /// A newer transfer has replaced this one. Only one runs at a time.
+    /// A newer transfer has replaced this one. The store receives only one snapshot at a time.
     #[error("snapshot transfer of entry {last}: another transfer has replaced this one; no action is needed")]
     Superseded {
         /// Last entry of the snapshot.
         last: EntryId,
     },
-    /// The caller used the sink in the wrong order. `have` must be the first call, and no call may follow `finish` or
-    /// an error.
+    /// The caller used the sink in the wrong order. `have` must be the first call, and no call may follow
+    /// `finish` or an error.
     #[error(
         "snapshot transfer of entry {last}: {called} called before `have`, after `finish` or after an error; report this bug"
     )]
@@ -208,7 +209,7 @@ pub enum TransferError {
     Chunk {
         /// Number of the chunk, from 0.
         number: u64,
-        /// Length of the given chunk in bytes. 0 when reading.
+        /// Length in bytes of the chunk that the caller has passed. 0 if the caller reads the chunk.
         found: u64,
         /// Expected length in bytes. 0 if the file has no such chunk.
         expected: u64,
@@ -230,15 +231,15 @@ pub enum TransferError {
 }
 
 impl From<FsError> for io::Error {
-    /// The kind is that of the operating system's error.
+    /// The new error has the same kind as the operating system's error.
     fn from(error: FsError) -> Self {
         Self::new(error.source.kind(), error)
     }
 }
 
 impl From<TransferError> for io::Error {
-    /// The kind is `InvalidData` for an error of the peer, and `InvalidInput` if the request does not fit the state
-    /// of this store.
+    /// The new error is `InvalidData` if the peer has caused it. It is `InvalidInput` if the request does not
+    /// match the state of this store.
     fn from(error: TransferError) -> Self {
         let kind = match &error {
             TransferError::Offer { .. } | TransferError::Chunk { .. } | TransferError::Missing { .. } => {

@@ -1,4 +1,4 @@
-//! What can be wrong with a snapshot file.
+//! The errors that a snapshot file can have.
 
 use std::fmt;
 use std::io;
@@ -13,9 +13,9 @@ use thiserror::Error;
 #[derive(Debug, Error)]
 #[error("{}: {flaw}", path.display())]
 pub struct FileError {
-    /// The file.
+    /// The snapshot file.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// What is wrong with the file.
     #[source]
     pub flaw: Flaw,
 }
@@ -42,7 +42,7 @@ pub enum Flaw {
         /// Least expected length in bytes.
         expected: u64,
     },
-    /// The start or the end of the file is not that of a snapshot file.
+    /// The file does not start or end like a snapshot file.
     #[error(
         "offset {offset}: found {:?} (expected {:?}); check the disk",
         found.escape_ascii().to_string(), expected.escape_ascii().to_string()
@@ -89,7 +89,7 @@ pub enum Flaw {
     Digest {
         /// BLAKE3 of the bytes in the file.
         found: [u8; 32],
-        /// BLAKE3 as stored or offered.
+        /// BLAKE3 that is stored in the file or was offered.
         expected: [u8; 32],
     },
     /// The file is intact, but its name or offer belongs to another snapshot.
@@ -99,9 +99,9 @@ pub enum Flaw {
         Stands(expected)
     )]
     Meta {
-        /// As stored in the file.
+        /// Metadata in the file.
         found: Box<SnapshotMeta>,
-        /// As in the name or the offer.
+        /// Metadata according to the name or the offer.
         expected: Box<SnapshotMeta>,
     },
     /// The configuration in the file cannot be decoded.
@@ -110,9 +110,9 @@ pub enum Flaw {
          report a bug if there is none"
     )]
     Configuration {
-        /// Start of the configuration, without counting page checksums.
+        /// Offset of the configuration in the content of the file, which excludes the page checksums.
         offset: u64,
-        /// What is wrong with it.
+        /// Why the configuration cannot be decoded.
         source: ConfigurationError,
     },
     /// A newer program wrote the file. The file is intact.
@@ -128,8 +128,8 @@ pub enum Flaw {
 }
 
 impl Flaw {
-    /// Whether the bytes of the file are bad. That is not the case if they cannot be read now, or only by a newer
-    /// program.
+    /// Whether the file is damaged. This is not the case if the disk cannot read it now, or if only a newer
+    /// program can read it.
     pub(crate) const fn is_damage(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Unsupported { .. })
     }
@@ -173,8 +173,8 @@ impl fmt::Display for Stands<'_> {
 }
 
 impl From<FileError> for io::Error {
-    /// The kind is that of the operating system for a failed read, `Unsupported` for a newer file, and `InvalidData`
-    /// for all others.
+    /// For a failed read, the new error has the kind of the operating system's error. For a file of a newer
+    /// program it is `Unsupported`, and otherwise `InvalidData`.
     fn from(error: FileError) -> Self {
         let kind = match &error.flaw {
             Flaw::Read { source, .. } => source.kind(),

@@ -1,10 +1,10 @@
 //! The folder of a store: its lock, its file names, and file operations whose errors name the path.
 //!
-//! The worker, and every sink and source, keep a reference to the folder. So it stays locked until all of them are
-//! dropped.
+//! The store, its worker and every sink keep a reference to the folder. So the folder stays locked until all
+//! of them are dropped.
 //!
-//! Invariant (failed-sync): after a failed sync of the folder, the store never syncs the folder again, because a
-//! success would prove nothing.
+//! Invariant (failed-sync): after a failed sync of the folder, the store never syncs the folder again. A
+//! later success would not prove that the file names are durable.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,9 +24,10 @@ pub(crate) struct Folder<F: Fs> {
 }
 
 impl<F: Fs> Folder<F> {
-    /// Creates the folder if needed and locks it. Also syncs the folder and its parent folder.
+    /// Locks the folder, and creates it if it does not exist. Also syncs the folder and its parent folder.
     ///
-    /// The syncs are needed because a killed process may have left file names that are only in the page cache.
+    /// The syncs are needed because a killed process may have left file names that are only in the page
+    /// cache.
     pub(crate) fn open(fs: F, path: &Path) -> Result<Self, OpenError> {
         fs.create_dir_all(path).map_err(failed("create the folder", path))?;
         if let Some(above) = folder_above(path) {
@@ -84,15 +85,15 @@ impl<F: Fs> Folder<F> {
         }
     }
 
-    /// Removes a file after another error. Logs its own error instead of returning it, because the first error is
-    /// more important.
+    /// Removes a file after another error. If the removal fails too, this only logs the second error, because
+    /// the first one is more important.
     pub(crate) fn discard(&self, path: &Path) {
         if let Err(error) = self.remove(path) {
             tracing::warn!(%error, "cannot remove a partial snapshot; the next opening will remove it");
         }
     }
 
-    /// Bytes that new files in the folder can have.
+    /// The free space for new files in bytes.
     pub(crate) fn available(&self) -> Result<u64, FsError> {
         self.fs.available(&self.path).map_err(failed("measure the free space of the folder", &self.path))
     }

@@ -1,7 +1,8 @@
 //! The fixed parts of a snapshot file: preamble and header at its start, trailer at its end.
 //!
-//! The documentation of the crate describes the layouts. The preamble has its own checksum, which is at the same
-//! offset in every format version and is checked first. So a program can distinguish a newer file from a damaged one.
+//! The documentation of the crate describes the layouts. The preamble has its own checksum, which is at the
+//! same offset in every format version and is checked first. So a program can distinguish a newer file from a
+//! damaged one.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ pub(crate) const TRAILER_BYTES: usize = 60;
 const MAGIC: [u8; 8] = *b"RAFTSNAP";
 const END_MAGIC: [u8; 8] = *b"SNAPEND\n";
 const FORMAT_VERSION: u32 = 1;
-/// Feature bits that this program supports. There are none yet. A program that does not know a feature cannot read
-/// the file.
+/// Feature bits that this program supports. There are none yet. If a file has an unknown feature bit, the
+/// program cannot read the file.
 const FEATURES: u32 = 0;
 /// Bytes of the preamble and of the header fields before the configuration.
 const HEADER_FIXED_BYTES: usize = PREAMBLE_BYTES + 8;
@@ -154,7 +155,7 @@ impl Trailer {
     }
 }
 
-/// Checks the value at `offset`.
+/// Checks that the value at `offset` is the expected one.
 pub(crate) const fn check(field: &'static str, offset: u64, found: u64, expected: u64) -> Result<(), Flaw> {
     if found == expected { Ok(()) } else { Err(Flaw::Field { field, offset, found, expected }) }
 }

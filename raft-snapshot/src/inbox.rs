@@ -1,10 +1,11 @@
 //! The state of received snapshots, which the sinks and the worker share.
 //!
-//! Invariant (one-writer): at most one sink writes. A newer sink takes over when it calls `have`, and the next call
-//! of the older sink returns an error. No sink writes to a finished file, so it stays as it was verified.
+//! Invariant (one-writer): at most one sink writes. When a newer sink calls `have`, it replaces the older
+//! sink, whose next call then returns an error. No sink writes to a finished file, so a verified file never
+//! changes.
 //!
-//! The inbox is locked during each call of a sink and while a received file is published. Only these wait for each
-//! other.
+//! Each call of a sink locks the inbox, and so does the publication of a received file. Only these operations
+//! wait for each other.
 
 use std::path::PathBuf;
 
@@ -13,16 +14,16 @@ use raft_core::types::EntryId;
 use crate::error::TransferError;
 use crate::scan::Verified;
 
-/// The place for received snapshots.
+/// The sink that may write, and the received file that waits for its publication.
 #[derive(Debug)]
 pub(crate) struct Inbox<F> {
-    /// Ticket of the sink that may write. Newer sinks have higher tickets. The first is 1.
+    /// Ticket of the sink that may write. Newer sinks have higher tickets, and the first ticket is 1.
     owner: u64,
     /// A verified and durable file that waits to be published.
     pub(crate) finished: Option<Received<F>>,
 }
 
-/// A finished file that still has its partial name.
+/// A received and verified file that still has the name of a partial file.
 #[derive(Debug)]
 pub(crate) struct Received<F> {
     pub(crate) part: PathBuf,
@@ -36,7 +37,7 @@ impl<F> Default for Inbox<F> {
 }
 
 impl<F> Inbox<F> {
-    /// Lets the sink with `ticket` write, unless a newer sink has taken over.
+    /// Lets the sink with `ticket` write, unless a newer sink has already replaced it.
     pub(crate) fn take_over(&mut self, ticket: u64, last: EntryId) -> Result<(), TransferError> {
         self.owner = self.owner.max(ticket);
         self.check_owner(ticket, last)

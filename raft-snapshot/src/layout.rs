@@ -34,7 +34,7 @@ impl Layout {
         Ok(Self { pages, header_bytes })
     }
 
-    /// Reads the trailer. Returns it decoded and as bytes.
+    /// Reads the trailer. Returns the decoded trailer and its bytes.
     pub(crate) fn read_trailer(&self, file: &impl File) -> Result<(Trailer, [u8; TRAILER_BYTES]), Flaw> {
         let mut bytes = [0; TRAILER_BYTES];
         page::read(file, &mut bytes, self.pages.end())?;

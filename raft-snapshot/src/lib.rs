@@ -1,14 +1,15 @@
-//! Snapshot files. The store writes them from a frozen view of the state, verifies them, publishes them atomically,
-//! and sends and receives them in chunks.
+//! Stores snapshots in files. The store writes a snapshot from a frozen view of the state machine, verifies
+//! the file, and publishes it atomically. It also sends and receives snapshots in chunks.
 //!
-//! [`SnapshotFiles`] implements [`SnapshotStore`](raft_core::storage::SnapshotStore) over any
-//! [`Fs`](raft_core::fs::Fs). It does its work inside [`SnapshotFiles::step`], so that a simulation can run it.
-//! [`SnapshotThread`] runs it on a thread.
+//! [`SnapshotFiles`] implements [`SnapshotStore`](raft_core::storage::SnapshotStore) on any
+//! [`Fs`](raft_core::fs::Fs). It does its work inside [`SnapshotFiles::step`], so that a simulator can run it
+//! without threads. [`SnapshotThread`] runs it on a thread. [`inspect`] reads the files without opening the
+//! store.
 //!
 //! # Files
 //!
-//! A folder contains the newest two snapshots (`<index>-<term>.snap`) and a lock file. It may also contain partial
-//! files (`.part`), which opening never uses as snapshots, and damaged snapshots (`.damaged`).
+//! A folder contains the newest two snapshots (`<index>-<term>.snap`) and a lock file. It may also contain
+//! partial files (`.part`), which opening never accepts as snapshots, and damaged snapshots (`.damaged`).
 //!
 //! ```text
 //! file      pages | trailer
@@ -26,27 +27,30 @@
 //!           | CRC-32 of the 48 bytes before u32 | magic "SNAPEND\n"
 //!           60 bytes
 //! ```
-//! All numbers are little-endian. A file with a newer format, an unknown feature or a newer state version is refused
-//! as newer, and never mistaken for a damaged one. Golden files in the tests fix the layout.
+//! All numbers are little-endian. If a file has a newer format, an unknown feature or a newer state version,
+//! opening fails and asks for a newer program. It never reports such a file as damaged. Tests compare the
+//! layout with golden files.
 //!
-//! The digest in [`SnapshotInfo`](raft_core::snapshot::SnapshotInfo) identifies a file. It is BLAKE3 of all bytes of
-//! the file. The bytes depend on no clock, node, cluster or random number. So every node writes the same file for the
-//! same state at the same entry. Chunks are ranges of the file.
+//! The digest in [`SnapshotInfo`](raft_core::snapshot::SnapshotInfo) identifies a file. It is the BLAKE3 hash
+//! of the whole file. The bytes of a file do not depend on a clock, node, cluster or random number. So every
+//! node writes the same file for the same state at the same entry. A chunk is a range of the file.
 //!
 //! # Guarantees
 //!
-//! * **Opening changes nothing if it fails.** To open a log together with the snapshots, call [`SnapshotFiles::look`]
-//!   first, then open the log, then call [`Findings::mend`].
-//! * **Publication is atomic.** It is reported only after the file and its name are durable, and after the file was
-//!   read back from the disk and verified. See `worker`.
-//! * **Data is verified before it is used**: at opening, before publication, while a state is restored, and for each
-//!   chunk that is sent. Errors name the file, the offset, the value found and the value expected.
-//! * **A crash or an error never loses a published snapshot.** The store keeps two, in case the newer one is damaged.
+//! * **Opening changes nothing if it fails.** To open a log together with the snapshots, call
+//!   [`SnapshotFiles::look`], then open the log, and then call [`Findings::mend`].
+//! * **Publication is atomic.** Before the store reports a snapshot as published, it reads the file back from
+//!   the disk and verifies it. The file and its name are durable then. See `worker`.
+//! * **Data is verified before it is used**: at opening, before publication, while a state is restored, and
+//!   for each chunk that is sent. Errors name the file, the offset, the value found and the value expected.
+//! * **A crash or an error never loses a published snapshot.** The store keeps two snapshots, in case the
+//!   newer one is damaged.
 //! * **Sources and readers stay valid** when their snapshot is removed, because they keep the file open.
-//! * **Transfers resume**, also after a restart. A later sink for the same digest continues the partial file and
-//!   requests only the chunks that are missing or damaged.
+//! * **Transfers resume**, even after a restart. A later transfer with the same digest continues the partial
+//!   file, and requests only the chunks that are missing or damaged.
 //!
-//! There are no rate limits for writing, sending and receiving yet.
+//! The store pauses regularly while it writes a snapshot, so that the log can use the disk. The store does
+//! not limit the speed of transfers yet.
 //!
 //! # Example
 //!
@@ -94,6 +98,7 @@ mod flaw;
 mod folder;
 mod format;
 mod inbox;
+mod inspect;
 mod layout;
 mod name;
 mod options;
@@ -111,6 +116,7 @@ mod writer;
 
 pub use error::{FsError, JobError, OpenError, OptionsError, SyncFailedBefore, TransferError};
 pub use flaw::{FileError, Flaw, Part};
+pub use inspect::{Inspected, inspect};
 pub use options::{MAX_CHUNK_BYTES, Options};
 pub use recovery::{Damaged, Findings, OpenReport};
 pub use store::SnapshotFiles;

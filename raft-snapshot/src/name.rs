@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `<index>-<term>.snap` | a published snapshot; `(index, term)` is its last entry |
 //! | `<index>-<term>.part` | a snapshot that is being created; useless after a restart |
-//! | `<index>-<term>-<digest>.part` | a snapshot that is being received; a later transfer of the same file continues it |
-//! | `<index>-<term>.snap.damaged` | a damaged snapshot that opening has renamed; the store never uses it again |
+//! | `<index>-<term>-<digest>.part` | a partly received snapshot; a later transfer can continue it |
+//! | `<index>-<term>.snap.damaged` | a damaged snapshot that opening has renamed; no store uses it |
 //! | `lock` | locked while a store is open |
 
 use std::fmt;
@@ -66,7 +66,8 @@ impl FromStr for Name {
             }
             _ => return Err(Foreign),
         };
-        // Signs, capital letters and missing zeros also parse, but this store never writes them.
+        // The parser also accepts signs, capital letters and missing zeros, but this store never writes such
+        // names.
         if name.to_string() == text { Ok(name) } else { Err(Foreign) }
     }
 }

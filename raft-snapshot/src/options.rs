@@ -3,23 +3,23 @@
 use crate::error::OptionsError;
 use crate::format::{MAX_PAGE_BYTES, MIN_PAGE_BYTES};
 
-/// Highest [`Options::chunk_bytes`]. A chunk of this size fits into one message.
+/// The maximum of [`Options::chunk_bytes`]. A chunk of this size fits into one message.
 pub const MAX_CHUNK_BYTES: u32 = 16 << 20;
 
-/// Options of the store, fixed at opening.
+/// Options of the store. They cannot change while the store is open.
 ///
 /// `page_bytes` and `state_version` must be equal on all members, because they change the bytes of the files.
-/// Otherwise the same state gives different files, and a transfer cannot resume with another leader. The store can
-/// read files with any page size.
+/// Otherwise the same state leads to different files, and a transfer cannot resume with another leader. The
+/// store can read files with any page size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Bytes of each page of a new file, checksum included. 64 bytes to 1 MiB.
     pub page_bytes: u32,
-    /// Bytes of each chunk that this node offers. 1 byte to 16 MiB. Use a multiple of `page_bytes`. Otherwise the
-    /// sender reads some pages twice, and a resumed transfer repeats some chunks.
+    /// Bytes of each chunk that this node offers. 1 byte to 16 MiB. Use a multiple of `page_bytes`. Otherwise
+    /// the sender reads some pages twice, and a resumed transfer repeats some chunks.
     pub chunk_bytes: u32,
-    /// Version of the data format that the application's views write. Each file contains it. A node refuses files
-    /// with a newer version. So raise it only after all members support the new version.
+    /// Version of the data format that the application's views write. Each file contains this version. A node
+    /// refuses files with a newer version, so raise it only after all members support the new version.
     pub state_version: u32,
 }
 

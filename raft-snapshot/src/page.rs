@@ -1,11 +1,11 @@
-//! Pages: the content of a file (header and body) is cut into pages, so that each piece can be verified when it is
+//! Splits the content of a file (header and body) into pages, so that each page can be verified when it is
 //! read.
 //!
 //! ```text
 //! page n   content | CRC-32 of (last index u64, last term u64, n u64, content) u32
 //! ```
-//! All pages except the last have the same size. The checksum includes the last entry of the snapshot and the number
-//! of the page. So a page from another snapshot or another place fails the check.
+//! All pages except the last have the same size. The checksum also covers the last entry of the snapshot and
+//! the number of the page. So a page from another snapshot or another offset fails the check.
 //!
 //! Invariant (page): every page has at least one byte of content.
 
@@ -20,7 +20,8 @@ use crate::flaw::{Flaw, Part};
 /// Bytes of the checksum at the end of a page.
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
-/// The offsets and lengths of the pages of one file. The first page starts at offset 0, and there are no gaps.
+/// The offsets and lengths of the pages of one file. The first page starts at offset 0, and there are no
+/// gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pages {
     last: EntryId,
@@ -29,7 +30,8 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// The pages of the snapshot that ends at entry `last`. Each has `page_bytes`, and they end at offset `end`.
+    /// The pages of the snapshot that ends at entry `last`. Each page except the last has `page_bytes`, and
+    /// the last page ends at offset `end`.
     pub(crate) const fn new(last: EntryId, page_bytes: u32, end: u64) -> Result<Self, Flaw> {
         let rest = end % page_bytes as u64;
         if end == 0 || (rest > 0 && rest <= CHECKSUM_BYTES as u64) {

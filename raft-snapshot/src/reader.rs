@@ -9,10 +9,11 @@ use raft_core::fs::File;
 use crate::flaw::{FileError, Flaw};
 use crate::scan::{Scan, Verified};
 
-/// The body of a published snapshot as a stream. It reads nothing before the first call.
+/// The body of a published snapshot as a stream. It reads nothing from the disk before the first call of
+/// `read`.
 ///
-/// It verifies each page before it returns bytes of it. It reports the end only after the digest of the whole file
-/// was verified. After an error, each further call returns an error too.
+/// The reader verifies each page before it returns bytes of this page. It reports the end only after it has
+/// verified the digest of the whole file. After an error, each further call returns an error too.
 pub(crate) struct BodyReader<F> {
     path: PathBuf,
     snapshot: Arc<Verified<F>>,

@@ -1,23 +1,24 @@
-//! Opens a folder in two steps: the first finds and verifies the newest snapshot, the second cleans up.
+//! Opens a folder in two steps. The first step finds and verifies the newest snapshot. The second step
+//! renames damaged files and removes useless ones.
 //!
-//! Opening syncs the newest snapshot and its name, then reads and verifies the whole file. If it is damaged, opening
-//! tries the next older one. It does not read any snapshot that is older than the one it accepts.
+//! Opening syncs the newest snapshot and its name, then reads and verifies the whole file. If the snapshot is
+//! damaged, opening tries the next older one. It reads no snapshot that is older than the one it accepts.
 //!
-//! Invariant (look, then mend): the first step changes nothing. The caller starts the second step after it has
-//! accepted the result, together with everything else that it opens. So if opening fails, the folder is unchanged. If
-//! opening crashes, the next opening finds the same snapshots.
+//! Invariant (look, then mend): the first step changes nothing. The caller starts the second step only after
+//! everything else is open too, for example the log. So if opening fails, the folder is unchanged. If opening
+//! crashes, the next opening finds the same snapshots.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use raft_core::fs::Fs;
-use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
+use raft_core::snapshot::SnapshotInfo;
 use raft_core::storage::{Sink, SnapshotEvent};
 use raft_core::types::EntryId;
 
 use crate::error::{FsError, OpenError};
-use crate::flaw::{FileError, Flaw};
+use crate::flaw::FileError;
 use crate::folder::{Folder, drop_cache, sync_file};
 use crate::name::{DAMAGED, Name};
 use crate::options::Options;
@@ -33,30 +34,31 @@ const ADVICE: &str = "an older snapshot and the log, or another node, can replac
 pub struct OpenReport {
     /// The newest intact snapshot. `None` if there is none.
     pub latest: Option<SnapshotInfo>,
-    /// Newer snapshots that are damaged.
+    /// Damaged snapshots that are newer than `latest`.
     pub damaged: Vec<Damaged>,
     /// Partial files of received snapshots. A later transfer of the same file continues them.
     pub resumable: Vec<PathBuf>,
     /// Useless partial files that opening removed.
     pub removed: Vec<PathBuf>,
-    /// Files that could not be renamed or removed. The store works without that. Check the permissions of the folder.
+    /// Files that could not be renamed or removed. The store still works. Check the permissions of the
+    /// folder.
     pub refused: Vec<FsError>,
 }
 
 /// A published snapshot that is damaged now.
 #[derive(Debug)]
 pub struct Damaged {
-    /// The last entry of the snapshot, according to its name. If the log starts between the newest intact snapshot
-    /// and this entry, the damage has caused that gap.
+    /// The last entry of the snapshot, according to its name. If there is a gap between the newest intact
+    /// snapshot and the log, this damage has caused it, unless the log starts after this entry.
     pub last: EntryId,
     /// The file, and what is wrong with it.
     pub reason: FileError,
-    /// The new path of the file. `None` if it has not been renamed.
+    /// The new path of the file. `None` if the file has not been renamed.
     pub set_aside: Option<PathBuf>,
 }
 
 impl Damaged {
-    /// What an operator can do.
+    /// What an operator can do about the damage.
     #[must_use]
     pub const fn advice(&self) -> &'static str {
         ADVICE
@@ -74,8 +76,8 @@ impl fmt::Display for Damaged {
     }
 }
 
-/// The result of [`SnapshotFiles::look`](crate::SnapshotFiles::look). The folder stays locked and unchanged until
-/// [`mend`](Self::mend) is called. Dropping the findings unlocks the folder.
+/// The result of [`SnapshotFiles::look`](crate::SnapshotFiles::look). The folder stays locked and unchanged
+/// until [`mend`](Self::mend) is called. Dropping the findings unlocks the folder.
 pub struct Findings<F: Fs> {
     folder: Folder<F>,
     options: Options,
@@ -87,7 +89,7 @@ pub struct Findings<F: Fs> {
 }
 
 impl<F: Fs> Findings<F> {
-    /// Examines `dir`. Creates it if needed.
+    /// Examines `dir`. Creates the folder if it does not exist.
     pub(crate) fn of(dir: &Path, fs: F, options: Options) -> Result<Self, OpenError> {
         options.check()?;
         let folder = Folder::open(fs, dir)?;
@@ -128,8 +130,9 @@ impl<F: Fs> Findings<F> {
         self.damaged
     }
 
-    /// Renames damaged snapshots, removes useless partial files, and returns the open store. The store reports the
-    /// result of each job to `events`. The report names the files that could not be renamed or removed.
+    /// Renames damaged snapshots, removes useless partial files, and returns the open store. The store
+    /// reports the result of each job to `events`. The report names the files that could not be renamed or
+    /// removed.
     pub fn mend(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
         let Self { folder, options, names, latest, published, damaged } = self;
         let found = latest.as_ref().map(|snapshot| snapshot.info.clone());
@@ -168,25 +171,16 @@ fn examine<F: Fs>(
     sync_file(&file, &path)?;
     drop_cache(&file, &path)?;
     let read = Verified::read(file, options.chunk_bytes, options.state_version, &AtomicBool::new(false));
-    match read.and_then(|snapshot| check_name(snapshot, last)) {
+    match read.and_then(|snapshot| snapshot.check_name(last)) {
         Ok(snapshot) => Ok(Ok(snapshot)),
         Err(flaw) if flaw.is_damage() => Ok(Err(flaw.of(path))),
         Err(flaw) => Err(OpenError::File(flaw.of(path))),
     }
 }
 
-fn check_name<F>(snapshot: Verified<F>, last: EntryId) -> Result<Verified<F>, Flaw> {
-    let meta = &snapshot.info.meta;
-    if meta.last == last {
-        return Ok(snapshot);
-    }
-    let expected = Box::new(SnapshotMeta { last, ..meta.clone() });
-    Err(Flaw::Meta { found: Box::new(meta.clone()), expected })
-}
-
 impl OpenReport {
-    /// Renames damaged snapshots. The new names are durable only after the next publication. After a crash, opening
-    /// may find the damaged snapshots again.
+    /// Renames damaged snapshots. The new names are durable only after the next publication. After a crash,
+    /// opening may find the damaged snapshots again.
     fn set_aside<F: Fs>(&mut self, folder: &Folder<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {
             let mut aside = found.reason.path.clone().into_os_string();

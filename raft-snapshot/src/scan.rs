@@ -1,7 +1,7 @@
 //! Reads a file once, from start to end, verifies all of it, and returns the body.
 //!
-//! Opening, publication, transfers and restoring a state all use this scan, so that they agree on which files are
-//! valid.
+//! Opening, publication, transfers and restoring a state all use this scan, so that they agree on which files
+//! are valid.
 
 use std::io;
 use std::ops::Range;
@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_core::fs::File;
 use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
+use raft_core::types::EntryId;
 
 use crate::error::Closing;
 use crate::flaw::Flaw;
@@ -17,8 +18,8 @@ use crate::format::{TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
 use crate::page::{self, Pages};
 
-/// One pass over a file. It verifies the header at the beginning, each page before it returns its content, and the
-/// digest before it reports the end.
+/// One pass over a file. It verifies the header first, each page before it returns the content of the page,
+/// and the digest before it reports the end.
 pub(crate) struct Scan<F> {
     file: Arc<F>,
     layout: Layout,
@@ -55,7 +56,8 @@ impl<F: File> Scan<F> {
         decode_header(&header, self.layout.pages.last())
     }
 
-    /// Returns the next part of the body. It is empty at the end, after every byte of the file was verified.
+    /// Returns the next part of the body. The part is empty at the end, when every byte of the file is
+    /// verified.
     pub(crate) fn fill(&mut self) -> Result<&[u8], Flaw> {
         if self.unread.is_empty() && !self.load()? {
             let (found, expected) = (self.hasher.finalize(), self.trailer.0.digest);
@@ -84,7 +86,7 @@ impl<F: File> Scan<F> {
         Ok(true)
     }
 
-    /// BLAKE3 of the whole file. Call it only after the end was reached.
+    /// The BLAKE3 hash of the whole file. Call this only after [`fill`](Self::fill) has reported the end.
     pub(crate) fn digest(&self) -> [u8; 32] {
         self.hasher.clone().update(&self.trailer.1).finalize().into()
     }
@@ -121,5 +123,15 @@ impl<F: File> Verified<F> {
         let (pages, digest) = (scan.layout.pages, scan.digest());
         let info = SnapshotInfo { meta: scan.meta, length: file_bytes(&pages), chunk_bytes, digest };
         Ok(Self { info, pages, file })
+    }
+
+    /// Checks that the file has the name of a snapshot that ends at `last`.
+    pub(crate) fn check_name(self, last: EntryId) -> Result<Self, Flaw> {
+        let meta = &self.info.meta;
+        if meta.last == last {
+            return Ok(self);
+        }
+        let expected = Box::new(SnapshotMeta { last, ..meta.clone() });
+        Err(Flaw::Meta { found: Box::new(meta.clone()), expected })
     }
 }

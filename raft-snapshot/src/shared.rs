@@ -56,7 +56,8 @@ impl<F: Fs> Shared<F> {
         *lock(&self.latest) = Some(Arc::new(snapshot));
     }
 
-    /// Reads a new file from the disk, not from the page cache, and verifies all of it. Returns an error soon after `closing` is set.
+    /// Reads a new file from the disk, not from the page cache, and verifies all of it. Returns an error soon
+    /// after `closing` is set.
     pub(crate) fn read_back<E>(&self, path: &Path, closing: &AtomicBool) -> Result<Verified<F::File>, E>
     where
         E: From<FsError> + From<FileError>,
@@ -67,7 +68,7 @@ impl<F: Fs> Shared<F> {
         read.map_err(|flaw| flaw.of(path).into())
     }
 
-    /// Locks the inbox. May wait for a call of a sink or for a publication.
+    /// Locks the inbox. This may wait for a call of a sink, or for a publication.
     pub(crate) fn inbox(&self) -> MutexGuard<'_, Inbox<F::File>> {
         lock(&self.inbox)
     }

@@ -1,10 +1,11 @@
 //! Receives a snapshot.
 //!
-//! The name of the partial file contains the digest of the offer. A later sink for the same digest continues the
-//! file, also after a restart. It finds the chunks that are already there by verifying their pages.
+//! The name of the partial file contains the digest of the offer. A later sink for the same digest continues
+//! the file, even after a restart. The sink verifies the pages of the file to find the chunks that it already
+//! has.
 //!
-//! After an error of the file, the sink removes it. This frees the space on a full disk. It also discards pages that
-//! a failed sync left in the page cache.
+//! If an operation on the file fails, the sink removes the file. The removal frees space on a full disk. It
+//! also discards pages that a failed sync left in the page cache.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,10 +28,12 @@ use crate::page::Pages;
 use crate::scan::Verified;
 use crate::shared::Shared;
 
-/// Highest number of chunks in an accepted snapshot. It keeps a set of chunks below 2 MiB.
+/// The maximum number of chunks in an accepted snapshot. With this limit, a set of chunks needs less than 2
+/// MiB.
 const MAX_CHUNKS: u64 = 1 << 24;
 
-/// Receives the file of one offer. It accesses the disk only after the first call of [`have`](ChunkSink::have).
+/// Receives the file of one offer. It accesses the disk only after the first call of
+/// [`have`](ChunkSink::have).
 pub(crate) struct FileSink<F: Fs> {
     shared: Arc<Shared<F>>,
     info: SnapshotInfo,
@@ -70,7 +73,8 @@ impl<F: Fs> FileSink<F> {
         self.shared.folder.discard(&self.part());
     }
 
-    /// Removes the partial files of other transfers, except for the file that waits to be published.
+    /// Removes the partial files of other transfers, except for a finished file that waits for its
+    /// publication.
     fn remove_other_parts(&self, finished: Option<&Path>) -> Result<(), FsError> {
         for name in self.shared.folder.names()? {
             let path = self.shared.folder.path_of(name);
@@ -105,10 +109,11 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         check_numbers(&self.info)?;
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
-        inbox.take_over(self.ticket, self.last())?;
+        // An old snapshot must not end another transfer that is in progress.
         if !shared.is_newer(self.last()) {
             return Err(TransferError::NotNewer { last: self.last(), latest: shared.last() }.into());
         }
+        inbox.take_over(self.ticket, self.last())?;
         if let Some(Received { part, snapshot }) = &mut inbox.finished
             && snapshot.info.digest == self.info.digest
         {
@@ -163,10 +168,12 @@ impl<F: Fs> ChunkSink for FileSink<F> {
     }
 }
 
-/// Finds the chunks that a partial file already has. A chunk counts if all pages that it overlaps are valid.
+/// Finds the chunks that a partial file already has. The file has a chunk if all pages that the chunk
+/// overlaps are valid.
 ///
-/// A chunk of zeros never counts, because unwritten parts of the file are zeros. In one of 2³² cases, a page of zeros
-/// has a valid checksum. The sender would then never send the chunk.
+/// A chunk of zeros is always requested again, because unwritten parts of the file are zeros. In one of 2³²
+/// cases, a page of zeros has a valid checksum. Without this rule, the sink would then never request the
+/// missing chunk.
 fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<ChunkSet, Flaw> {
     let mut held = ChunkSet::default();
     let Some(pages) = unless_damaged(pages_of(file, info, options))? else { return Ok(held) };
@@ -180,7 +187,8 @@ fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Resu
     Ok(held)
 }
 
-/// The pages of a partial file, as its preamble says. Without a valid preamble, assumes the page size of this node.
+/// The pages of a partial file, according to its preamble. Without a valid preamble, this assumes the page
+/// size of this node.
 fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<Pages, Flaw> {
     match unless_damaged(Layout::read(file, info.length, options.state_version))? {
         Some(layout) => Ok(layout.pages),
@@ -191,7 +199,7 @@ fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<
     }
 }
 
-/// Returns `None` for bytes that are damaged or were not written yet.
+/// Returns `None` if the bytes are damaged or were not written yet.
 fn unless_damaged<T>(read: Result<T, Flaw>) -> Result<Option<T>, Flaw> {
     match read {
         Err(flaw) if flaw.is_damage() => Ok(None),

@@ -12,8 +12,8 @@ use crate::error::TransferError;
 use crate::layout::read_range;
 use crate::scan::Verified;
 
-/// Reads the chunks of a published snapshot. It verifies each chunk, so that the sender detects damage and not the
-/// receiver. It keeps the file open, because the store may remove its name during the transfer.
+/// Reads the chunks of a published snapshot. The source verifies each chunk, so that damage is found before
+/// the chunk is sent. It keeps the file open, because the store may remove the file name during the transfer.
 pub(crate) struct FileSource<F> {
     path: PathBuf,
     snapshot: Arc<Verified<F>>,

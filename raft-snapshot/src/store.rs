@@ -1,5 +1,5 @@
-//! The store without threads: calls queue jobs, and [`SnapshotFiles::step`] does them. Production runs it on a
-//! thread, see [`SnapshotThread`](crate::SnapshotThread). A simulation calls `step` directly.
+//! The store without threads. Its methods queue jobs, and [`SnapshotFiles::step`] does them. In production, a
+//! thread calls `step`, see [`SnapshotThread`](crate::SnapshotThread). A simulator calls `step` directly.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -20,7 +20,7 @@ use crate::scan::Verified;
 use crate::shared::Shared;
 use crate::worker::{Job, Worker};
 
-/// Highest number of waiting jobs. Each job keeps a frozen view in memory. Further jobs fail at once.
+/// The maximum number of waiting jobs. Each job keeps a frozen view in memory, so further jobs fail at once.
 pub(crate) const MAX_WAITING: usize = 16;
 
 /// The snapshot files in one folder. The documentation of the crate describes the files and the guarantees.
@@ -31,15 +31,15 @@ pub struct SnapshotFiles<F: Fs> {
 }
 
 impl<F: Fs> SnapshotFiles<F> {
-    /// Opens the snapshots in `dir`. Creates the folder if needed. Its parent folder should be durable. The store
-    /// reports the result of each job to `events`.
+    /// Opens the snapshots in `dir`. Creates the folder if it does not exist. The parent folder should be
+    /// durable. The store reports the result of each job to `events`.
     ///
-    /// Reads and verifies the whole newest snapshot. If it is damaged, the store renames it, names it in the report,
-    /// and uses the next older one. To open a log as well, call [`look`](Self::look) instead, so that nothing changes
-    /// if the log cannot be opened.
+    /// This reads and verifies the whole newest snapshot. If it is damaged, the store renames it, names it in
+    /// the report, and uses the next older one. To open a log as well, call [`look`](Self::look) instead, so
+    /// that nothing changes if the log cannot be opened.
     ///
     /// # Errors
-    /// See [`OpenError`]. All snapshots are unchanged.
+    /// See [`OpenError`]. On an error, all snapshots are unchanged.
     pub fn open(
         dir: &Path,
         fs: F,
@@ -49,8 +49,9 @@ impl<F: Fs> SnapshotFiles<F> {
         Ok(Self::look(dir, fs, options)?.mend(events))
     }
 
-    /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. It creates only the
-    /// folder and its lock file. Call [`Findings::mend`] after everything else has opened.
+    /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This creates only
+    /// the folder and its lock file. Call [`Findings::mend`] after everything else is open, for example the
+    /// log.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -71,7 +72,7 @@ impl<F: Fs> SnapshotFiles<F> {
         Self { shared, worker, jobs: VecDeque::new() }
     }
 
-    /// Does the oldest waiting job and reports its event. Returns `false` if there is none.
+    /// Does the oldest waiting job and reports its result. Returns `false` if no job waits.
     pub fn step(&mut self) -> bool {
         let job = self.jobs.pop_front();
         let found = job.is_some();

@@ -15,20 +15,21 @@ use crate::shared::Shared;
 use crate::store::{MAX_WAITING, SnapshotFiles, busy};
 use crate::worker::Job;
 
-/// A [`SnapshotFiles`] that works on its own thread of low priority.
+/// A [`SnapshotFiles`] that works on its own thread with a low priority.
 ///
-/// Dropping it aborts the current job, fails the waiting ones, and waits for the thread to end.
+/// When a `SnapshotThread` is dropped, it aborts the current job, reports the waiting jobs as failed, and
+/// waits for its thread to end.
 pub struct SnapshotThread<F: Fs> {
     shared: Arc<Shared<F>>,
     events: Sink<SnapshotEvent>,
     closing: Arc<AtomicBool>,
-    /// `None` only while this is dropped.
+    /// `None` only while the `SnapshotThread` is dropped.
     jobs: Option<SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<F: Fs> SnapshotThread<F> {
-    /// Starts the thread. It first does the jobs that already wait in `files`.
+    /// Starts the thread. The thread first does the jobs that already wait in `files`.
     ///
     /// # Errors
     /// The operating system cannot start a thread.
@@ -109,6 +110,6 @@ fn lower_priority() {
     }
 }
 
-/// Does nothing. On other systems, the nice value applies to the whole process.
+/// Does nothing, because on systems other than Linux the nice value applies to the whole process.
 #[cfg(not(target_os = "linux"))]
 const fn lower_priority() {}

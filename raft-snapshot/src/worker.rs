@@ -1,15 +1,15 @@
 //! Does the jobs of the store, one at a time: creates and publishes snapshots, and removes old ones.
 //!
-//! Steps of a publication, in this order:
+//! A publication has these steps, in this order:
 //! 1. Write the partial file and sync it.
 //! 2. Read the file back from the disk and verify all of it.
-//! 3. Give it its final name and sync the folder. From now on, opening finds it.
-//! 4. Make it the newest snapshot of the store, and report the event.
-//! 5. Remove all snapshots except the newest two. This is not synced. If a name returns after a crash, a later job
-//!    removes it again.
+//! 3. Give the file its final name and sync the folder. From now on, opening finds the snapshot.
+//! 4. Make the file the newest snapshot of the store, and report the event.
+//! 5. Remove all snapshots except the newest two. The removal is not synced. If a removed file exists again
+//!    after a crash, a later job removes it again.
 //!
-//! Invariant (never-less): the store removes a published snapshot only after two newer ones are durable. On a full disk, one newer
-//! snapshot is enough.
+//! Invariant (never-less): the store removes a published snapshot only after two newer ones are durable. On a
+//! full disk, one newer snapshot is enough.
 
 use std::any::Any;
 use std::io::Write;
@@ -64,9 +64,10 @@ impl Job {
 pub(crate) struct Worker<F: Fs> {
     pub(crate) shared: Arc<Shared<F>>,
     pub(crate) events: Sink<SnapshotEvent>,
-    /// Set when the store is closing. The current job then stops soon, and waiting jobs fail.
+    /// Set when the store is closing. The current job then stops soon, and the waiting jobs fail.
     pub(crate) closing: Arc<AtomicBool>,
-    /// Last entries of the published snapshots, ascending. Only the last one was verified.
+    /// Last entries of the published snapshots, ascending. The store has verified only the last of these
+    /// snapshots.
     pub(crate) published: Vec<EntryId>,
 }
 
@@ -114,8 +115,8 @@ impl<F: Fs> Worker<F> {
         self.retire();
         let mut written = self.write(&part, meta, view);
         if written.as_ref().is_err_and(JobError::is_full) && self.published.len() > 1 {
-            // The state has grown since the newest snapshot, so it needs the room of the older one. File systems with a journal give
-            // this room to other files only after the removal is durable.
+            // The new snapshot does not fit next to the two published ones, so remove the older of them. File
+            // systems with a journal reuse the space of a removed file only after the removal is durable.
             self.shared.folder.remove(&part)?;
             self.keep(1);
             self.shared.folder.sync()?;
@@ -145,7 +146,7 @@ impl<F: Fs> Worker<F> {
     }
 
     fn publish(&mut self, info: &SnapshotInfo) -> Result<SnapshotInfo, JobError> {
-        // Keeps the inbox locked to the end, so that no sink writes to the file.
+        // Keep the inbox locked to the end, so that no sink writes to the file.
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
         let received = inbox.finished.take_if(|received| received.snapshot.info == *info);
@@ -167,9 +168,9 @@ impl<F: Fs> Worker<F> {
         Ok(info)
     }
 
-    /// Removes all snapshots except the newest two, or except the newest one if there is no room for two others of its size. Otherwise
-    /// a server that refuses writes because the next snapshot may not fit could wait for that room permanently. Also removes partial
-    /// files that no transfer can continue.
+    /// Removes old snapshots. Keeps the newest two, or only the newest one if the disk has no space for two
+    /// more of its size. Without this exception, a server that refuses writes because of a nearly full disk
+    /// might never accept writes again. Also removes partial files that no transfer can continue.
     fn retire(&mut self) {
         let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);
@@ -181,7 +182,7 @@ impl<F: Fs> Worker<F> {
         names.into_iter().filter(is_useless).for_each(|name| folder.discard(&folder.path_of(name)));
     }
 
-    /// Removes all snapshots except the newest `count`. If that fails, the next job tries again.
+    /// Removes all snapshots except the newest `count`. If a removal fails, the next job tries again.
     fn keep(&mut self, count: usize) {
         while self.published.len() > count {
             let folder = &self.shared.folder;

@@ -1,10 +1,11 @@
 //! Writes one file from start to end, page by page, and computes its digest.
 //!
-//! Invariant (canonical): the bytes of the file depend only on the header and on the bytes that the view writes. They
-//! do not depend on a clock, node, cluster or random number, or on how the view splits its writes.
+//! Invariant (canonical): the bytes of the file depend only on the header and on the bytes that the view
+//! writes. They do not depend on a clock, node, cluster or random number, or on how the view splits its
+//! writes.
 //!
-//! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece, and then pauses for as long
-//! as the piece has taken.
+//! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece of
+//! [`PIECE_BYTES`]. Then it pauses for as long as the piece took, but at most for [`LONGEST_PAUSE`].
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,8 +41,8 @@ pub(crate) struct FileWriter<'a, F> {
     piece: (u64, Instant),
     header_bytes: u64,
     hasher: blake3::Hasher,
-    /// Set when a write fails. All later writes then fail too, so that a view that ignores the error does not
-    /// succeed.
+    /// Set when a write fails. All later writes then fail too. So the snapshot fails even if the view ignores
+    /// the error.
     failed: bool,
 }
 
@@ -51,8 +52,8 @@ pub(crate) struct FileWriter<'a, F> {
 struct Ignored;
 
 impl<'a, F: File> FileWriter<'a, F> {
-    /// Starts the file of the snapshot that ends at entry `last`. The caller writes the header like the body: the
-    /// first `header_bytes` are the header.
+    /// Starts the file of the snapshot that ends at entry `last`. The caller writes header and body in the
+    /// same way. The first `header_bytes` are the header.
     pub(crate) fn new(
         file: &'a F,
         last: EntryId,
@@ -76,12 +77,12 @@ impl<'a, F: File> FileWriter<'a, F> {
         }
     }
 
-    /// Offset of the next byte.
+    /// Offset of the next byte to write.
     pub(crate) const fn offset(&self) -> u64 {
         self.offset + self.page.len() as u64
     }
 
-    /// Writes the trailer and returns the digest of the file. Does not sync it.
+    /// Writes the trailer and returns the digest of the file. Does not sync the file.
     pub(crate) fn finish(&mut self) -> io::Result<[u8; 32]> {
         self.check_going_on()?;
         if !self.page.is_empty() {
@@ -125,13 +126,13 @@ impl<'a, F: File> FileWriter<'a, F> {
         if self.offset >= self.piece.0 + PIECE_BYTES { self.end_piece() } else { Ok(()) }
     }
 
-    /// Syncs what was written, removes it from the page cache, and pauses.
+    /// Syncs the written bytes, removes them from the page cache, and pauses.
     fn end_piece(&mut self) -> io::Result<()> {
         self.failed = true;
         self.file.sync_data()?;
         self.file.drop_cache()?;
         self.failed = false;
-        // Closing the store ends the pause.
+        // If the store closes, it ends this pause.
         thread::park_timeout(self.piece.1.elapsed().min(LONGEST_PAUSE));
         self.piece = (self.offset, Instant::now());
         Ok(())

@@ -1,7 +1,8 @@
 //! The local cluster: its nodes, their folders and their processes.
 //!
-//! `DIR/cluster.json` stores this between calls of xtask. `DIR/NAME/data` is a node's data folder, and
-//! `DIR/NAME/kvd.log` its output. `DIR/lock` prevents two calls from changing the same cluster at once.
+//! `DIR/cluster.json` stores the state between calls of xtask. `DIR/NAME/data` is a node's data
+//! folder, and `DIR/NAME/kvd.log` its output. `DIR/lock` prevents two calls from changing the same
+//! cluster at once.
 
 mod kvctl;
 mod launch;
@@ -108,8 +109,8 @@ impl Lock {
         &self.dir
     }
 
-    /// Removes the folders of all nodes, the state file and the lock file. Also removes the cluster's folder if it
-    /// is empty then.
+    /// Removes the folders of all nodes, the state file and the lock file. Also removes the
+    /// cluster's folder if it is empty then.
     ///
     /// # Errors
     /// A file or folder cannot be removed.
@@ -132,16 +133,18 @@ impl Lock {
 /// The content of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cluster {
-    /// Whether the cluster has ever served a client. Until then, its data folders contain no acknowledged writes.
+    /// Whether the cluster has ever served a client. Until then, its data folders contain no
+    /// acknowledged writes.
     pub(crate) served: bool,
     /// Folder with the `kvd` and `kvctl` programs that the nodes use.
     pub(crate) bin_dir: PathBuf,
-    /// Sorted by name.
+    /// The nodes, sorted by name.
     pub(crate) nodes: Vec<Node>,
 }
 
 impl Cluster {
-    /// Plans a cluster of `count` nodes (n1, n2, …) in `dir`, with client ports from `base_port` on.
+    /// Plans a cluster of `count` nodes (n1, n2, …) in `dir`, with client ports from `base_port`
+    /// on.
     pub(crate) fn plan(dir: &Path, count: u16, base_port: u16, bin_dir: &Path) -> Self {
         let nodes = (0..count).map(|number| Node::plan(dir, number + 1, base_port + number)).collect();
         Self { served: false, bin_dir: bin_dir.to_owned(), nodes }

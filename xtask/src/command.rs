@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::workspace;
 
-/// Creates a cargo command in the workspace root. Removes the variables that an outer `cargo run` has set, because
-/// build scripts that read them would run again.
+/// Creates a cargo command in the workspace root. Removes the variables that an outer `cargo run`
+/// has set, because build scripts that read them would run again.
 pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);
@@ -46,8 +46,22 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Builds an example in release mode, and runs it in the current folder. Returns its exit status. `package` contains
-/// the arguments of cargo that choose the package and its features.
+/// Builds kvd and kvctl. Returns their folder. `profile` is `debug` or `release`.
+///
+/// # Errors
+/// The programs cannot be built.
+pub(crate) fn build_programs(profile: &str) -> Result<PathBuf> {
+    let mut build = cargo(["build"]);
+    if profile == "release" {
+        build.arg("--release");
+    }
+    build.args(["-p", "kv-service", "--bin", "kvd", "-p", "kv-client", "--bin", "kvctl"]);
+    run(build.args(["--features", "kv-client/cli"]))?;
+    Ok(workspace::metadata(workspace::root())?.target_directory.join(profile))
+}
+
+/// Builds an example in release mode, and runs it in the current folder. Returns its exit status.
+/// `package` contains the arguments of cargo that choose the package and its features.
 ///
 /// # Errors
 /// The example cannot be built or started, or a signal killed it.
@@ -69,7 +83,8 @@ pub(crate) fn status(command: &mut Command) -> Result<ExitCode> {
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// The environment (without the target folder), the program and the arguments, quoted for a shell.
+/// Returns the environment (without the target folder), the program and the arguments, quoted for a
+/// shell.
 fn typed(command: &Command) -> String {
     let mut words = Vec::new();
     for (name, value) in command.get_envs() {
@@ -84,7 +99,7 @@ fn typed(command: &Command) -> String {
     words.join(" ")
 }
 
-/// `cargo` instead of the full path that cargo passes on; for other programs the shortest path.
+/// Returns `cargo` for any path to cargo, and the shortest path for other programs.
 fn program(path: &OsStr) -> String {
     let path = Path::new(path);
     let cargo = path.file_name().is_some_and(|name| name == "cargo");
@@ -100,7 +115,8 @@ pub(crate) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// The path relative to the current folder if it is inside that folder, else unchanged.
+/// Returns the path relative to the current folder if it is inside that folder. Otherwise returns
+/// it unchanged.
 pub(crate) fn shown(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
     path.strip_prefix(&here).unwrap_or(path).display().to_string()

@@ -3,6 +3,7 @@
 pub(crate) mod bench;
 pub(crate) mod bugs;
 pub(crate) mod chaos;
+pub(crate) mod clients;
 pub(crate) mod cluster_down;
 pub(crate) mod cluster_status;
 pub(crate) mod cluster_up;
@@ -11,6 +12,7 @@ pub(crate) mod env;
 pub(crate) mod kill;
 pub(crate) mod lint;
 pub(crate) mod outages;
+pub(crate) mod package;
 pub(crate) mod restart;
 pub(crate) mod sim;
 pub(crate) mod stop;

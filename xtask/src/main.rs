@@ -1,11 +1,11 @@
 //! `cargo xtask`: the development commands of this workspace.
 //!
-//! `commands/` has one file per subcommand. `cluster/` manages the local cluster: its state file, its processes,
-//! and its status from `kvctl`. `tidy/` checks the repository's rules. `command.rs`, `process.rs`, `ports.rs`,
-//! `machine.rs` and `workspace.rs` wrap cargo, `/proc` and signals.
+//! `commands/` has one file per subcommand. `cluster/` manages the local cluster: its state file,
+//! its processes, and its status from `kvctl`. `tidy/` checks the repository's rules. `command.rs`,
+//! `process.rs`, `ports.rs`, `machine.rs` and `workspace.rs` wrap cargo, `/proc` and signals.
 //!
-//! External commands are printed on stderr, with a leading `$`. Results go to stdout. Exit status: 0 success, 1
-//! failure, 2 wrong usage, 3 no leader (`cluster-status`).
+//! External commands are printed on stderr, with a leading `$`. Results go to stdout. Exit status:
+//! 0 success, 1 failure, 2 wrong usage, 3 no leader (`cluster-status`).
 
 mod cluster;
 mod command;
@@ -22,8 +22,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    bench, bugs, chaos, cluster_down, cluster_status, cluster_up, cont, env, kill, lint, outages, restart,
-    sim, stop, test,
+    bench, bugs, chaos, cluster_down, cluster_status, cluster_up, cont, env, kill, lint, outages, package,
+    restart, sim, stop, test,
 };
 
 /// Build, test, measure and run this workspace.
@@ -70,6 +70,8 @@ enum Command {
     Bench(bench::Args),
     /// Measure how long writes stop when the leader of the local cluster fails.
     Outages(outages::Args),
+    /// Build a Debian package with kvd, kvctl, their man pages and the systemd unit.
+    Package(package::Args),
 }
 
 fn main() -> ExitCode {
@@ -91,6 +93,7 @@ fn main() -> ExitCode {
         Command::Bugs(args) => bugs::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Outages(args) => outages::run(&args),
+        Command::Package(args) => package::run(&args),
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");

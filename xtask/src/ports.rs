@@ -8,7 +8,7 @@ use std::path::Path;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) pid: u32,
-    /// From `/proc/PID/comm`.
+    /// The name of the program, from `/proc/PID/comm`.
     pub(crate) name: String,
 }
 

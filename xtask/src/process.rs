@@ -1,7 +1,7 @@
 //! Reads processes from `/proc`, and sends signals to them.
 //!
-//! Invariant (own-process): a signal goes only to a process with the recorded start time. After the process has
-//! ended, the system can give its pid to another one.
+//! Invariant (own-process): a signal goes only to a process with the recorded start time. After the
+//! process has ended, the system can reuse its pid for another process.
 
 use std::fs;
 use std::thread;
@@ -68,7 +68,7 @@ impl Process {
         self.stat().is_some_and(|stat| stat.state == 'T')
     }
 
-    /// CPU time of all its threads so far; `None` if the process does not run.
+    /// The CPU time that all threads of the process have used. `None` if the process does not run.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
         let ticks = self.stat()?.cpu_ticks;
         Some(Duration::from_micros(ticks * 1_000_000 / rustix::param::clock_ticks_per_second()))
@@ -88,7 +88,7 @@ impl Process {
         }
     }
 
-    /// Waits at most `limit` until the process has ended. Returns whether it has.
+    /// Waits at most `limit` until the process has ended. Returns whether the process has ended.
     pub(crate) fn wait_gone(self, limit: Duration) -> bool {
         let end = Instant::now() + limit;
         while self.is_running() {
@@ -137,8 +137,8 @@ impl Stat {
         Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    /// The name is in parentheses and can itself contain spaces and parentheses. So the other fields start after
-    /// the last parenthesis.
+    /// Parses the content of `/proc/PID/stat`. The name of the program is in parentheses, and can
+    /// contain spaces and parentheses itself. The other fields start after the last parenthesis.
     fn parse(text: &str) -> Option<Self> {
         let (_, fields) = text.rsplit_once(')')?;
         let fields: Vec<_> = fields.split_whitespace().collect();

@@ -1,7 +1,7 @@
-//! The seeded bugs: each breaks one rule, and a check must notice it.
+//! Reads the catalogues of seeded bugs. Each bug breaks one rule, and a check must detect it.
 //!
-//! Each crate in [`CRATES`] has a catalogue. The one of raft-core describes the format. [`copy`] builds a copy of these crates in which a
-//! variable of the environment chooses one of the bugs.
+//! Each crate in [`CRATES`] has a catalogue. The catalogue of raft-core describes the format. [`copy`] builds
+//! a copy of these crates that contains all bugs. An environment variable enables one of these bugs.
 
 pub(crate) mod copy;
 mod planting;
@@ -18,13 +18,15 @@ pub(crate) fn catalogue(name: &str) -> String {
     format!("{name}/tests/seeded-bugs.txt")
 }
 
-/// One bug.
+/// One seeded bug.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bug {
+    /// The line of its name in the catalogue, counted from 1.
+    pub(crate) line: usize,
     pub(crate) name: String,
-    /// The rule that it breaks.
+    /// The description of the rule that the bug breaks.
     pub(crate) rule: String,
-    /// Arguments with which `explore` finds it.
+    /// The arguments with which `explore` finds the bug. `None` if `explore` cannot find it.
     pub(crate) bounds: Option<Vec<String>>,
     pub(crate) edits: Vec<Edit>,
 }
@@ -32,11 +34,11 @@ pub(crate) struct Bug {
 /// A change of one place in the source. All texts may differ from the source in white space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edit {
-    /// Its line in the catalogue, counted from 1.
+    /// The line of the edit in the catalogue, counted from 1.
     pub(crate) line: usize,
     /// Path relative to the crate's `src`.
     pub(crate) file: String,
-    /// The code before the place, if that is needed to find it.
+    /// The code before the edited place, if `old` alone does not identify the place.
     pub(crate) before: String,
     pub(crate) old: String,
     pub(crate) new: String,
@@ -81,7 +83,7 @@ impl Parser<'_> {
         }
         let incomplete = self.bugs.iter().find(|bug| bug.rule.is_empty() || bug.edits.is_empty());
         match incomplete {
-            Some(bug) => Err(Fault::new(self.line, format!("{}: expected a rule and an edit", bug.name))),
+            Some(bug) => Err(Fault::new(bug.line, format!("{}: expected a rule and an edit", bug.name))),
             None => Ok(self.bugs),
         }
     }
@@ -91,7 +93,7 @@ impl Parser<'_> {
             if self.bugs.iter().any(|bug| bug.name == name) {
                 return Err(format!("{name} is there twice; choose another name"));
             }
-            self.bugs.push(Bug { name: name.to_owned(), ..Bug::default() });
+            self.bugs.push(Bug { line: self.line, name: name.to_owned(), ..Bug::default() });
             return Ok(());
         }
         let bug = self.bugs.last_mut().ok_or("expected `== NAME` first")?;

@@ -19,9 +19,9 @@ pub(crate) fn root() -> &'static Path {
 pub(crate) struct Metadata {
     /// The crates of the workspace.
     pub(crate) packages: Vec<Package>,
-    /// An absolute path.
+    /// Absolute path of the folder with the root manifest.
     pub(crate) workspace_root: PathBuf,
-    /// An absolute path. CARGO_TARGET_DIR changes it.
+    /// The folder for build results, as an absolute path. CARGO_TARGET_DIR changes it.
     pub(crate) target_directory: PathBuf,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Metadata {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Package {
     pub(crate) name: String,
-    /// An absolute path.
+    /// Absolute path of the crate's `Cargo.toml`.
     pub(crate) manifest_path: PathBuf,
     pub(crate) dependencies: Vec<Dependency>,
     /// The features and dependencies that each feature enables.
@@ -48,7 +48,7 @@ pub(crate) struct Dependency {
 }
 
 impl Dependency {
-    /// Whether only tests, examples and benches use it.
+    /// Whether only tests, examples and benches use the dependency.
     pub(crate) fn is_dev(&self) -> bool {
         self.kind.as_deref() == Some("dev")
     }

@@ -1,10 +1,12 @@
-//! The client's knowledge of the cluster: its nodes, and the node that serves requests.
+//! The list of nodes that a client uses, and the node that serves its requests.
 //!
-//! The list starts with the caller's endpoints. Each new connection is used to request the members, and nodes that
-//! do not lead name the leader. This knowledge can be outdated, and the answers of the nodes correct it.
+//! The list of nodes starts with the endpoints that the caller has passed. On each new connection,
+//! the client requests the members of the cluster and adds them to the list. A follower that
+//! refuses a request returns the address of the leader. The list can be outdated until a node
+//! answers.
 
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::{fmt, mem};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
@@ -13,18 +15,18 @@ use tokio::time::{Instant, timeout_at};
 use super::node::Node;
 use super::search::{Round, Search};
 use crate::connection::Connection;
-use crate::connector::Connector;
 use crate::error::{NoEndpoints, NodeError, Problem};
 use crate::limit::Limit;
 use crate::options::Options;
 use crate::protocol::{Answer, Body, Leader, Member, Welcome};
+use raft_net::connector::Connector;
 
-/// The nodes of the cluster, as far as the client knows them.
+/// The nodes of the cluster that the client knows. All callers of a client share this list.
 pub(super) struct Cluster {
     options: Options,
     connector: Arc<dyn Connector>,
     view: Mutex<View>,
-    /// Wakes the callers that wait for a node that serves requests.
+    /// Notifies the waiting callers when the client has found a node that serves requests.
     found: Notify,
 }
 
@@ -33,11 +35,11 @@ struct View {
     /// The endpoints, followed by the other known nodes.
     nodes: Vec<Arc<Node>>,
     endpoints: usize,
-    /// The node that gets the requests: the leader, or a follower that has served a read. `None` while the client
-    /// searches.
+    /// The node that gets the requests: the leader, or a follower that has served a read. `None`
+    /// while the client searches for a node that serves requests.
     serving: Option<Arc<Node>>,
     search: Search,
-    /// The cluster of the first node that reported one.
+    /// The id of the cluster, as the first node with a cluster has reported it.
     cluster_id: Option<u128>,
 }
 
@@ -60,10 +62,12 @@ impl Cluster {
         Self { options, connector, view: Mutex::new(view), found: Notify::new() }
     }
 
-    /// The same endpoints with new connections.
+    /// Returns a cluster with the same endpoints and options, but with its own connections.
     pub(super) fn with_own_connections(&self) -> Self {
         let nodes = self.endpoints().iter().map(|node| Node::new(node.address())).collect();
-        Self::of(nodes, self.options.clone(), Arc::clone(&self.connector))
+        let own = Self::of(nodes, self.options.clone(), Arc::clone(&self.connector));
+        own.view().cluster_id = self.view().cluster_id;
+        own
     }
 
     /// The endpoints, followed by the other known nodes.
@@ -79,11 +83,12 @@ impl Cluster {
         &*self.connector
     }
 
-    /// Chooses the node for the next attempt. The flag tells whether the node is known to serve requests. If it is
-    /// not, the attempt is part of the search. Returns `None` when the time limit is reached.
+    /// Chooses the node for the next attempt. The returned flag is true if the node is known to
+    /// serve requests. If the flag is false, the attempt is a part of the search for a node that
+    /// serves requests. Returns `None` when the time limit is reached.
     pub(super) async fn choose(&self, round: &mut Round, limit: Limit) -> Option<(Arc<Node>, bool)> {
         loop {
-            // Created before the check, so that no notification is missed.
+            // The listener exists before the check, so that the caller misses no notification.
             let found = self.found.notified();
             if limit.is_over() {
                 return None;
@@ -97,13 +102,20 @@ impl Cluster {
         }
     }
 
-    /// The endpoints in the order of the caller.
+    /// Whether the client can repeat a refused request after a new login. A call logs in again only
+    /// once, and sets `has_logged_in` then.
+    pub(super) fn logs_in_again(&self, problem: &Problem, has_logged_in: &mut bool) -> bool {
+        problem.needs_login() && self.options.credentials.is_some() && !mem::replace(has_logged_in, true)
+    }
+
+    /// Returns the endpoints in the order in which the caller has passed them.
     pub(super) fn endpoints(&self) -> Vec<Arc<Node>> {
         let view = self.view();
         view.nodes[..view.endpoints].to_vec()
     }
 
-    /// The node with this address. Creates one that is not in the list if there is none.
+    /// Returns the node with this address. If the list contains no such node, creates one without
+    /// adding it to the list.
     pub(super) fn at(&self, address: &str) -> Arc<Node> {
         let view = self.view();
         view.nodes
@@ -112,8 +124,8 @@ impl Cluster {
             .map_or_else(|| Node::new(address), Arc::clone)
     }
 
-    /// Notes that `node` has served a request. Followers serve reads too, so a read does not replace a node that
-    /// already serves requests. Only a write does.
+    /// Records that `node` has served a request. A follower also serves reads, so a served read
+    /// does not replace the node that already gets the requests.
     pub(super) fn serves(&self, node: &Arc<Node>, is_write: bool) {
         let mut view = self.view();
         if is_write || view.serving.is_none() {
@@ -123,10 +135,11 @@ impl Cluster {
         }
     }
 
-    /// Returns when the client knows a node that serves requests and that this caller has not left.
+    /// Waits until the client knows a node that serves requests. Ignores a node that did not answer
+    /// this caller in time.
     pub(super) async fn found(&self, round: &Round) {
         loop {
-            // Created before the check, so that no notification is missed.
+            // The listener exists before the check, so that the caller misses no notification.
             let found = self.found.notified();
             if self.view().serving.as_ref().is_some_and(|node| !round.has_left(node)) {
                 return;
@@ -135,7 +148,7 @@ impl Cluster {
         }
     }
 
-    /// Stops sending requests to `node`.
+    /// Stops sending requests to `node`, and starts a search for another node.
     pub(super) fn leave(&self, node: &Arc<Node>) {
         let mut view = self.view();
         if view.serving.as_ref().is_some_and(|it| Arc::ptr_eq(it, node)) {
@@ -143,19 +156,20 @@ impl Cluster {
         }
     }
 
-    /// Notes why a node did not serve a request.
+    /// Records why a node did not serve a request.
     pub(super) fn failed(&self, failure: NodeError) {
         self.view().search.failed(failure);
     }
 
-    /// The reason why no node serves requests, while the client searches for one.
+    /// Returns the most useful error of the current search. Returns `None` if a node serves
+    /// requests.
     pub(super) fn trouble(&self) -> Option<NodeError> {
         let view = self.view();
         if view.serving.is_some() { None } else { view.search.cause().cloned() }
     }
 
-    /// The node that another node has named as leader. A node that is already connected is recognised by its id,
-    /// even if it has another address.
+    /// Returns the node that another node has named as leader. Finds a node with an open connection
+    /// by its id, even if its address in the list differs.
     pub(super) fn named(&self, leader: &Leader) -> Arc<Node> {
         let mut view = self.view();
         let by_id = view.nodes.iter().find(|node| node.has_id(leader.id));
@@ -169,30 +183,37 @@ impl Cluster {
     }
 
     /// Checks that a node belongs to the same cluster as the client.
-    pub(super) fn admit(&self, welcome: &Welcome) -> Result<(), Problem> {
+    pub(super) fn admit(&self, node: &Node, welcome: &Welcome) -> Result<(), Problem> {
         let mut view = self.view();
         match (view.cluster_id, welcome.cluster_id) {
             (Some(expected), Some(found)) if found != expected => {
                 return Err(Problem::WrongCluster { found, expected });
             }
-            (None, found) => view.cluster_id = found,
+            // A node outside of the list got only a status request, and may belong to another
+            // cluster.
+            (None, found) if view.lists(node) => view.cluster_id = found,
             _ => {}
         }
         Ok(())
     }
 
-    /// Requests the members and adds them to the list. If the node does not answer, the next connection tries
-    /// again.
+    /// Whether the client can send any request to the node. Other nodes get only status requests.
+    pub(super) fn lists(&self, node: &Node) -> bool {
+        self.view().lists(node)
+    }
+
+    /// Requests the members of the cluster and adds them to the list of nodes. If this request
+    /// fails, the client repeats it on the next new connection.
     pub(super) async fn discover(&self, connection: &Connection) {
         let limit = Limit::of(self.options.attempt_timeout);
-        let answered = connection.call(Body::Members, Bytes::new(), limit).await;
+        let answered = connection.call(None, Body::Members, Bytes::new(), limit).await;
         if let Ok(Ok(Answer::Members(members))) = answered.map(|answered| answered.reply.result) {
             self.learn(&members);
         }
     }
 
-    /// Updates the list with the members of the cluster. The endpoints and the node that serves requests stay in
-    /// the list.
+    /// Updates the list with the members of the cluster. The endpoints and the node that serves
+    /// requests stay in the list.
     fn learn(&self, members: &[Member]) {
         let mut view = self.view();
         let View { nodes, endpoints, serving, .. } = &mut *view;
@@ -217,6 +238,10 @@ impl Cluster {
 }
 
 impl View {
+    fn lists(&self, node: &Node) -> bool {
+        self.nodes.iter().any(|known| known.address() == node.address())
+    }
+
     fn choose(&mut self, round: &mut Round) -> Result<(Arc<Node>, bool), Instant> {
         if self.serving.as_ref().is_some_and(|node| !node.is_open()) {
             self.search_on();
@@ -230,7 +255,8 @@ impl View {
         }
     }
 
-    /// Starts a search, beginning with the node after the one that was used so far.
+    /// Starts a search for a node that serves requests. The search starts after the node that
+    /// served requests until now.
     fn search_on(&mut self) {
         let lost = self.serving.take();
         let at = self.nodes.iter().position(|node| lost.as_ref().is_some_and(|lost| Arc::ptr_eq(lost, node)));

@@ -1,25 +1,36 @@
-//! Sends the requests of other clients. Nodes use it to forward writes to their leader.
+//! Sends requests on behalf of other clients. A follower uses this module to forward writes to the
+//! leader.
 
 use bytes::Bytes;
 
 use super::Client;
-use crate::command::Outcome;
+use crate::command::{Outcome, UserId};
 use crate::error::{Cause, Error};
 use crate::protocol::{Answer, Body};
 use crate::store::Response;
 
 impl Client {
-    /// Sends a request to the leader and returns its answer with the tail of the frame. A write without a session tag is sent
-    /// only once as soon as it may have been applied.
+    /// Sends a request of this user to the leader. Returns the answer and the tail of its frame.
+    /// Only a node can send requests for other users.
+    ///
+    /// The client does not repeat a write without a session tag if an attempt may have been
+    /// applied. The store could otherwise apply the write twice.
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn forward(&self, body: &Body, tail: &Bytes) -> Result<Response<(Answer, Bytes)>, Error> {
+    pub async fn forward(
+        &self,
+        user: UserId,
+        body: &Body,
+        tail: &Bytes,
+    ) -> Result<Response<(Answer, Bytes)>, Error> {
         let mut trial = self.trial();
-        trial.once = matches!(body, Body::Write { tag: None });
+        trial.user = Some(user);
+        trial.once = matches!(body, Body::Write { tag: None } | Body::ChangeAccess(_));
         let response = self.perform(&mut trial, body, tail, |answer, tail| Ok((answer, tail))).await?;
         match response.value.0 {
-            // An earlier attempt may have been applied, and the client must not repeat the write in another session.
+            // An earlier attempt may have been applied. The client must therefore not repeat the
+            // write in another session.
             Answer::Applied(Outcome::SessionUnknown { session }) if trial.maybe_applied => {
                 Err(trial.fail(Cause::SessionLost { session }))
             }

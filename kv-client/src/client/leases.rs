@@ -1,4 +1,5 @@
-//! Leases without a guard. Most callers want [`Client::lease`].
+//! Leases that the caller renews. [`Client::lease`] creates a lease that is renewed in the
+//! background.
 
 use std::time::Duration;
 
@@ -8,15 +9,18 @@ use super::Client;
 use super::writes::rejected;
 use crate::command::{Command, Outcome};
 use crate::error::{Error, Problem};
+use crate::layout::Reader;
 use crate::protocol::{Answer, Body, LeaseStatus, decode_head};
 use crate::store::Response;
 
 impl Client {
-    /// Creates a lease that expires after `ttl` unless it is renewed. With the id 0, the store chooses one. Returns the
-    /// id.
+    /// Creates a lease and returns its id. The lease expires if it is not renewed for `ttl`, which
+    /// must be within [`LEASE_TTL_MS`](crate::command::LEASE_TTL_MS). If `lease` is 0, the store
+    /// chooses the id.
     ///
     /// # Errors
-    /// [`Rejection::LeaseExists`](crate::Rejection::LeaseExists). For other errors, see [`Error`].
+    /// [`Rejection::LeaseExists`](crate::Rejection::LeaseExists) if a lease with this id exists.
+    /// For other errors, see [`Error`].
     pub async fn grant_lease(&self, lease: u64, ttl: Duration) -> Result<Response<u64>, Error> {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         let granted = self.write(&Command::GrantLease { lease, ttl_ms }).await?;
@@ -26,11 +30,11 @@ impl Client {
         })
     }
 
-    /// Renews a lease. Returns its time to live, which starts at the moment of this call.
+    /// Renews a lease. Returns the time to live of the lease, counted from the start of this call.
     ///
     /// # Errors
-    /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended. For other errors, see
-    /// [`Error`].
+    /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended. For
+    /// other errors, see [`Error`].
     pub async fn renew_lease(&self, lease: u64) -> Result<Duration, Error> {
         let view = |answer, _tail| match answer {
             Answer::LeaseRenewed { ttl_ms } => Ok(Some(Duration::from_millis(ttl_ms))),
@@ -45,8 +49,8 @@ impl Client {
     /// Ends a lease now, and deletes its keys at one revision.
     ///
     /// # Errors
-    /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended already. For other errors, see
-    /// [`Error`].
+    /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has already ended.
+    /// For other errors, see [`Error`].
     pub async fn revoke_lease(&self, lease: u64) -> Result<Response<()>, Error> {
         self.write(&Command::RevokeLease { lease }).await?.try_map(|(outcome, _)| match outcome {
             Outcome::Done => Ok(()),
@@ -60,9 +64,44 @@ impl Client {
     /// [`Error::NotApplied`]: no leader answered in time.
     pub async fn leases(&self) -> Result<Vec<LeaseStatus>, Error> {
         let view = |answer, tail: Bytes| match answer {
-            Answer::Leases => decode_head(&tail).map_err(Problem::Head),
+            Answer::Leases => decode_head::<Vec<LeaseStatus>>(&tail).map_err(Problem::Head),
             _ => Err(Problem::Unexpected { expected: "leases" }),
         };
-        Ok(self.perform(&mut self.trial(), &Body::Leases, &Bytes::new(), view).await?.value)
+        let mut all: Vec<LeaseStatus> = Vec::new();
+        loop {
+            let body = Body::Leases { after: all.last().map_or(0, |last| last.lease) };
+            let page = self.perform(&mut self.trial(), &body, &Bytes::new(), view).await?.value;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+
+    /// Returns a lease with its keys in ascending order.
+    ///
+    /// # Errors
+    /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended. For
+    /// other errors, see [`Error`].
+    pub async fn show_lease(&self, lease: u64) -> Result<(LeaseStatus, Vec<Bytes>), Error> {
+        let view = |answer, tail: Bytes| match answer {
+            Answer::Lease { status, more } => Ok(Some((status, more, tail))),
+            Answer::Applied(Outcome::LeaseUnknown { .. }) => Ok(None),
+            _ => Err(Problem::Unexpected { expected: "lease" }),
+        };
+        let (mut keys, mut after) = (Vec::new(), Vec::new());
+        loop {
+            let body = Body::Lease { lease, after };
+            let shown = self.perform(&mut self.trial(), &body, &Bytes::new(), view).await?.value;
+            let (status, more, tail) = shown.ok_or(rejected(Outcome::LeaseUnknown { lease }))?;
+            let mut reader = Reader::new(&tail);
+            while let Some(key) = reader.bytes_u16() {
+                keys.push(tail.slice_ref(key));
+            }
+            match keys.last() {
+                Some(last) if more => after = last.to_vec(),
+                _ => return Ok((status, keys)),
+            }
+        }
     }
 }

@@ -8,18 +8,19 @@ use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Body, ChangeRefusal, MemberChange, MoveRefusal, Refusal};
 
 impl Client {
-    /// Changes the members. Either all of `changes` take effect, or none. Returns when the change is complete,
-    /// with the index of its first entry. Returns `None` if an earlier attempt without an answer has already made
-    /// the change. A promotable learner becomes a voter later, automatically.
+    /// Changes the members. Either all of `changes` take effect, or none. Waits until the change is
+    /// complete, and returns the index of its first log entry. Returns `None` if an earlier attempt
+    /// without an answer has already made the change. The leader makes a promotable learner a voter
+    /// later, when the learner has caught up.
     ///
-    /// With `force`, the cluster makes the change even if too few of the new voters can be reached to commit
-    /// entries.
+    /// With `force`, the cluster makes the change even if too few of the new voters can be reached
+    /// to commit entries.
     ///
     /// # Errors
-    /// * [`Error::NotApplied`]: the leader has refused the change, and [`Refusal::MembersUnchanged`] contains the
-    ///   reason.
-    /// * [`Error::Unknown`]: the change may take effect now or later. The [`status`](Self::status) of the leader
-    ///   shows the members.
+    /// * [`Error::NotApplied`]: the leader has refused the change, and
+    ///   [`Refusal::MembersUnchanged`] contains the reason.
+    /// * [`Error::Unknown`]: the change may take effect now or later. The [`status`](Self::status)
+    ///   of the leader shows the members.
     pub async fn change_members(
         &self,
         changes: Vec<MemberChange>,
@@ -32,7 +33,8 @@ impl Client {
             Ok(response) => return Ok(Some(response.index)),
             Err(error) => error,
         };
-        // An attempt without an answer may have taken effect. The next attempt then finds the members already changed.
+        // An attempt without an answer may have taken effect. The next attempt then finds the
+        // members already changed.
         match refusal(&error).filter(|_| trial.maybe_applied) {
             Some(Refusal::MembersUnchanged(
                 ChangeRefusal::Unchanged
@@ -43,13 +45,14 @@ impl Client {
         }
     }
 
-    /// Transfers leadership to node `to`, or to the voter with the most complete log. Returns the id of the new
-    /// leader.
+    /// Transfers leadership to node `to`. If `to` is `None`, the leader chooses the voter with the
+    /// most complete log. Returns the id of the new leader.
     ///
     /// # Errors
-    /// * [`Error::NotApplied`]: the leader has refused, and [`Refusal::LeaderNotMoved`] contains the reason.
-    /// * [`Error::Unknown`]: leadership may have moved. The [`status`](Self::status) of the nodes shows the
-    ///   leader.
+    /// * [`Error::NotApplied`]: the leader has refused, and [`Refusal::LeaderNotMoved`] contains
+    ///   the reason.
+    /// * [`Error::Unknown`]: leadership may have moved. The [`status`](Self::status) of the nodes
+    ///   shows the leader.
     pub async fn move_leader(&self, to: Option<u64>) -> Result<u64, Error> {
         let mut trial = self.trial();
         let body = Body::MoveLeader { to };
@@ -64,7 +67,7 @@ impl Client {
     }
 }
 
-/// The refusal of a node that further attempts would not change.
+/// Returns the refusal if a node has refused the request permanently.
 fn refusal(error: &Error) -> Option<&Refusal> {
     let (Error::NotApplied(Cause::Refused(refused)) | Error::Unknown(Cause::Refused(refused))) = error else {
         return None;

@@ -1,4 +1,4 @@
-//! A node with its address and its connection, which is opened when it is needed.
+//! The connection to one node. The client opens the connection when a request needs it.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::protocol::{ClientHello, ProtocolRange};
 pub(super) struct Node {
     address: String,
     link: Mutex<Link>,
-    /// The start of the first request that the node has not answered, if it has served none since.
+    /// The start of the first failed request since the node last served a request. `None` if no
+    /// request has failed since then.
     in_vain_since: Mutex<Option<Instant>>,
 }
 
@@ -25,9 +26,10 @@ type Dialed = Result<Arc<Connection>, Problem>;
 #[derive(Debug)]
 enum Link {
     Idle,
-    /// A connection is being opened. All callers that need it wait for this attempt.
+    /// The client is opening a connection. All callers that need the connection wait for this
+    /// attempt.
     Dialing(watch::Receiver<Option<Dialed>>),
-    /// The connection was opened. It may have failed since.
+    /// The client has opened the connection, which may have failed since then.
     Open(Arc<Connection>),
 }
 
@@ -46,13 +48,13 @@ impl Node {
         NodeError { address: self.address.clone(), problem }
     }
 
-    /// Notes that the node has served a request.
+    /// Records that the node has served a request.
     pub(super) fn has_served(&self) {
         *self.in_vain_since() = None;
     }
 
-    /// Notes that a request which started at `began` got no answer. Returns how long the node has served no
-    /// request.
+    /// Records that a request that started at `began` got no answer. Returns the time since the
+    /// start of the first request that got no answer.
     pub(super) fn was_in_vain(&self, began: Instant) -> Duration {
         self.in_vain_since().get_or_insert(began).elapsed()
     }
@@ -71,12 +73,14 @@ impl Node {
         matches!(&*self.link(), Link::Open(open) if open.is_open() && open.welcome().node_id == id)
     }
 
-    /// Returns the open connection, or opens one. Returns within the connect timeout. If the caller stops waiting,
-    /// the attempt continues, because other callers may need it.
+    /// Returns the open connection, or opens a connection within the connect timeout. If the caller
+    /// stops waiting, the attempt to connect continues, because other callers can use the
+    /// connection.
     pub(super) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> Dialed {
         let mut dialing = match &mut *self.link() {
             Link::Open(open) if open.is_open() => return Ok(Arc::clone(open)),
-            Link::Dialing(dialing) => dialing.clone(),
+            // The channel is closed if the runtime that was opening the connection was shut down.
+            Link::Dialing(dialing) if dialing.has_changed().is_ok() => dialing.clone(),
             idle => {
                 let (sender, receiver) = watch::channel(None);
                 *idle = Link::Dialing(receiver.clone());
@@ -93,7 +97,8 @@ impl Node {
     }
 }
 
-/// Opens a connection and passes the result to the waiting callers. Then requests the members from the node.
+/// Opens a connection and passes the result to the waiting callers. Then requests the members from
+/// the node.
 async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Option<Dialed>>) {
     let dialed = connect(&node, &cluster).await;
     *node.link() = match &dialed {
@@ -103,6 +108,7 @@ async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Opti
     result.send_replace(Some(dialed.clone()));
     if let Ok(connection) = dialed
         && !cluster.options().endpoints_only
+        && cluster.lists(&node)
     {
         cluster.discover(&connection).await;
     }
@@ -118,6 +124,6 @@ async fn connect(node: &Node, cluster: &Cluster) -> Dialed {
         Connection::open(stream, &ClientHello { protocol: ProtocolRange::OURS, credentials, forward }).await
     };
     let connection = timeout(limit, open).await.map_err(|_elapsed| Problem::ConnectTimeout(limit))??;
-    cluster.admit(connection.welcome())?;
+    cluster.admit(node, connection.welcome())?;
     Ok(Arc::new(connection))
 }

@@ -10,18 +10,19 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Client;
 use super::node::Node;
 use super::trial::Trial;
+use crate::command::UserId;
 use crate::connection::{Answered, Connection, Failed};
 use crate::error::{Error, NodeError, Problem};
 use crate::limit::Limit;
 use crate::protocol::{Answer, Body, ChangeRefusal, HelloRefusal, Refusal};
 use crate::store::Response;
 
-/// How long a caller waits for one node if it can try others.
+/// The time that a caller waits for one node before it also tries the next node.
 pub(super) const PATIENCE: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// Sends a request until a node serves it. Returns the result of `view`, which gets the answer and the tail of
-    /// its frame.
+    /// Sends a request to one node after the other until a node serves it. `view` converts the
+    /// answer and the tail of its frame to the result.
     pub(super) async fn perform<T>(
         &self,
         trial: &mut Trial,
@@ -37,9 +38,11 @@ impl Client {
             let connected = tokio::select! {
                 biased;
                 connected = self.connect(&node, limit) => connected,
-                // Meanwhile, another caller can find a node that serves requests.
+                // Another caller has found a node that serves requests, so this caller uses that
+                // node.
                 () = self.cluster.found(&trial.round), if !is_known => continue,
-                // The attempt to connect continues, and a later round can use the connection.
+                // The attempt to connect continues in the background, and a later round can use the
+                // connection.
                 () = sleep(PATIENCE), if !is_known => {
                     self.cluster.failed(node.failure(Problem::ConnectTimeout(PATIENCE)));
                     continue;
@@ -47,7 +50,7 @@ impl Client {
             };
             let began = Instant::now();
             let answered = match connected {
-                Ok(connection) => ask(&connection, body, tail, limit).await,
+                Ok(connection) => ask(&connection, trial.user, body, tail, limit).await,
                 Err(failed) => Err(failed),
             };
             let Failed { sent, problem } = match answered {
@@ -65,6 +68,10 @@ impl Client {
             };
             trial.maybe_applied |= is_write && sent;
             let failure = node.failure(problem);
+            if trial.user.is_none() && self.cluster.logs_in_again(&failure.problem, &mut trial.has_logged_in)
+            {
+                continue;
+            }
             if is_final(&failure.problem) {
                 return Err(trial.refused(failure));
             }
@@ -72,8 +79,9 @@ impl Client {
             if error.is_none() && trial.maybe_applied && (trial.once || !may_be_repeated(body)) {
                 return Err(trial.refused(failure));
             }
-            // A single timeout can be caused by a slow request. The client leaves the node only if it has served
-            // no other request either.
+            // A single slow request can time out at a healthy node. After a timeout, the client
+            // therefore keeps the node, unless the node has served no request for
+            // `attempt_timeout`.
             let was_in_vain = || node.was_in_vain(began) >= self.cluster.options().attempt_timeout;
             if !is_for_later(&failure.problem) && (!failure.problem.is_timeout() || was_in_vain()) {
                 self.cluster.leave(&node);
@@ -93,7 +101,7 @@ impl Client {
         tail: &Bytes,
         limit: Limit,
     ) -> Result<Response<(Answer, Bytes)>, Failed> {
-        ask(&*self.connect(node, limit).await?, body, tail, limit).await
+        ask(&*self.connect(node, limit).await?, None, body, tail, limit).await
     }
 
     async fn connect(&self, node: &Arc<Node>, limit: Limit) -> Result<Arc<Connection>, Failed> {
@@ -103,7 +111,8 @@ impl Client {
         }
     }
 
-    /// Prepares the next attempt after a failed one. Pauses if the node or the request needs time.
+    /// Prepares the next attempt after a failed one. Pauses if the node is busy, or if this request
+    /// has failed repeatedly.
     async fn turn(&self, trial: &mut Trial, node: &Arc<Node>, failure: NodeError, is_known: bool) {
         match &failure.problem {
             problem if is_for_later(problem) => {
@@ -119,14 +128,14 @@ impl Client {
             _ => {}
         }
         self.cluster.failed(failure);
-        // Other requests to this node succeed. This request may be the cause of its failures, so the client sends
-        // it more slowly.
+        // The node serves other requests, but this request has failed repeatedly. The request
+        // itself may be the cause, so the client pauses before the next attempt.
         if is_known && mem::replace(&mut trial.failed_before, true) {
             trial.pause().await;
         }
     }
 
-    /// The error for a call that has reached its time limit.
+    /// Returns the error for a call that has reached its time limit.
     pub(super) fn overdue(&self, trial: &Trial) -> Error {
         trial.overdue(self.cluster.trouble())
     }
@@ -134,27 +143,36 @@ impl Client {
 
 async fn ask(
     connection: &Connection,
+    user: Option<UserId>,
     body: &Body,
     tail: &Bytes,
     limit: Limit,
 ) -> Result<Response<(Answer, Bytes)>, Failed> {
-    let Answered { reply, tail } = connection.call(body.clone(), tail.clone(), limit).await?;
+    let Answered { reply, tail } = connection.call(user, body.clone(), tail.clone(), limit).await?;
     match reply.result {
         Ok(answer) => {
             let (revision, term, index) = (reply.revision, reply.term, reply.index);
             Ok(Response { value: (answer, tail), revision, term, index })
         }
-        Err(refusal) => Err(Failed { sent: refusal.may_be_applied(), problem: Problem::Refused(refusal) }),
+        Err(refusal) => {
+            let (sent, problem) = (refusal.may_be_applied(), Problem::Refused(refusal));
+            // The login of another user can end without an effect on this connection.
+            if problem.needs_login() && user.is_none() {
+                connection.log_out();
+            }
+            Err(Failed { sent, problem })
+        }
     }
 }
 
-/// Whether a request may be repeated although it may already have taken effect.
+/// Whether the client may repeat a request that may already have taken effect.
 const fn may_be_repeated(body: &Body) -> bool {
     // A repeated transfer without a chosen successor would move leadership again.
     !matches!(body, Body::MoveLeader { to: None })
 }
 
-/// Whether further attempts would fail too, at any node.
+/// Whether every node would refuse the request again. Serializable reads are an exception, because
+/// a follower can reach a missing revision later (see `ask_endpoints`).
 pub(super) const fn is_final(problem: &Problem) -> bool {
     match problem {
         Problem::Refused(Refusal::MembersUnchanged(
@@ -166,7 +184,11 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
                 | Refusal::MembersUnchanged(_)
                 | Refusal::LeaderNotMoved(_)
                 | Refusal::NoRoom
+                | Refusal::NotSupportedYet { .. }
                 | Refusal::Compacted { .. }
+                | Refusal::Access(_)
+                // The leader knows all revisions, so the requested revision does not exist.
+                | Refusal::RevisionNotReached { .. }
         ),
         // All nodes of a cluster accept the same credentials.
         Problem::HelloRefused(HelloRefusal::Credentials { .. }) => true,
@@ -180,7 +202,6 @@ const fn is_for_later(problem: &Problem) -> bool {
         problem,
         Problem::Refused(
             Refusal::Busy
-                | Refusal::RevisionNotReached { .. }
                 | Refusal::MembersUnchanged(ChangeRefusal::TooEarly | ChangeRefusal::InProgress { .. })
         )
     )

@@ -1,4 +1,4 @@
-//! Reads.
+//! Methods that read and watch keys.
 
 use bytes::Bytes;
 
@@ -14,7 +14,8 @@ impl Client {
     /// Reads a key.
     ///
     /// # Errors
-    /// [`Error::NotApplied`]: no node served the request in time, the key is invalid, or the revision was compacted.
+    /// [`Error::NotApplied`]: no node served the request in time, the key is invalid, or the
+    /// revision was compacted.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Response<Option<Versioned>>, Error> {
         let query = Query::Get { key: key.as_ref().to_vec(), revision: self.reading.revision };
         self.read(query, view::value).await
@@ -27,11 +28,11 @@ impl Client {
         self.scan(RangeQuery { start: prefix.to_vec(), end: prefix_end(prefix), ..RangeQuery::default() })
     }
 
-    /// Reads the keys of a range, in ascending order. The limit of the query applies to each page, and not to the
-    /// whole scan.
+    /// Reads the keys of a range, in ascending order. The limit of the query applies to each page,
+    /// and not to the whole scan.
     #[must_use]
     pub fn scan(&self, query: RangeQuery) -> Scan {
-        Scan::new(self.clone(), query)
+        Scan::new(self.clone(), self.pinned(query))
     }
 
     /// Waits for changes of a key.
@@ -47,7 +48,8 @@ impl Client {
         self.watch_range(prefix, prefix_end(prefix))
     }
 
-    /// Waits for changes of the keys from `start` to `end` (exclusive). An empty `end` means the end of the store.
+    /// Waits for changes of the keys from `start` to `end` (exclusive). An empty `end` means the
+    /// end of the store.
     #[must_use]
     pub fn watch_range(&self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Watch {
         let (start, end) = (start.as_ref().to_vec(), end.as_ref().to_vec());
@@ -57,13 +59,19 @@ impl Client {
     /// Reads one page of a range. Use [`scan`](Self::scan) to read all pages.
     ///
     /// # Errors
-    /// [`Error::NotApplied`]: no node served the request in time, a key in the query is invalid, or the revision was
-    /// compacted.
-    pub async fn range(&self, mut query: RangeQuery) -> Result<Response<Page>, Error> {
+    /// [`Error::NotApplied`]: no node served the request in time, a key in the query is invalid, or
+    /// the revision was compacted.
+    pub async fn range(&self, query: RangeQuery) -> Result<Response<Page>, Error> {
+        self.read(Query::Range(self.pinned(query)), view::page).await
+    }
+
+    /// Sets the revision of the query to the one in [`ReadOptions`], unless the query already has a
+    /// revision.
+    const fn pinned(&self, mut query: RangeQuery) -> RangeQuery {
         if query.revision == 0 {
             query.revision = self.reading.revision;
         }
-        self.read(Query::Range(query), view::page).await
+        query
     }
 
     async fn read<T>(

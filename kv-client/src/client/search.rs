@@ -1,9 +1,10 @@
-//! The search for a node that serves requests, while the client knows none.
+//! The search for a node that serves requests. The client searches while it knows no such node.
 //!
-//! All callers of a client share one search, which consists of rounds. In a round, one caller tries each node
-//! once, and the others wait for the result. If a round finds nothing, the next one starts after a pause. It does
-//! not wait for the end of the previous round, so a node that hangs does not delay the search. During an outage,
-//! each client therefore sends only a few requests, however many callers it has.
+//! All callers of a client share one search, which consists of rounds. In a round, one caller tries
+//! each node once, and the other callers wait for the result. If a round finds no node that serves
+//! requests, the next round starts after a pause. The next round does not wait for the end of the
+//! previous round, so a node that hangs does not delay the search. During an outage, a client with
+//! many callers therefore sends as few requests as a client with one caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,18 +15,18 @@ use super::node::Node;
 use crate::error::{NodeError, Problem};
 use crate::protocol::Refusal;
 
-/// The time between the start of the first round and the second one, before it is randomised. It doubles with each
-/// round.
+/// The time between the starts of the first and the second round, before randomisation. The time
+/// doubles with each further round.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
 
-/// The maximum time between the start of two rounds, before it is randomised.
+/// The maximum time between the starts of two rounds, before randomisation.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state of the search, which all callers of a client share.
 #[derive(Debug, Default)]
 pub(super) struct Search {
     rounds: u32,
-    /// The earliest start of the next round, or `None` if it can start at once.
+    /// The earliest start of the next round, or `None` if the round can start at once.
     begins_at: Option<Instant>,
     /// The first node of the next round, as an index modulo the number of nodes.
     first: usize,
@@ -33,12 +34,13 @@ pub(super) struct Search {
     failures: Vec<NodeError>,
 }
 
-/// The part of one caller in the search.
+/// The state of the search for one caller.
 #[derive(Debug, Default)]
 pub(super) struct Round {
-    /// The nodes that the caller has tried in its current round, or `None` if it has no round.
+    /// The nodes that the caller has tried in its current round, or `None` if the caller has no
+    /// round.
     asked: Option<Vec<Arc<Node>>>,
-    /// The node that the last one has named as leader.
+    /// The node that another node has named as leader.
     hinted: Option<Arc<Node>>,
     /// A node that did not answer this call in time. Other callers may still use it.
     left: Option<Arc<Node>>,
@@ -50,10 +52,11 @@ impl Search {
         Self { first, ..Self::default() }
     }
 
-    /// Returns the next node for the caller: the next one of its round, or the first one of a new round.
+    /// Returns the next node for the caller. Starts a new round if the caller has no round, or if
+    /// its round has ended.
     ///
     /// # Errors
-    /// The start of the next round, if that is in the future.
+    /// The earliest start of the next round, if the round cannot start yet.
     pub(super) fn next(&mut self, nodes: &[Arc<Node>], round: &mut Round) -> Result<Arc<Node>, Instant> {
         if let Some(node) = round.next(nodes, self.first) {
             return Ok(node);
@@ -70,16 +73,17 @@ impl Search {
         Ok(round.next(nodes, self.first).expect("a client has at least one node"))
     }
 
-    /// Notes the error of a node.
+    /// Records the error of a node.
     pub(super) fn failed(&mut self, failure: NodeError) {
         self.failures.retain(|earlier| earlier.address != failure.address);
         self.failures.push(failure);
     }
 
-    /// The error that explains best why no node serves requests.
+    /// Returns the error that explains best why no node serves requests.
     pub(super) fn cause(&self) -> Option<&NodeError> {
         self.failures.iter().max_by_key(|failure| match &failure.problem {
-            // The error of the named leader is more useful.
+            // A follower's refusal only names the leader, so the error of the leader itself
+            // explains more.
             Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => 0,
             // The refusal of a node that answers is more useful than a failed connection.
             Problem::Refused(_) => 2,
@@ -89,13 +93,13 @@ impl Search {
 }
 
 impl Round {
-    /// Notes that another node has named `node` as leader.
+    /// Records that another node has named `node` as leader.
     pub(super) fn hint(&mut self, node: Arc<Node>) {
         self.hinted = Some(node);
     }
 
-    /// Notes that `node` did not answer this call in time. The call tries other nodes, even if other calls still
-    /// use this one.
+    /// Records that `node` did not answer this call in time. The call then tries other nodes before
+    /// `node`. Other calls can still use `node`.
     pub(super) fn leave(&mut self, node: &Arc<Node>) {
         self.left = Some(Arc::clone(node));
     }
@@ -109,12 +113,15 @@ impl Round {
         self.left.as_ref().is_some_and(|left| Arc::ptr_eq(left, node))
     }
 
-    /// The next node of the caller's round, or `None` if the round has ended. A named leader comes first, and the
-    /// node that the caller has left comes last.
+    /// Returns the next node of the caller's round, or `None` if the round has ended. The node that
+    /// another node has named as leader comes first. The node that did not answer this call in time
+    /// comes last.
     fn next(&mut self, nodes: &[Arc<Node>], first: usize) -> Option<Arc<Node>> {
         let asked = self.asked.take()?;
         let was_asked = |node: &Arc<Node>| asked.iter().any(|asked| Arc::ptr_eq(asked, node));
-        // The named leader was tried before, and may have won an election since. The next round starts with it.
+        // The caller has already tried the named leader in this round. The named leader may have
+        // won an election since then. The round ends, so that the next round starts with the named
+        // leader.
         if self.hinted.as_ref().is_some_and(|node| was_asked(node) && node.is_open()) {
             return None;
         }

@@ -12,13 +12,14 @@ use super::Client;
 use super::node::Node;
 use super::perform::{PATIENCE, is_final};
 use crate::error::{Error, Problem};
-use crate::protocol::{Answer, Body};
+use crate::protocol::{Answer, Body, Refusal};
 use crate::store::Response;
 
 impl Client {
     /// Sends a read to the first endpoint. With
-    /// [`Options::serializable_anywhere`](crate::Options::serializable_anywhere), the next endpoint follows after
-    /// an error, or after a short time without an answer. The first answer is returned.
+    /// [`Options::serializable_anywhere`](crate::Options::serializable_anywhere), the client also
+    /// sends it to the next endpoint after an error, or after [`PATIENCE`] without an answer.
+    /// Returns the first answer.
     pub(super) async fn ask_endpoints<T>(
         &self,
         body: &Body,
@@ -48,7 +49,10 @@ impl Client {
                     }
                     Err(failed) => failed.problem,
                 };
-                if is_final(&problem) {
+                // Another node may have already applied the requested revision.
+                let is_behind = matches!(problem, Problem::Refused(Refusal::RevisionNotReached { .. }));
+                let logs_in = self.cluster.logs_in_again(&problem, &mut trial.has_logged_in);
+                if is_final(&problem) && !is_behind && !logs_in {
                     return Err(trial.refused(node.failure(problem)));
                 }
                 trial.failed(&node.failure(problem), limit);
@@ -59,7 +63,8 @@ impl Client {
     }
 }
 
-/// Waits for the first future that completes. Removes it and returns its output.
+/// Waits for the first future that completes. Removes this future from the list and returns its
+/// output.
 async fn first<F: Future + Unpin>(futures: &mut Vec<F>) -> F::Output {
     poll_fn(|context| {
         let ended =

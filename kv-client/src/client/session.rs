@@ -1,8 +1,9 @@
-//! A session on the client, which makes sure that each write is applied exactly once. `[Ongaro §6.3]`
+//! The client's state of a session. With a session, the store applies each write exactly once.
+//! `[Ongaro §6.3]`
 //!
-//! Invariant (window): The difference between a new sequence number and the lowest one in flight is less than the
-//! size of the window. The store therefore never refuses a tag because of its distance, in whatever order replies
-//! arrive.
+//! Invariant (window): The difference between a new sequence number and the lowest one in flight is
+//! less than the size of the window. The server refuses tags outside of the window. Because of this
+//! invariant, the server never refuses a tag of this client, in whatever order replies arrive.
 
 #[cfg(test)]
 mod tests;
@@ -17,22 +18,24 @@ use crate::command::SessionTag;
 #[derive(Debug)]
 pub(super) struct Session {
     id: u64,
-    /// The size of the window.
+    /// The size of the window, as a number of sequence numbers.
     most: usize,
     window: Mutex<Window>,
     moved: Notify,
 }
 
-/// The sequence numbers from the lowest one in flight.
+/// The state of all writes, starting with the lowest sequence number in flight.
 #[derive(Debug, Default)]
 struct Window {
     lowest: u64,
-    /// Whether each of these writes has ended. The first one is always still in flight.
+    /// Whether each write in the window has ended, in the order of the sequence numbers. The first
+    /// write in the window is always in flight.
     ended: VecDeque<bool>,
 }
 
-/// A write in a session. It ends when its caller stops waiting, also without a result. The next write then tells
-/// the store that late copies of this one must not be applied.
+/// A write in a session. The write ends when this value is dropped, with or without a result. When
+/// all earlier writes have also ended, new tags contain a higher lowest sequence number. The store
+/// then refuses late copies of this write.
 #[derive(Debug)]
 pub(super) struct SessionWrite {
     session: Arc<Session>,
@@ -50,7 +53,7 @@ impl Session {
         self.id
     }
 
-    /// Starts a write as soon as the window allows it. The call can be cancelled safely.
+    /// Waits until the window has room, and starts a write. The call can be cancelled safely.
     pub(super) async fn begin(self: &Arc<Self>) -> SessionWrite {
         let sequence = self.when(|window| (window.ended.len() < self.most).then(|| window.begin())).await;
         let (sequence, lowest_unacknowledged) = sequence;
@@ -66,7 +69,7 @@ impl Session {
     /// Waits until `look` returns a value.
     async fn when<T>(&self, mut look: impl FnMut(&mut Window) -> Option<T>) -> T {
         loop {
-            // Created before the check, so that no notification is missed.
+            // The listener exists before the check, so that the caller misses no notification.
             let moved = self.moved.notified();
             let found = look(&mut self.window());
             match found {
@@ -82,7 +85,7 @@ impl Session {
 }
 
 impl Window {
-    /// Starts a write. Returns its sequence number and the lowest one in flight.
+    /// Starts a write. Returns its sequence number and the lowest sequence number in flight.
     fn begin(&mut self) -> (u64, u64) {
         self.ended.push_back(false);
         (self.lowest + self.ended.len() as u64 - 1, self.lowest)

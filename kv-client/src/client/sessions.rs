@@ -1,6 +1,7 @@
-//! The sessions of a client. The first write opens one, a lost session is replaced, and the last one is closed at
-//! the end.
+//! The session of a client. The first write opens a session. If the cluster has removed the
+//! session, the next write opens a new session. [`Client::close`] closes the session.
 
+use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -19,18 +20,19 @@ use crate::store::Response;
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
     present: Mutex<Present>,
-    /// Locked while a session is opened or closed.
+    /// A call holds this lock while it opens or closes the session.
     changing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Debug, Default)]
 enum Present {
-    /// There is no session yet, or it was lost.
+    /// The client has not opened a session yet, or the cluster has removed the session.
     #[default]
     None,
     Open(Arc<Session>),
-    /// The client is closed and accepts no writes.
-    Closed,
+    /// The client is closed and accepts no writes. The field contains the session until the store
+    /// has closed it.
+    Closed(Option<Arc<Session>>),
 }
 
 impl Sessions {
@@ -38,16 +40,29 @@ impl Sessions {
         self.present.lock().expect("no thread panics while it holds the lock")
     }
 
-    /// The open session, if there is one.
+    /// Returns the open session, or `None` if the next write must open a session. Fails if the
+    /// client is closed.
     fn open(&self) -> Result<Option<Arc<Session>>, Error> {
         match &*self.present() {
             Present::None => Ok(None),
             Present::Open(session) => Ok(Some(Arc::clone(session))),
-            Present::Closed => Err(Error::NotApplied(Cause::Closed)),
+            Present::Closed(_) => Err(Error::NotApplied(Cause::Closed)),
         }
     }
 
-    /// Removes a lost session. The next write opens a new one.
+    /// Makes the client refuse all later writes. Returns the session that the store must close.
+    fn close(&self) -> Option<Arc<Session>> {
+        let mut present = self.present();
+        let left = match mem::take(&mut *present) {
+            Present::None => None,
+            Present::Open(session) => Some(session),
+            Present::Closed(left) => left,
+        };
+        *present = Present::Closed(left.clone());
+        left
+    }
+
+    /// Removes a session that the cluster no longer knows. The next write opens a new session.
     fn forget(&self, lost: &Arc<Session>) {
         let mut present = self.present();
         if matches!(&*present, Present::Open(session) if Arc::ptr_eq(session, lost)) {
@@ -57,8 +72,9 @@ impl Sessions {
 }
 
 impl Client {
-    /// Applies a command. With a session it is applied exactly once. Without one, it is sent only once as soon as
-    /// it may have been applied.
+    /// Sends a command until a node has applied it. In a session, the store applies the command
+    /// exactly once. Without a session, the client does not repeat a command that may have been
+    /// applied.
     pub(super) async fn write(&self, command: &Command<'_>) -> Result<Response<(Outcome, Bytes)>, Error> {
         let mut trial = self.trial();
         let bytes = encode(command).map_err(|error| trial.fail(Cause::Invalid(error)))?;
@@ -86,7 +102,7 @@ impl Client {
         }
     }
 
-    /// Returns the current session, and opens one if there is none.
+    /// Returns the current session. If there is no session, opens a new session.
     async fn session(&self, write: &Trial) -> Result<Arc<Session>, Error> {
         if let Some(session) = self.sessions.open()? {
             return Ok(session);
@@ -96,7 +112,8 @@ impl Client {
         if let Some(session) = self.sessions.open()? {
             return Ok(session);
         }
-        // The write itself was not sent yet, so it is certainly not applied.
+        // The client has not sent the write yet. The write is therefore not applied, even if the
+        // result of opening the session is unknown.
         let opened = self.open_session(Trial::within(write.limit)).await.map_err(|error| match error {
             Error::NotApplied(cause) | Error::Unknown(cause) => write.fail(cause),
             other => other,
@@ -105,8 +122,8 @@ impl Client {
         Ok(opened)
     }
 
-    /// Opens a session. A failed attempt may leave an unused session in the store, which removes it when it needs
-    /// the place.
+    /// Opens a session. A failed attempt can leave an unused session in the store. The store
+    /// removes such sessions later.
     async fn open_session(&self, mut trial: Trial) -> Result<Arc<Session>, Error> {
         let command = encode(&Command::OpenSession).expect("it has no limits");
         match self.apply(&mut trial, None, &command).await?.value.0 {
@@ -118,20 +135,18 @@ impl Client {
         }
     }
 
-    /// Refuses new writes, waits for those in flight, and closes the session.
+    /// Refuses new writes, waits for the writes in flight, and closes the session.
     pub(super) async fn close_session(&self, mut trial: Trial) -> Result<(), Error> {
         let changing = timeout_at(trial.limit.ends_at, self.sessions.changing.lock()).await;
         let _changing = changing.map_err(|_elapsed| self.overdue(&trial))?;
-        let open = self.sessions.open();
-        let Ok(Some(session)) = open else {
-            *self.sessions.present() = Present::Closed;
-            return Ok(());
-        };
-        *self.sessions.present() = Present::Closed;
+        let Some(session) = self.sessions.close() else { return Ok(()) };
         timeout_at(trial.limit.ends_at, session.idle()).await.map_err(|_elapsed| self.overdue(&trial))?;
         let command = encode(&Command::CloseSession { session: session.id() }).expect("it has no limits");
         match self.apply(&mut trial, None, &command).await?.value.0 {
-            Outcome::Done | Outcome::SessionUnknown { .. } => Ok(()),
+            Outcome::Done | Outcome::SessionUnknown { .. } => {
+                *self.sessions.present() = Present::Closed(None);
+                Ok(())
+            }
             found => Err(trial.fail(Cause::UnexpectedOutcome { found })),
         }
     }

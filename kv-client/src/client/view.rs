@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::command::{KeyValues, Outcome};
+use crate::command::{AccessList, KeyValues, Outcome};
 use crate::error::Problem;
-use crate::protocol::{Answer, Member, NodeStatus};
+use crate::protocol::{Answer, Member, NodeStatus, decode_head};
 use crate::store::{Page, Record, Versioned};
 
-/// Shorter tails are copied, so that they do not keep the whole read buffer in memory.
+/// The client copies a tail that is shorter than this length in bytes. The copy does not keep the
+/// whole read buffer in memory.
 const COPY_BELOW: usize = 4096;
 
 /// Converts the answer to a command.
@@ -71,6 +72,14 @@ pub(super) fn leader_moved(answer: Answer, _tail: Bytes) -> Result<u64, Problem>
     match answer {
         Answer::LeaderMoved { to } => Ok(to),
         _ => Err(Problem::Unexpected { expected: "id of the new leader" }),
+    }
+}
+
+/// Converts the answer to a request for the users and roles.
+pub(super) fn access(answer: Answer, tail: Bytes) -> Result<AccessList, Problem> {
+    match answer {
+        Answer::Access => decode_head(&tail).map_err(Problem::Head),
+        _ => Err(Problem::Unexpected { expected: "list of users and roles" }),
     }
 }
 

@@ -1,9 +1,11 @@
-//! Asks nodes for changes.
+//! Requests changes from the nodes, on behalf of watches.
 //!
-//! Each watch has one request in flight, which a node answers as soon as there is a change. So a slow watcher holds
-//! back no other one, and a lost connection or node needs no special treatment: the next request continues elsewhere.
+//! Each watch has its own request in flight, so a slow watch does not delay other watches. A node
+//! answers the request as soon as a watched key changes. After a lost connection, the watch sends
+//! the same request to another node.
 //!
-//! Watches have their own connections, because a node reads only a limited number of requests from each one.
+//! Watches do not share connections with other requests, because a node accepts only a limited
+//! number of waiting requests on each connection.
 
 use std::fmt;
 use std::pin::Pin;
@@ -21,25 +23,28 @@ use crate::limit::Limit;
 use crate::protocol::{Answer, Body, WatchQuery};
 use crate::store::Response;
 
-/// A node answers after this time at the latest, also without a change.
+/// The time limit of a watch request. If no watched key changes, the node sends an empty answer
+/// before the limit.
 const POLL: Duration = Duration::from_secs(10);
 
-/// The longest pause after no node has answered.
+/// The maximum pause after all nodes have failed to answer.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The number of watches that share connections.
-const WATCHES_A_LINE: usize = 512;
+/// The maximum number of references to a line. A watch has one reference, and its request in flight
+/// has another one.
+const REFERENCES: usize = 1024;
 
-/// The connections of all watches. A line is a set of connections to the nodes.
+/// The connections of all watches. A line is a set of connections, with at most one connection to
+/// each node.
 #[derive(Debug, Default)]
 pub(super) struct Lines(Mutex<Vec<Weak<Cluster>>>);
 
 impl Lines {
-    /// Returns connections that have room for another watch.
+    /// Returns a line that has room for another watch.
     fn join(&self, cluster: &Cluster) -> Arc<Cluster> {
         let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.retain(|line| line.strong_count() > 0);
-        let free = lines.iter().filter(|line| line.strong_count() < WATCHES_A_LINE).find_map(Weak::upgrade);
+        let free = lines.iter().filter(|line| line.strong_count() < REFERENCES).find_map(Weak::upgrade);
         free.unwrap_or_else(|| {
             let line = Arc::new(cluster.with_own_connections());
             lines.push(Arc::downgrade(&line));
@@ -48,12 +53,13 @@ impl Lines {
     }
 }
 
-/// A watch's way to the nodes.
+/// Sends the requests of one watch.
 pub(crate) struct Watcher {
     client: Client,
-    /// Counts the nodes that did not answer.
+    /// The number of failed requests, which determines the next node.
     turn: usize,
-    /// The request in flight. It continues after its caller has stopped waiting.
+    /// The request in flight. If the caller stops waiting, the next call waits for the same
+    /// request.
     asking: Option<Asking>,
 }
 
@@ -66,10 +72,12 @@ impl Watcher {
         Self { client: Client { cluster, ..client.clone() }, turn: 0, asking: None }
     }
 
-    /// Sends the query to one node after the other until one answers. If the call is cancelled, the next one continues.
+    /// Sends the query to one node after the other until a node answers. If the call is cancelled,
+    /// the next call waits for the same request.
     ///
     /// # Errors
-    /// All nodes would refuse the query, for example because its revision was compacted.
+    /// All nodes would refuse the query, for example because its revision was compacted. The call
+    /// also fails if this client cannot use any of the nodes.
     pub(crate) async fn ask(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
         let begin = || -> Asking { Box::pin(ask(self.client.clone(), self.turn, query.clone())) };
         let (turn, answered) = self.asking.get_or_insert_with(begin).await;
@@ -85,7 +93,12 @@ impl fmt::Debug for Watcher {
 }
 
 async fn ask(client: Client, mut turn: usize, query: WatchQuery) -> Asked {
+    if let Err(error) = query.check() {
+        return (turn, Err(Error::NotApplied(Cause::Invalid(error))));
+    }
     let body = Body::Watch(query);
+    // The number of consecutive nodes that this client cannot use.
+    let (mut unusable, mut has_logged_in) = (0, false);
     loop {
         let nodes = client.cluster.nodes();
         let node = &nodes[turn % nodes.len()];
@@ -93,12 +106,16 @@ async fn ask(client: Client, mut turn: usize, query: WatchQuery) -> Asked {
             Ok(response) => return (turn, Ok(response)),
             Err(failed) => failed.problem,
         };
-        if is_final(&problem) {
+        if client.cluster.logs_in_again(&problem, &mut has_logged_in) {
+            continue;
+        }
+        unusable = if problem.is_permanent() { unusable + 1 } else { 0 };
+        if is_final(&problem) || unusable >= nodes.len() {
             return (turn, Err(Error::NotApplied(Cause::Refused(Box::new(node.failure(problem))))));
         }
         turn += 1;
         if turn.is_multiple_of(nodes.len()) {
-            // Random, so that many watches do not ask at the same time.
+            // The pause is random, so that many watches do not send requests at the same time.
             sleep(rand::random_range(PAUSE / 2..=PAUSE)).await;
         }
     }

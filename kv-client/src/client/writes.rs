@@ -1,10 +1,12 @@
-//! Writes. Each of them is a transaction.
+//! Methods that change keys. All methods except [`Client::compact`] send transactions.
 //!
-//! * If a write returns `Ok`, it is applied exactly once. All linearizable reads that start later see it.
-//! * [`Error::NotApplied`] and [`Error::Rejected`]: the write has changed nothing, and never will.
+//! * If a write returns `Ok`, it is applied exactly once. All linearizable reads that start later
+//!   see the write.
+//! * [`Error::NotApplied`] and [`Error::Rejected`]: the write has changed nothing, and will never
+//!   change anything.
 //! * [`Error::Unknown`]: the write is applied at most once.
-//! * Every call ends no later than its time limit. A caller can cancel a call by dropping its future. A cancelled
-//!   write is applied at most once.
+//! * Every call ends no later than its time limit. A caller can cancel a call by dropping its
+//!   future. A cancelled write is applied at most once.
 
 use super::Client;
 use crate::command::{
@@ -18,8 +20,8 @@ impl Client {
     /// Runs a transaction.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: an operation has failed, and nothing has changed. [`Error::ResultsLost`]: the transaction
-    /// was applied. For other errors, see [`Error`].
+    /// [`Error::Rejected`]: an operation has failed, and nothing has changed.
+    /// [`Error::ResultsLost`]: the transaction was applied. For other errors, see [`Error`].
     pub async fn transaction(
         &self,
         transaction: Transaction<'_>,
@@ -38,7 +40,7 @@ impl Client {
         })
     }
 
-    /// Sets a key.
+    /// Sets a key, and removes it from its lease.
     ///
     /// # Errors
     /// See [`Error`].
@@ -46,7 +48,7 @@ impl Client {
         self.put_if(key, value, Expect::Anything).await
     }
 
-    /// Sets a key if it meets the condition.
+    /// Sets a key if it meets the condition, and removes it from its lease.
     ///
     /// # Errors
     /// [`Rejection::ConditionFailed`] if the condition is not met. For other errors, see [`Error`].
@@ -61,10 +63,12 @@ impl Client {
         done.try_map(|_result| Ok(()))
     }
 
-    /// Sets a key if it has the expected value. With `None`, the key must not exist. The key keeps its lease.
+    /// Sets a key if it has the expected value. If `expected` is `None`, the key must not exist. An
+    /// existing key keeps its lease.
     ///
     /// # Errors
-    /// [`Rejection::ConditionFailed`] if the key has another value. For other errors, see [`Error`].
+    /// [`Rejection::ConditionFailed`] if the key has another value. For other errors, see
+    /// [`Error`].
     pub async fn compare_and_swap(
         &self,
         key: impl AsRef<[u8]>,
@@ -80,7 +84,7 @@ impl Client {
         self.change_if(key, Some(comparison), put).await?.try_map(|_result| Ok(()))
     }
 
-    /// Deletes a key. Returns whether it existed.
+    /// Deletes a key. Returns whether the key existed.
     ///
     /// # Errors
     /// See [`Error`].
@@ -88,7 +92,7 @@ impl Client {
         self.delete_if(key, Expect::Anything).await
     }
 
-    /// Deletes a key if it meets the condition. Returns whether it existed.
+    /// Deletes a key if it meets the condition. Returns whether the key existed.
     ///
     /// # Errors
     /// [`Rejection::ConditionFailed`] if the condition is not met. For other errors, see [`Error`].
@@ -101,7 +105,7 @@ impl Client {
         })
     }
 
-    /// Deletes all keys of a range at one revision. Returns their number.
+    /// Deletes all keys of a range at one revision. Returns the number of deleted keys.
     ///
     /// # Errors
     /// See [`Error`].
@@ -113,10 +117,12 @@ impl Client {
         })
     }
 
-    /// Appends bytes to a value. A missing key counts as empty. Returns the new length in bytes.
+    /// Appends bytes to a value. A missing key counts as an empty value. Returns the new length in
+    /// bytes.
     ///
     /// # Errors
-    /// [`Rejection::ValueTooLong`] if the value would exceed the maximum length. For other errors, see [`Error`].
+    /// [`Rejection::ValueTooLong`] if the value would exceed the maximum length. For other errors,
+    /// see [`Error`].
     pub async fn append(
         &self,
         key: impl AsRef<[u8]>,
@@ -129,8 +135,8 @@ impl Client {
         })
     }
 
-    /// Adds a number to a value, which must be the decimal text of an `i64`. A missing key counts as 0. Returns the
-    /// sum.
+    /// Adds a number to a value, which must be the decimal text of an `i64`. A missing key counts
+    /// as 0. Returns the sum.
     ///
     /// # Errors
     /// [`Rejection::NotANumber`] or [`Rejection::Overflow`]. For other errors, see [`Error`].
@@ -145,8 +151,9 @@ impl Client {
     /// Removes the history before `revision`. Later reads at lower revisions fail.
     ///
     /// # Errors
-    /// [`Rejection::Compacted`] if the history already starts at this revision or a later one, and
-    /// [`Rejection::FutureRevision`]. For other errors, see [`Error`].
+    /// [`Rejection::Compacted`] if the history already starts at this revision or a later one.
+    /// [`Rejection::FutureRevision`] if the revision does not exist yet. For other errors, see
+    /// [`Error`].
     pub async fn compact(&self, revision: u64) -> Result<Response<()>, Error> {
         self.write(&Command::Compact { revision }).await?.try_map(|(outcome, _)| match outcome {
             Outcome::Done => Ok(()),
@@ -154,7 +161,20 @@ impl Client {
         })
     }
 
-    /// Runs one operation if the comparison holds. Otherwise reads the current revision of the key for the error.
+    /// Skips revisions, so that the next change gets a revision after `revision`. Removes the history.
+    /// Has no effect if the store has already reached this revision.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn skip_revisions(&self, revision: u64) -> Result<Response<()>, Error> {
+        self.write(&Command::SkipRevisions { to: revision }).await?.try_map(|(outcome, _)| match outcome {
+            Outcome::Done => Ok(()),
+            other => Err(rejected(other)),
+        })
+    }
+
+    /// Runs one operation if the comparison holds. If the comparison does not hold, returns an
+    /// error with the current revision of the key.
     async fn change_if(
         &self,
         key: &[u8],
@@ -182,7 +202,8 @@ impl Client {
     }
 }
 
-/// The error for a result of another type than the operation's. [`TransactionResult::decode`] never returns one.
+/// Returns the error for a result that does not match its operation. [`TransactionResult::decode`]
+/// never returns such a result.
 const fn unexpected() -> Error {
     Error::Unknown(Cause::Results(crate::command::ResultsError))
 }
@@ -194,6 +215,7 @@ pub(super) const fn rejected(outcome: Outcome) -> Error {
         Outcome::NotANumber => Rejection::NotANumber,
         Outcome::Overflow => Rejection::Overflow,
         Outcome::ValueTooLong { length, most } => Rejection::ValueTooLong { length, most },
+        Outcome::CopiesTooMuch { bytes, most } => Rejection::CopiesTooMuch { bytes, most },
         Outcome::LeaseUnknown { lease } => Rejection::LeaseUnknown { lease },
         Outcome::LeaseExists { lease } => Rejection::LeaseExists { lease },
         Outcome::Compacted { oldest } => Rejection::Compacted { oldest },

@@ -3,8 +3,8 @@
 //! ```text
 //! flags u8 (1: the previous version follows) | new version | [previous version]
 //! ```
-//! Both versions are [`KeyValue`] records. If the key was deleted, the `version` of the new one is 0 and its value is
-//! empty.
+//! Both versions are [`KeyValue`] records. If the key was deleted, the new version has an empty
+//! value, and its `version` is 0.
 
 use std::iter::FusedIterator;
 
@@ -24,7 +24,7 @@ pub struct ChangeRecord<'a> {
 }
 
 impl<'a> ChangeRecord<'a> {
-    /// The deletion of a key.
+    /// Creates the record for the deletion of a key.
     #[must_use]
     pub const fn deletion(revision: u64, key: &'a [u8]) -> Self {
         let meta = KeyMeta { create_revision: 0, mod_revision: revision, version: 0, lease: 0 };

@@ -2,9 +2,9 @@
 
 use super::fields::{Fields, put_key, put_keys, put_value};
 use super::{
-    Command, CommandError, Comparison, Delete, Field, Keys, LEASE_TTL_MS, MAX_COMMAND_BYTES, MAX_DEPTH,
-    MAX_KEY_BYTES, MAX_OPERATIONS, MAX_RANGES, MAX_VALUE_BYTES, Operation, Put, Query, Relation, Target,
-    Transaction,
+    Command, CommandError, Comparison, Deadline, Delete, Field, Keys, LEASE_TTL_MS, MAX_COMMAND_BYTES,
+    MAX_DEPTH, MAX_KEY_BYTES, MAX_OPERATIONS, MAX_RANGES, MAX_SKIPPED, MAX_VALUE_BYTES, Operation, Put,
+    Query, Relation, Target, Transaction,
 };
 use crate::layout::Reader;
 
@@ -18,6 +18,10 @@ const CLOSE_SESSION: u8 = 5;
 const GRANT_LEASE: u8 = 6;
 const REVOKE_LEASE: u8 = 7;
 const EXPIRE_LEASES: u8 = 8;
+const SET_DEADLINES: u8 = 9;
+const END_SESSIONS: u8 = 10;
+const CHANGE_ACCESS: u8 = 11;
+const SKIP_REVISIONS: u8 = 12;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -26,13 +30,14 @@ const INCREMENT: u8 = 4;
 const READ: u8 = 5;
 const NESTED: u8 = 6;
 
-/// The result contains the previous values.
+/// A flag of puts and deletes: the result contains the previous values.
 const PREVIOUS: u8 = 1;
-/// The value is kept. The field `value` is missing.
+/// A flag of puts: the key keeps its value, and the field `value` is missing.
 const KEEP_VALUE: u8 = 2;
-/// The lease is kept. The field `lease` is missing.
+/// A flag of puts: the key keeps its lease, and the field `lease` is missing.
 const KEEP_LEASE: u8 = 4;
-/// The key gets a lease. Without this flag and the one before, it gets none, and the field `lease` is missing.
+/// A flag of puts: the key gets the lease in the field `lease`. Without this flag and
+/// [`KEEP_LEASE`], the key gets no lease, and the field is missing.
 const WITH_LEASE: u8 = 8;
 
 impl<'a> Command<'a> {
@@ -40,9 +45,11 @@ impl<'a> Command<'a> {
     ///
     /// # Errors
     /// [`CommandError::Limit`]: a key, a value, a number or the command exceeds its limit.
-    /// [`CommandError::ChangedTwice`]: a transaction changes a key twice. In both cases nothing was appended.
+    /// [`CommandError::ChangedTwice`]: a transaction changes a key twice. After an error, `out` is
+    /// unchanged.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), CommandError> {
         self.check_limits()?;
+        self.check_changes()?;
         let start = out.len();
         out.push(VERSION);
         match self {
@@ -54,7 +61,6 @@ impl<'a> Command<'a> {
                     operation.encode(out);
                 }
                 _ => {
-                    transaction.check_changes()?;
                     out.push(TRANSACTION);
                     transaction.encode(out);
                 }
@@ -85,6 +91,28 @@ impl<'a> Command<'a> {
                     out.extend_from_slice(&granted.to_le_bytes());
                 }
             }
+            Self::SetDeadlines { term, deadlines } => {
+                out.push(SET_DEADLINES);
+                out.extend_from_slice(&term.to_le_bytes());
+                for Deadline { lease, granted, at } in deadlines {
+                    for number in [lease, granted, at] {
+                        out.extend_from_slice(&number.to_le_bytes());
+                    }
+                }
+            }
+            Self::EndSessions { idle_since } => {
+                out.push(END_SESSIONS);
+                out.extend_from_slice(&idle_since.to_le_bytes());
+            }
+            Self::SkipRevisions { to } => {
+                out.push(SKIP_REVISIONS);
+                out.extend_from_slice(&to.to_le_bytes());
+            }
+            Self::ChangeAccess { secret, change } => {
+                out.push(CHANGE_ACCESS);
+                out.extend_from_slice(&secret[..]);
+                out.extend(postcard::to_stdvec(change).expect("plain data written to memory cannot fail"));
+            }
         }
         let length = limit(Field::Command, out.len() - start, 0, MAX_COMMAND_BYTES);
         length.inspect_err(|_too_long| out.truncate(start))
@@ -93,8 +121,8 @@ impl<'a> Command<'a> {
     /// Parses a command without checking its limits. `bytes` must contain only the command.
     ///
     /// # Errors
-    /// [`CommandError::Newer`] if a newer version may support the command. All other errors mean that the bytes
-    /// are not a command.
+    /// [`CommandError::Newer`] if a newer version may support the command. All other errors mean
+    /// that the bytes are not a command.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, CommandError> {
         let command = Self::parse_unchecked(bytes)?;
         command.check_changes()?;
@@ -105,7 +133,7 @@ impl<'a> Command<'a> {
         if let Self::Transaction(transaction) = self { transaction.check_changes() } else { Ok(()) }
     }
 
-    /// Parses a command whose transaction may change a key twice.
+    /// Parses a command without checking whether its transaction changes a key twice.
     fn parse_unchecked(bytes: &'a [u8]) -> Result<Self, CommandError> {
         let mut reader = Fields(Reader::new(bytes));
         match reader.u8(Field::Version)? {
@@ -130,6 +158,24 @@ impl<'a> Command<'a> {
                 }
                 Self::ExpireLeases { term, leases }
             }
+            SET_DEADLINES => {
+                let (term, mut deadlines) = (reader.u64(Field::Term)?, Vec::new());
+                while !reader.0.rest().is_empty() {
+                    let (lease, granted) = (reader.u64(Field::Lease)?, reader.u64(Field::Lease)?);
+                    deadlines.push(Deadline { lease, granted, at: reader.u64(Field::Time)? });
+                }
+                Self::SetDeadlines { term, deadlines }
+            }
+            END_SESSIONS => Self::EndSessions { idle_since: reader.u64(Field::Time)? },
+            SKIP_REVISIONS => Self::SkipRevisions { to: reader.u64(Field::Revision)? },
+            CHANGE_ACCESS => {
+                let truncated = CommandError::Truncated { field: Field::Access };
+                let secret = reader.0.array().map(Box::new).ok_or(truncated)?;
+                return match postcard::take_from_bytes(reader.0.rest()) {
+                    Ok((change, [])) => Ok(Self::ChangeAccess { secret, change: Box::new(change) }),
+                    _ => Err(CommandError::Access),
+                };
+            }
             found => return Err(CommandError::Newer { field: Field::Kind, found }),
         };
         match reader.0.rest().len() as u64 {
@@ -138,34 +184,46 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Parses a command of a client and checks its limits. A server calls this before it proposes the bytes.
+    /// Parses a command of a client and checks its limits. Refuses commands that only a leader
+    /// proposes. A server calls this method before it proposes the command.
     ///
     /// # Errors
     /// The reason to refuse the request.
     pub fn validate(bytes: &'a [u8]) -> Result<Self, CommandError> {
         let command = Self::parse_unchecked(bytes)?;
-        if let Self::ExpireLeases { .. } = command {
-            return Err(CommandError::Newer { field: Field::Kind, found: EXPIRE_LEASES });
+        if let [_, kind @ (EXPIRE_LEASES | SET_DEADLINES | END_SESSIONS | CHANGE_ACCESS), ..] = *bytes {
+            return Err(CommandError::OnlyByLeader { kind });
         }
-        // The limits come first, because the last check is expensive for many operations.
+        // `check_limits` comes first, because `check_changes` is expensive for many operations.
         command.check_limits()?;
         limit(Field::Command, bytes.len(), 0, MAX_COMMAND_BYTES)?;
         command.check_changes()?;
         Ok(command)
     }
 
-    /// Whether an encoded command may delete a range of keys. Looks only at its first bytes.
+    /// The lowest cluster version whose members can all apply the command. In a cluster with a
+    /// lower version, the server refuses the command. Each new kind of command or operation needs a
+    /// new cluster version.
     #[must_use]
-    pub const fn may_delete_range(bytes: &[u8]) -> bool {
+    pub const fn needed_version(&self) -> u32 {
+        1
+    }
+
+    /// Whether an encoded command may visit many keys, or copy existing values. The method checks
+    /// only the first bytes, so the result is also true for some fast commands.
+    #[must_use]
+    pub const fn may_take_long(bytes: &[u8]) -> bool {
         match bytes {
-            [_, OPERATION, kind, _flags, keys, ..] => *kind == DELETE && *keys == 1,
+            [_, OPERATION, APPEND, ..] => true,
+            [_, OPERATION, PUT, flags, ..] => *flags & (KEEP_VALUE | WITH_LEASE) != 0,
+            [_, OPERATION, DELETE, _flags, keys, ..] => *keys == 1,
             [_, TRANSACTION | REVOKE_LEASE | EXPIRE_LEASES, ..] => true,
             _ => false,
         }
     }
 
-    /// Whether the command can make the store larger. On full disks, the cluster refuses such commands and applies
-    /// the others.
+    /// Whether the command can make the store larger. If disks are full, the cluster refuses
+    /// commands that can make the store larger, and applies all other commands.
     #[must_use]
     pub fn needs_room(&self) -> bool {
         let grows = |operation: &Operation<'_>| {
@@ -183,8 +241,11 @@ impl<'a> Command<'a> {
             Self::Transaction(transaction) => {
                 let mut count = 0;
                 transaction.check_limits(&mut count, 1)?;
-                limit(Field::Operations, count, 1, MAX_OPERATIONS)?;
+                limit(Field::Operations, count, 0, MAX_OPERATIONS)?;
                 limit(Field::Ranges, transaction.ranges().len(), 0, MAX_RANGES)
+            }
+            Self::SkipRevisions { to } if *to > MAX_SKIPPED => {
+                Err(CommandError::Limit { field: Field::Revision, found: *to, least: 0, most: MAX_SKIPPED })
             }
             Self::GrantLease { ttl_ms, .. } => match LEASE_TTL_MS.contains(ttl_ms) {
                 true => Ok(()),
@@ -210,7 +271,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn parse(reader: &mut Fields<'a>, depth: usize) -> Result<Self, CommandError> {
-        // The depth is a part of the structure, because it protects the stack.
+        // The parser checks the depth, because deeply nested transactions could overflow the stack.
         limit(Field::Depth, depth, 1, MAX_DEPTH)?;
         let count = |reader: &mut Fields<'a>| reader.u16(Field::Operations);
         let compare = (0..count(reader)?).map(|_| Comparison::parse(reader)).collect::<Result<_, _>>()?;

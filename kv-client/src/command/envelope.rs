@@ -1,35 +1,40 @@
-//! The envelope that the server adds before a command. It contains the session tag and the time.
+//! The envelope that the server adds before a command. The envelope contains the session tag, the
+//! user and the cluster time.
 //! ```text
-//! version u8 = 1 | flags u8 = 0 | session u64 | sequence u64 | lowest unacknowledged u64 | cluster time u64 (µs)
+//! version u8 = 1 | flags u8 = 0 | session u64 | sequence u64 | unacknowledged before it u16 | user u64
+//! | cluster time u64 (µs)
 //! ```
-//! All numbers are little-endian. Without a session, the three numbers of the tag are 0. No flags are defined yet.
+//! All numbers are little-endian. Without a session, the three numbers of the tag are 0. No flags
+//! are defined yet.
 
 use serde::{Deserialize, Serialize};
 
-use super::{CommandError, Field, SESSION_WINDOW};
+use super::{CommandError, Field, SESSION_WINDOW, UserId};
 use crate::layout::Reader;
 
-/// The length of an encoded envelope.
-pub const ENVELOPE_BYTES: usize = 34;
+/// The length of an encoded envelope, in bytes.
+pub const ENVELOPE_BYTES: usize = 36;
 
 const VERSION: u8 = 1;
 
-/// Identifies one request of a session. The store uses it to apply the request at most once, however often it is
-/// sent. `[Ongaro §6.3]`
+/// Identifies one request of a session. With this tag, the store applies a request at most once,
+/// even if the client sends it several times. `[Ongaro §6.3]`
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionTag {
-    /// The index of the entry that opened the session. It is never 0.
+    /// The id of the session, which is the index of the entry that opened it. A session id is never
+    /// 0.
     pub session: u64,
-    /// The number of the request, which the client increases.
+    /// The sequence number of the request. The client increases this number with each new request.
     pub sequence: u64,
-    /// The lowest sequence number that the client still waits for. The store can remove the replies to lower ones,
-    /// and never applies them again.
+    /// The lowest sequence number whose reply the client still waits for. The store removes the
+    /// replies to requests with lower sequence numbers, and never applies these requests again.
     pub lowest_unacknowledged: u64,
 }
 
 impl SessionTag {
-    /// Checks that the session is not 0, and that the sequence number is within the window of [`SESSION_WINDOW`].
-    /// A session therefore never has more stored replies than that.
+    /// Checks that the session is not 0, and that the sequence number is within the window of
+    /// [`SESSION_WINDOW`]. The store therefore keeps at most [`SESSION_WINDOW`] replies for a
+    /// session.
     ///
     /// # Errors
     /// [`CommandError::SessionTag`]: the server must refuse the request.
@@ -43,12 +48,16 @@ impl SessionTag {
     }
 }
 
-/// The part of an entry before its command.
+/// The part of a log entry before its command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// The request's session and sequence number. A command without a tag is applied each time it is in the log.
+    /// The session and the sequence number of the request. The store applies a command without a
+    /// tag once for each log entry that contains the command.
     pub tag: Option<SessionTag>,
-    /// The cluster time in microseconds when the leader proposed the entry. The store never sets its time back.
+    /// The user who has sent the request.
+    pub user: UserId,
+    /// The cluster time in microseconds when the leader proposed the entry. The time of the store
+    /// never decreases.
     pub cluster_time_micros: u64,
 }
 
@@ -56,21 +65,25 @@ impl Envelope {
     /// Encodes the envelope.
     #[must_use]
     pub fn to_bytes(&self) -> [u8; ENVELOPE_BYTES] {
-        let tag = self.tag.map_or([0; 3], |tag| [tag.session, tag.sequence, tag.lowest_unacknowledged]);
+        let (session, sequence, before) = self.tag.map_or((0, 0, 0), |tag| {
+            // A valid tag is within the session window, so the difference fits into 16 bits.
+            (tag.session, tag.sequence, tag.sequence.wrapping_sub(tag.lowest_unacknowledged) as u16)
+        });
         let mut bytes = [0; ENVELOPE_BYTES];
         bytes[0] = VERSION;
-        let numbers = tag.into_iter().chain([self.cluster_time_micros]);
-        for (out, number) in bytes[2..].chunks_exact_mut(8).zip(numbers) {
-            out.copy_from_slice(&number.to_le_bytes());
-        }
+        bytes[2..10].copy_from_slice(&session.to_le_bytes());
+        bytes[10..18].copy_from_slice(&sequence.to_le_bytes());
+        bytes[18..20].copy_from_slice(&before.to_le_bytes());
+        bytes[20..28].copy_from_slice(&self.user.0.to_le_bytes());
+        bytes[28..].copy_from_slice(&self.cluster_time_micros.to_le_bytes());
         bytes
     }
 
     /// Splits the payload of an entry into its envelope and its command.
     ///
     /// # Errors
-    /// [`CommandError::Newer`] if a newer version may support the envelope. All other errors mean that the bytes
-    /// are not an envelope.
+    /// [`CommandError::Newer`] if a newer version may support the envelope. All other errors mean
+    /// that the bytes are not an envelope.
     pub fn split(entry: &[u8]) -> Result<(Self, &[u8]), CommandError> {
         let mut reader = Reader::new(entry);
         let truncated = CommandError::Truncated { field: Field::Envelope };
@@ -84,13 +97,18 @@ impl Envelope {
             Some(found) => return Err(CommandError::Newer { field: Field::EnvelopeFlags, found }),
             None => return Err(truncated),
         }
-        let mut number = || reader.u64().ok_or_else(|| truncated.clone());
-        let (session, sequence, lowest_unacknowledged) = (number()?, number()?, number()?);
-        let cluster_time_micros = number()?;
-        let tag = match (session, sequence, lowest_unacknowledged) {
-            (0, 0, 0) => None,
-            _ => Some(SessionTag { session, sequence, lowest_unacknowledged }.check()?),
+        let mut numbers = || {
+            let (session, sequence, before) = (reader.u64()?, reader.u64()?, reader.u16()?);
+            Some((session, sequence, before, UserId(reader.u64()?), reader.u64()?))
         };
-        Ok((Self { tag, cluster_time_micros }, reader.rest()))
+        let (session, sequence, before, user, cluster_time_micros) = numbers().ok_or(truncated)?;
+        let tag = match (session, sequence, before) {
+            (0, 0, 0) => None,
+            _ => {
+                let lowest_unacknowledged = sequence.wrapping_sub(before.into());
+                Some(SessionTag { session, sequence, lowest_unacknowledged }.check()?)
+            }
+        };
+        Ok((Self { tag, user, cluster_time_micros }, reader.rest()))
     }
 }

@@ -26,7 +26,7 @@ pub enum Field {
     Operations,
     /// The depth of nested transactions.
     Depth,
-    /// Whether one key or a range follows.
+    /// The byte that states whether one key or a range follows.
     Keys,
     /// The relation of a comparison.
     Relation,
@@ -62,6 +62,14 @@ pub enum Field {
     TimeToLive,
     /// The term of a leader.
     Term,
+    /// A cluster time.
+    Time,
+    /// A change of the users and roles.
+    Access,
+    /// The name of a user or a role.
+    Name,
+    /// A password.
+    Password,
 }
 
 impl fmt::Display for Field {
@@ -94,16 +102,21 @@ impl fmt::Display for Field {
             Self::Ranges => "number of ranges",
             Self::TimeToLive => "time to live",
             Self::Term => "term",
+            Self::Time => "time",
+            Self::Access => "change of users and roles",
+            Self::Name => "name",
+            Self::Password => "password",
         })
     }
 }
 
-/// Why bytes are not a valid command.
+/// The reason why bytes are not a valid command.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CommandError {
-    /// A version, kind, tag or flag that this version does not know. A server refuses the request. A node that
-    /// finds it in the log stops, because it cannot apply the entry.
+    /// The bytes contain a version, kind, tag or flag that this program does not support. A server
+    /// refuses a request with such a command. A node that finds such a command in its log stops,
+    /// because it cannot apply the entry.
     #[error("{field} {found} is unknown (made by a newer program; upgrade this one)")]
     Newer {
         /// The field with the unknown value.
@@ -117,7 +130,7 @@ pub enum CommandError {
         /// The incomplete field.
         field: Field,
     },
-    /// There are additional bytes after the last field.
+    /// The bytes continue after the last field.
     #[error("{found} bytes after the end of the command (expected none)")]
     TrailingBytes {
         /// The number of additional bytes.
@@ -143,21 +156,31 @@ pub enum CommandError {
         session: u64,
         /// The sequence number of the request.
         sequence: u64,
-        /// The lowest sequence number that the client still waits for.
+        /// The lowest sequence number whose reply the client still waits for.
         lowest_unacknowledged: u64,
     },
-    /// A length or a number exceeds its limits. [`parse`](super::Command::parse) never returns this error.
+    /// A length or a number exceeds its limits. [`parse`](super::Command::parse) returns this error
+    /// only for the depth of nested transactions.
     #[error("{field} is {found}{unit} (expected {least} to {most})", unit = unit(*field))]
     Limit {
         /// The field that exceeds its limits.
         field: Field,
         /// The length of the field in bytes, or the number itself.
         found: u64,
-        /// The minimum.
+        /// The minimum of the length or the number.
         least: u64,
-        /// The maximum.
+        /// The maximum of the length or the number.
         most: u64,
     },
+    /// A client has sent a command that only a leader can propose.
+    #[error("a client cannot send a command of kind {kind}, because only the leader decides about it")]
+    OnlyByLeader {
+        /// The kind of the command.
+        kind: u8,
+    },
+    /// The bytes are not a change of the users and roles.
+    #[error("the change of users and roles cannot be decoded")]
+    Access,
 }
 
 impl CommandError {
@@ -170,7 +193,7 @@ impl CommandError {
 
 const fn unit(field: Field) -> &'static str {
     match field {
-        Field::Operations | Field::Depth | Field::Ranges => "",
+        Field::Operations | Field::Depth | Field::Ranges | Field::Revision => "",
         Field::TimeToLive => " ms",
         _ => " bytes",
     }

@@ -1,4 +1,4 @@
-//! The format of a key with its value and metadata. Range queries and snapshots use it.
+//! The format of a key with its value and metadata. Range queries and snapshots use this format.
 
 use std::iter::FusedIterator;
 
@@ -15,9 +15,10 @@ pub struct KeyMeta {
     pub create_revision: u64,
     /// The revision of the command that last changed the key.
     pub mod_revision: u64,
-    /// The number of commands that have changed the key since its creation, including that one.
+    /// The number of commands that have changed the key since its creation, including the command
+    /// that created it.
     pub version: u64,
-    /// The lease that the key belongs to, or 0.
+    /// The id of the lease that the key belongs to, or 0 if the key belongs to no lease.
     pub lease: u64,
 }
 
@@ -25,7 +26,8 @@ impl KeyMeta {
     /// Encodes the fixed part of a record, for a key and a value of these lengths in bytes.
     ///
     /// # Panics
-    /// If the key has 64 KiB or more, or the value 4 GiB or more. The limits are much lower.
+    /// If the key has 64 KiB or more, or the value 4 GiB or more. The maximum lengths of keys and
+    /// values are much lower.
     #[must_use]
     pub fn layout_head(&self, key_bytes: usize, value_bytes: usize) -> [u8; HEAD_BYTES] {
         let mut head = [0; HEAD_BYTES];
@@ -48,15 +50,15 @@ pub struct KeyValue<'a> {
     pub meta: KeyMeta,
     /// The key.
     pub key: &'a [u8],
-    /// The value. It is empty if only keys were requested.
+    /// The value, which is empty if the query requests only keys.
     pub value: &'a [u8],
 }
 
 impl<'a> KeyValue<'a> {
-    /// The length of the fixed part of a record.
+    /// The length of the fixed part of a record, in bytes.
     pub const HEAD_BYTES: usize = HEAD_BYTES;
 
-    /// The length of the encoded record.
+    /// The length of the encoded record, in bytes.
     #[must_use]
     pub const fn encoded_len(&self) -> usize {
         HEAD_BYTES + self.key.len() + self.value.len()
@@ -88,7 +90,7 @@ impl<'a> KeyValue<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("page: the last {left} bytes are not a complete record")]
 pub struct PageError {
-    /// The number of remaining bytes.
+    /// The length of the incomplete record, in bytes.
     pub left: usize,
 }
 

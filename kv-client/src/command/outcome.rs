@@ -1,22 +1,25 @@
-//! The outcome of a command. It depends only on the log, so it is the same on every node.
+//! The outcome of a command. The outcome depends only on the log, so it is the same on every node.
 //!
-//! The store keeps the outcomes of a session's requests. Their format is therefore part of the snapshot format:
+//! The store keeps the outcomes of a session's requests. The format of outcomes is therefore a part
+//! of the snapshot format:
 //!
 //! ```text
 //! code u8 | first u64 | second u64
 //! ```
-//! All numbers are little-endian. The comment of each variant contains its code, and codes never change. Unused
-//! numbers are 0.
+//! All numbers are little-endian. The comment of each variant contains its code, and codes never
+//! change. Unused numbers are 0.
 
 use serde::{Deserialize, Serialize};
 
+use super::AccessError;
 use crate::layout::Reader;
 
 /// The outcome of a command.
 ///
-/// The store keeps it in the command's session. If the same request arrives again, it gets the same outcome. The
-/// store does not keep [`SessionUnknown`](Self::SessionUnknown), [`SequenceStale`](Self::SequenceStale) and
-/// [`Malformed`](Self::Malformed), because these requests were not executed.
+/// The store keeps the outcome in the session of the command. If the same request arrives again, it
+/// gets the same outcome. The store does not keep [`SessionUnknown`](Self::SessionUnknown),
+/// [`SequenceStale`](Self::SequenceStale), [`Malformed`](Self::Malformed) and
+/// [`Access`](Self::Access), because it has not executed requests with these outcomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Outcome {
@@ -26,8 +29,9 @@ pub enum Outcome {
     Ran {
         /// Whether all comparisons held.
         succeeded: bool,
-        /// Whether the results are missing. They were longer than [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES).
-        /// Or this is a repeated request, and the results were too long to be kept for it.
+        /// Whether the results are missing, because they were longer than
+        /// [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES). The results are also missing in the reply
+        /// to a repeated request if they were too long to be kept in the session.
         dropped: bool,
     },
     /// Code 2: a session was opened.
@@ -35,61 +39,79 @@ pub enum Outcome {
         /// The id of the session.
         session: u64,
     },
-    /// Code 3: an operation was to keep the value or the lease of a key that does not exist. Nothing has changed.
+    /// Code 3: a put keeps the value or the lease of its key, but the key does not exist. The store
+    /// has not changed.
     KeyMissing,
-    /// Code 4: the value is not the decimal text of an `i64`. Nothing has changed.
+    /// Code 4: the value is not the decimal text of an `i64`. The store has not changed.
     NotANumber,
-    /// Code 5: the sum does not fit into an `i64`. Nothing has changed.
+    /// Code 5: the sum does not fit into an `i64`. The store has not changed.
     Overflow,
-    /// Code 6: the new value would exceed the maximum length. Nothing has changed.
+    /// Code 6: the new value would exceed the maximum length. The store has not changed.
     ValueTooLong {
-        /// The length that the value would have, in bytes.
+        /// The length that the new value would have, in bytes.
         length: u64,
-        /// The maximum length.
+        /// The maximum length of a value, in bytes.
         most: u64,
     },
-    /// Code 7: the lease does not exist. Nothing has changed.
+    /// Code 7: the lease does not exist. The store has not changed.
     LeaseUnknown {
         /// The id of the lease.
         lease: u64,
     },
-    /// Code 8: the revision of a read or a compaction was already compacted. Nothing has changed.
+    /// Code 8: the revision of a read or a compaction was already compacted. The store has not
+    /// changed.
     Compacted {
         /// The oldest revision that can be read.
         oldest: u64,
     },
-    /// Code 9: the revision of a read or a compaction does not exist yet. Nothing has changed.
+    /// Code 9: the revision of a read or a compaction does not exist yet. The store has not
+    /// changed.
     FutureRevision {
         /// The newest revision.
         newest: u64,
     },
-    /// Code 10: the session does not exist. It was never opened, was closed, or was removed because there were too
-    /// many sessions. This entry was not applied, but an earlier copy of the request may have been.
+    /// Code 10: the session does not exist. The session was never opened, or was closed, or the
+    /// store has removed it. The store removes idle sessions, and sessions that exceed the maximum
+    /// number. The store has not applied this entry, but may have applied an earlier copy of the
+    /// request.
     SessionUnknown {
         /// The id of the session.
         session: u64,
     },
-    /// Code 11: the client no longer waits for this request, so this is a late copy. It was not applied.
+    /// Code 11: the request is a late copy, because the client no longer waits for its reply. The
+    /// store has not applied the late copy.
     SequenceStale {
         /// The lowest unacknowledged sequence number of the session.
         lowest: u64,
     },
-    /// Code 12: the entry is not a valid command. It was not applied. The version that proposed it has a bug.
+    /// Code 12: the entry is not a valid command, so the store has not applied it. The program that
+    /// proposed the entry has a bug.
     Malformed,
     /// Code 13: a lease was created.
     LeaseGranted {
         /// The id of the lease.
         lease: u64,
     },
-    /// Code 14: a lease with this id exists already. Nothing has changed.
+    /// Code 14: a lease with this id exists already. The store has not changed.
     LeaseExists {
         /// The id of the lease.
         lease: u64,
     },
+    /// Code 15: the transaction would copy more than [`MAX_COPIED_BYTES`](super::MAX_COPIED_BYTES)
+    /// of existing values. The store has not changed.
+    CopiesTooMuch {
+        /// The number of bytes that the transaction would copy.
+        bytes: u64,
+        /// The maximum number of copied bytes.
+        most: u64,
+    },
+    /// Code 16: the user may not run the command, or the users and roles cannot be changed in this
+    /// way. The store has not changed.
+    Access(AccessError),
 }
 
 impl Outcome {
-    /// The length of an encoded outcome.
+    /// The length of an encoded outcome, in bytes.
     pub const BYTES: usize = 17;
 
     /// Encodes the outcome.
@@ -111,6 +133,8 @@ impl Outcome {
             Self::Malformed => (12, 0, 0),
             Self::LeaseGranted { lease } => (13, lease, 0),
             Self::LeaseExists { lease } => (14, lease, 0),
+            Self::CopiesTooMuch { bytes, most } => (15, bytes, most),
+            Self::Access(error) => (16, error as u64, 0),
         };
         let mut bytes = [0; Self::BYTES];
         bytes[0] = code;
@@ -119,7 +143,8 @@ impl Outcome {
         bytes
     }
 
-    /// Decodes an outcome. Returns `None` if the bytes are incomplete or contain an unknown outcome.
+    /// Decodes an outcome. Returns `None` if the bytes are incomplete or contain an unknown
+    /// outcome.
     pub fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let (code, first, second) = (reader.u8()?, reader.u64()?, reader.u64()?);
         Some(match (code, first, second) {
@@ -140,6 +165,8 @@ impl Outcome {
             (12, 0, 0) => Self::Malformed,
             (13, lease, 0) => Self::LeaseGranted { lease },
             (14, lease, 0) => Self::LeaseExists { lease },
+            (15, bytes, most) => Self::CopiesTooMuch { bytes, most },
+            (16, error, 0) => Self::Access(*AccessError::ALL.get(usize::try_from(error).ok()?)?),
             _ => return None,
         })
     }

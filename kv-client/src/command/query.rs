@@ -8,7 +8,8 @@ use super::{CommandError, Field, KeyMeta, MAX_KEY_BYTES};
 /// The maximum number of keys in one page of a range.
 pub const MAX_PAGE_KEYS: u32 = 10_000;
 
-/// The maximum length of a page's tail in bytes. A page contains at least one record, even if that is longer.
+/// The maximum length of a page's tail in bytes. A page contains at least one record, even if that
+/// record is longer.
 pub const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// The keys to read.
@@ -19,7 +20,7 @@ pub enum Query {
         /// The key.
         #[serde(with = "serde_bytes")]
         key: Vec<u8>,
-        /// Reads the state at this revision. The value 0 means the newest one.
+        /// The query reads the state at this revision. The value 0 means the newest revision.
         revision: u64,
     },
     /// Reads one page of a range.
@@ -28,33 +29,38 @@ pub enum Query {
 
 /// Reads a page of the keys from `start` to `end`.
 ///
-/// The size of a page is limited by `limit` and [`MAX_PAGE_BYTES`]. [`Answer::Page`](crate::protocol::Answer::Page) shows
-/// whether more keys follow. To read the next page, repeat the query with `after` set to the last key of this one,
-/// and `revision` set to the revision of the first reply. All pages then show the same state.
+/// The size of a page is limited by `limit` and [`MAX_PAGE_BYTES`].
+/// [`Answer::Page`](crate::protocol::Answer::Page) shows whether more keys follow. To read the next
+/// page, set `after` to the last key of the current page and repeat the query. Also set `revision`
+/// to the revision of the first reply, so that all pages show the same state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeQuery {
-    /// The first key. If it is empty, the range starts with the first key of the store.
+    /// The first key of the range. An empty `start` means the first key of the store.
     #[serde(with = "serde_bytes")]
     pub start: Vec<u8>,
-    /// The end of the range (exclusive). If it is empty, the range includes the last key of the store.
+    /// The end of the range (exclusive). With an empty `end`, the range includes the last key of
+    /// the store.
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
-    /// The page starts after this key. If it is empty, the page starts at `start`. Only pages in the default order
-    /// can continue like this.
+    /// The page starts after this key, in the requested order. With an empty `after`, the page
+    /// starts with the first key of the range.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
-    /// Reads the state at this revision. The value 0 means the newest one.
+    /// The query reads the state at this revision. The value 0 means the newest revision.
     pub revision: u64,
-    /// The maximum number of keys in the page. The value 0, and values above [`MAX_PAGE_KEYS`], mean that maximum.
+    /// The maximum number of keys in the page. The value 0, and values above [`MAX_PAGE_KEYS`],
+    /// mean [`MAX_PAGE_KEYS`].
     pub limit: u32,
-    /// The order of the keys. Any other order than the default one costs O(n log n) for all keys in the range.
+    /// The order of the keys. If `order` is not the default, the node must sort all `n` keys of the
+    /// range, which takes O(n log n).
     pub order: Order,
     /// Whether to return only the keys, with empty values.
     pub keys_only: bool,
-    /// Whether the reply contains the number of all keys from the start of the page to the end of the range. This
-    /// costs O(n) for these keys.
+    /// Whether the reply contains the number of all keys from the start of the page to the end of
+    /// the range. The time to count `n` keys is O(n). If `order` is not the default, the reply
+    /// contains the number of all keys in the range.
     pub total: bool,
-    /// Returns only keys whose revisions are within these bounds.
+    /// The reply contains only keys whose revisions are within these bounds.
     pub bounds: RevisionBounds,
 }
 
@@ -63,7 +69,7 @@ pub struct RangeQuery {
 pub struct Order {
     /// The property to sort by. Keys with equal properties are sorted by key.
     pub by: SortBy,
-    /// Whether the greatest comes first.
+    /// Whether the key with the greatest property comes first.
     pub descending: bool,
 }
 
@@ -83,7 +89,8 @@ pub enum SortBy {
     Value,
 }
 
-/// Bounds for the revisions of keys. All bounds are inclusive. The value 0 means that there is no bound.
+/// Bounds for the revisions of keys. All bounds are inclusive. The value 0 means that a revision
+/// has no bound on that side.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionBounds {
     /// The lowest `mod_revision`.
@@ -107,7 +114,7 @@ impl RevisionBounds {
 }
 
 impl Query {
-    /// The revision to read, or 0 for the newest one.
+    /// The revision to read, or 0 for the newest revision.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         match self {

@@ -1,6 +1,7 @@
 //! The results of a transaction.
 //!
-//! They contain no types, because the client knows the operations:
+//! The encoded results contain no types, because the client decodes them with the operations of its
+//! request:
 //!
 //! ```text
 //! results          one for each operation that ran, in order
@@ -20,7 +21,7 @@ use super::{KeyValue, KeyValues, MAX_RESULT_BYTES, Operation, Query, Transaction
 use crate::layout::Reader;
 use crate::store::{Page, Record};
 
-/// What a transaction has done.
+/// The result of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransactionResult {
     /// Whether all comparisons held, so that the operations in `then` ran.
@@ -143,19 +144,20 @@ fn read_many(reader: &mut Reader<'_>, bytes: &Bytes) -> Option<Vec<Record>> {
 pub struct ResultWriter(Vec<u8>);
 
 impl ResultWriter {
-    /// The encoded results.
+    /// Returns the encoded results.
     #[must_use]
     pub fn into_bytes(self) -> Vec<u8> {
         self.0
     }
 
-    /// Whether the results exceed [`MAX_RESULT_BYTES`], so that they will be dropped.
+    /// Whether the results are longer than [`MAX_RESULT_BYTES`]. The store drops such results.
     #[must_use]
     pub const fn is_too_long(&self) -> bool {
         self.0.len() > MAX_RESULT_BYTES
     }
 
-    /// Adds a number: the length of an appended value, the sum of an increment, or the number of deleted keys.
+    /// Adds a number: the length of an appended value, the sum of an increment, or the number of
+    /// deleted keys.
     pub fn number(&mut self, number: u64) {
         self.0.extend_from_slice(&number.to_le_bytes());
     }
@@ -170,25 +172,32 @@ impl ResultWriter {
         self.0.extend_from_slice(&nested.0);
     }
 
-    /// Adds one key, or that it does not exist.
+    /// Adds one key with its value. `None` means that the key does not exist.
     pub fn one(&mut self, found: Option<KeyValue<'_>>) {
+        if self.is_too_long() {
+            return;
+        }
         self.0.push(u8::from(found.is_some()));
         if let Some(found) = found {
             found.encode(&mut self.0);
         }
     }
 
-    /// Adds a list of keys, which `records` contains in encoded form.
+    /// Adds a list of keys with their values. `records` contains the encoded list.
     ///
     /// # Panics
     /// If the list has 4 GiB or more.
     pub fn many(&mut self, records: &[u8]) {
+        if self.is_too_long() {
+            return;
+        }
         let length = u32::try_from(records.len()).expect("a list is far below 4 GiB");
         self.0.extend_from_slice(&length.to_le_bytes());
         self.0.extend_from_slice(records);
     }
 
-    /// Adds the first part of a range: the number of its keys, and whether more keys follow the page.
+    /// Adds the first part of a range: the number of its keys, and whether more keys follow the
+    /// page.
     pub fn page(&mut self, total: u64, more: bool) {
         self.number(total);
         self.0.push(u8::from(more));

@@ -16,7 +16,7 @@ fn encoded(command: &Command<'_>) -> Vec<u8> {
     bytes
 }
 
-/// One command for each kind, operation and comparison.
+/// Commands with their encoded bytes, for each kind that a client can send.
 fn samples() -> Vec<(Command<'static>, String)> {
     let one = |operation| Command::Transaction(Transaction::of(operation));
     let range = Keys::Range(KeyRange { start: b"a", end: b"b" });
@@ -85,6 +85,7 @@ fn samples() -> Vec<(Command<'static>, String)> {
             with(&["0106", "0300000000000000", "e803000000000000"]),
         ),
         (Command::RevokeLease { lease: 3 }, with(&["0107", "0300000000000000"])),
+        (Command::SkipRevisions { to: 9 }, with(&["010c", "0900000000000000"])),
     ]
 }
 
@@ -93,6 +94,50 @@ fn the_format_of_commands_has_not_changed() {
     for (command, golden) in samples() {
         assert_eq!(hex(&encoded(&command)), golden, "{command:?}");
     }
+}
+
+/// The server refuses these commands if a client sends them.
+#[test]
+fn the_format_of_the_leaders_commands_has_not_changed() {
+    let (lease, granted) = (3, 4);
+    let deadline = Deadline { lease, granted, at: 5 };
+    for (command, golden) in [
+        (
+            Command::ExpireLeases { term: 2, leases: vec![(lease, granted)] },
+            concat!("0108", "0200000000000000", "0300000000000000", "0400000000000000"),
+        ),
+        (
+            Command::SetDeadlines { term: 2, deadlines: vec![deadline] },
+            concat!("0109", "0200000000000000", "0300000000000000", "0400000000000000", "0500000000000000"),
+        ),
+        (Command::EndSessions { idle_since: 6 }, concat!("010a", "0600000000000000")),
+    ] {
+        let bytes = encoded(&command);
+        assert_eq!(hex(&bytes), golden, "{command:?}");
+        assert_eq!(Command::parse(&bytes), Ok(command));
+        assert_eq!(Command::validate(&bytes), Err(CommandError::OnlyByLeader { kind: bytes[1] }));
+    }
+}
+
+#[test]
+fn the_format_of_changes_has_not_changed() {
+    let meta = KeyMeta { create_revision: 1, mod_revision: 2, version: 2, lease: 0 };
+    let new = KeyValue { meta, key: b"k", value: b"v" };
+    let previous = KeyValue { meta: KeyMeta { mod_revision: 1, version: 1, ..meta }, key: b"k", value: b"" };
+    let changes = [
+        ChangeRecord { new, previous: None },
+        ChangeRecord { new, previous: Some(previous) },
+        ChangeRecord::deletion(3, b"k"),
+    ];
+    let mut bytes = Vec::new();
+    changes.iter().for_each(|change| change.encode(&mut bytes));
+    let [one, two] = ["0100000000000000", "0200000000000000"];
+    let zeros = "0".repeat(16);
+    let new = [one, two, two, &zeros, "0100", "01000000", "6b", "76"].concat();
+    let previous = [one, one, one, &zeros, "0100", "00000000", "6b"].concat();
+    let deletion = [&zeros, "0300000000000000", &zeros, &zeros, "0100", "00000000", "6b"].concat();
+    assert_eq!(hex(&bytes), ["00", &new, "01", &new, &previous, "00", &deletion].concat());
+    assert_eq!(ChangeRecords::new(&bytes).collect::<Result<Vec<_>, _>>().unwrap(), changes);
 }
 
 #[test]
@@ -115,7 +160,7 @@ fn only_unknown_versions_kinds_and_tags_count_as_newer() {
         assert_eq!(Command::parse(bytes), Err(CommandError::Newer { field, found }));
     };
     newer(&[2, 1], Field::Version, 2);
-    newer(&[1, 9], Field::Kind, 9);
+    newer(&[1, 13], Field::Kind, 13);
     newer(&[1, 1, 7], Field::Operation, 7);
     newer(&[1, 1, 1, 16], Field::Flags, 16);
     newer(&[1, 1, 2, 2], Field::Flags, 2);
@@ -137,10 +182,9 @@ fn encoding_and_validation_check_limits_but_parsing_does_not() {
     let cases = [
         (put(b"", b""), Field::Key, 0, 1, 4096),
         (put(&long_key, b""), Field::Key, 4097, 1, 4096),
-        (put(b"k", &long_value), Field::Value, 1_048_577, 0, 1_048_576),
-        (expecting(&long_value), Field::Expected, 1_048_577, 0, 1_048_576),
-        (Transaction::default(), Field::Operations, 0, 1, 1024),
-        (many(1025), Field::Operations, 1025, 1, 1024),
+        (put(b"k", &long_value), Field::Value, 1_572_865, 0, 1_572_864),
+        (expecting(&long_value), Field::Expected, 1_572_865, 0, 1_572_864),
+        (many(1025), Field::Operations, 1025, 0, 1024),
         (deep(9), Field::Depth, 9, 1, 8),
     ];
     for (transaction, field, found, least, most) in cases {
@@ -192,6 +236,21 @@ fn a_transaction_changes_each_key_at_most_once() {
     assert!(check(vec![Operation::Transaction(either)]).is_ok());
 }
 
+/// Without a limit for results, a short transaction could make every node allocate gigabytes of
+/// memory.
+#[test]
+fn results_that_are_too_long_are_not_collected() {
+    let meta = KeyMeta { create_revision: 1, mod_revision: 1, version: 1, lease: 0 };
+    let value = vec![0; MAX_VALUE_BYTES];
+    let mut results = ResultWriter::default();
+    for _ in 0..100 {
+        results.one(Some(KeyValue { meta, key: b"k", value: &value }));
+        results.many(&value);
+    }
+    assert!(results.is_too_long());
+    assert!(results.into_bytes().len() <= MAX_RESULT_BYTES + 2 * MAX_VALUE_BYTES);
+}
+
 /// Applies transactions to the simple store, and decodes their results.
 #[test]
 fn results_are_decoded_with_the_operations_that_ran() {
@@ -241,13 +300,19 @@ fn results_are_decoded_with_the_operations_that_ran() {
 #[test]
 fn the_format_of_the_envelope_has_not_changed() {
     let tag = Some(SessionTag { session: 5, sequence: 9, lowest_unacknowledged: 8 });
-    let envelope = Envelope { tag, cluster_time_micros: 1_000_000 };
-    let golden =
-        concat!("0100", "0500000000000000", "0900000000000000", "0800000000000000", "40420f0000000000");
+    let envelope = Envelope { tag, user: UserId(7), cluster_time_micros: 1_000_000 };
+    let golden = concat!(
+        "0100",
+        "0500000000000000",
+        "0900000000000000",
+        "0100",
+        "0700000000000000",
+        "40420f0000000000"
+    );
     assert_eq!(hex(&envelope.to_bytes()), golden);
     let entry = [&envelope.to_bytes()[..], b"command"].concat();
     assert_eq!(Envelope::split(&entry), Ok((envelope, &b"command"[..])));
-    let bare = Envelope { tag: None, cluster_time_micros: 3 };
+    let bare = Envelope { cluster_time_micros: 3, ..Envelope::default() };
     assert_eq!(Envelope::split(&bare.to_bytes()), Ok((bare, &b""[..])));
 }
 
@@ -299,6 +364,8 @@ fn the_format_of_outcomes_has_not_changed() {
         Outcome::Malformed,
         Outcome::LeaseGranted { lease: 12 },
         Outcome::LeaseExists { lease: 13 },
+        Outcome::CopiesTooMuch { bytes: 7, most: 8 },
+        Outcome::Access(AccessError::Denied),
     ];
     for (code, outcome) in (0..).zip(outcomes) {
         let bytes = outcome.to_bytes();
@@ -308,7 +375,7 @@ fn the_format_of_outcomes_has_not_changed() {
     }
     assert_eq!(hex(&outcomes[1].to_bytes()), concat!("01", "0100000000000000", "0000000000000000"));
     assert_eq!(hex(&outcomes[6].to_bytes()), concat!("06", "0700000000000000", "0800000000000000"));
-    for unknown in [[15; 1].as_slice(), &[0, 1], &[1, 2]] {
+    for unknown in [[17; 1].as_slice(), &[16, 14], &[0, 1], &[1, 2]] {
         let mut bytes = [0; Outcome::BYTES];
         bytes[..unknown.len()].copy_from_slice(unknown);
         assert_eq!(Outcome::read(&mut Reader::new(&bytes)), None);
@@ -317,7 +384,7 @@ fn the_format_of_outcomes_has_not_changed() {
 
 proptest! {
     #[test]
-    fn random_bytes_never_make_the_parser_panic(bytes: Vec<u8>, kind in 0u8..10) {
+    fn random_bytes_never_make_the_parser_panic(bytes: Vec<u8>, kind in 0u8..=12) {
         let with_head = [&[1, kind][..], &bytes].concat();
         for bytes in [&bytes, &with_head] {
             if let Ok(command) = Command::validate(bytes) {

@@ -1,27 +1,29 @@
-//! Transactions: comparisons, and the operations that depend on them.
+//! Transactions, which consist of comparisons and of operations that depend on the comparisons.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use super::{CommandError, KeyMeta, KeyRange, Keys, Query, RangeQuery};
 
-/// A list of comparisons and two lists of operations. If all comparisons hold, the store runs the operations in
-/// `then`, otherwise those in `or_else`.
+/// A list of comparisons and two lists of operations. If all comparisons hold, the store runs the
+/// operations in `then`. Otherwise, the store runs the operations in `or_else`.
 ///
-/// A transaction is applied wholly or not at all, and increases the revision by at most 1. If one operation fails,
-/// none is applied. Comparisons refer to the state before the transaction, also those of nested transactions. Reads
-/// see the changes of the operations before them.
+/// A transaction is atomic, and increases the revision by at most 1. If one operation fails, the
+/// store applies no operation of the transaction. All comparisons refer to the state before the
+/// transaction, even the comparisons of nested transactions. A read sees the changes of earlier
+/// operations in the same transaction.
 ///
-/// Invariant (one change a key): the operations that run together change each key at most once. A delete followed
-/// by a put of the same key is invalid too. [`Command::parse`](super::Command::parse) refuses other transactions, so
-/// no operation can make another one fail.
+/// Invariant (one change a key): the operations that run together change each key at most once. A
+/// delete followed by a put of the same key is invalid too.
+/// [`Command::parse`](super::Command::parse) refuses transactions that change a key twice, so no
+/// operation can make another operation fail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction<'a> {
-    /// The comparisons. Without any, `then` runs.
+    /// The comparisons. If the list is empty, the operations in `then` run.
     pub compare: Vec<Comparison<'a>>,
     /// The operations to run if all comparisons hold.
     pub then: Vec<Operation<'a>>,
-    /// The operations to run otherwise.
+    /// The operations to run if a comparison does not hold.
     pub or_else: Vec<Operation<'a>>,
 }
 
@@ -32,15 +34,15 @@ pub enum Operation<'a> {
     Put(Put<'a>),
     /// Deletes keys.
     Delete(Delete<'a>),
-    /// Appends bytes to a value. A missing key counts as empty. The key keeps its lease.
+    /// Appends bytes to a value. A missing key counts as an empty value. The key keeps its lease.
     Append {
         /// The key.
         key: &'a [u8],
         /// The bytes to append.
         value: &'a [u8],
     },
-    /// Adds a number to a value, which must be the decimal text of an `i64`. A missing key counts as 0. The key
-    /// keeps its lease.
+    /// Adds a number to a value, which must be the decimal text of an `i64`. A missing key counts
+    /// as 0. The key keeps its lease.
     Increment {
         /// The key.
         key: &'a [u8],
@@ -58,10 +60,10 @@ pub enum Operation<'a> {
 pub struct Put<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// The new value, or `None` to keep the current one. In that case the key must exist.
+    /// The new value, or `None` to keep the current value. To keep its value, the key must exist.
     pub value: Option<&'a [u8]>,
-    /// The lease that the key belongs to, 0 for no lease, or `None` to keep the current one. In that case the key
-    /// must exist.
+    /// The id of the new lease, 0 for no lease, or `None` to keep the current lease. To keep its
+    /// lease, the key must exist.
     pub lease: Option<u64>,
     /// Whether the result contains the previous value.
     pub previous: bool,
@@ -70,7 +72,7 @@ pub struct Put<'a> {
 /// Deletes keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delete<'a> {
-    /// The keys to delete. They do not have to exist.
+    /// The keys to delete. The store ignores keys that do not exist.
     pub keys: Keys<'a>,
     /// Whether the result contains the previous values.
     pub previous: bool,
@@ -78,8 +80,8 @@ pub struct Delete<'a> {
 
 /// Compares a property of keys with a constant.
 ///
-/// For a range, the comparison must hold for each key in it. If there is no such key, the store compares the numbers
-/// 0. A comparison with a value then never holds.
+/// For a range, the comparison must hold for each key in the range. If no key exists, all numbers
+/// count as 0, and a comparison with a value never holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Comparison<'a> {
     /// The keys.
@@ -106,20 +108,20 @@ pub enum Relation {
 /// The property of a key that a comparison uses, with the constant on the other side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
-    /// [`KeyMeta::version`]. It is 0 if the key does not exist.
+    /// The [`KeyMeta::version`] of the key, or 0 if the key does not exist.
     Version(u64),
-    /// [`KeyMeta::create_revision`]. It is 0 if the key does not exist.
+    /// The [`KeyMeta::create_revision`] of the key, or 0 if the key does not exist.
     CreateRevision(u64),
-    /// [`KeyMeta::mod_revision`]. It is 0 if the key does not exist.
+    /// The [`KeyMeta::mod_revision`] of the key, or 0 if the key does not exist.
     ModRevision(u64),
-    /// [`KeyMeta::lease`].
+    /// The [`KeyMeta::lease`] of the key, or 0 if the key does not exist.
     Lease(u64),
-    /// The value.
+    /// The value of the key.
     Value(&'a [u8]),
 }
 
 impl<'a> Transaction<'a> {
-    /// A transaction that always runs one operation.
+    /// Creates a transaction that always runs one operation.
     #[must_use]
     pub fn of(operation: Operation<'a>) -> Self {
         Self { then: vec![operation], ..Self::default() }
@@ -146,19 +148,20 @@ impl<'a> Transaction<'a> {
         self
     }
 
-    /// The operations that run after comparisons with this result.
+    /// Returns the operations that run: `then` if all comparisons hold, otherwise `or_else`.
     #[must_use]
     pub fn branch(&self, succeeded: bool) -> &[Operation<'a>] {
         if succeeded { &self.then } else { &self.or_else }
     }
 
-    /// Whether no operation can change the store. Such a transaction needs no log entry.
+    /// Whether no operation can change the store. A read-only transaction needs no log entry.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         !self.any(|operation| !matches!(operation, Operation::Read(_)))
     }
 
-    /// The ranges that the transaction may delete, compare or read, also in nested ones.
+    /// Returns the ranges that the transaction and its nested transactions may delete, compare or
+    /// read.
     pub fn ranges(&self) -> Vec<KeyRange<'_>> {
         let compared = self.compare.iter().filter_map(|comparison| match comparison.keys {
             Keys::Range(range) => Some(range),
@@ -178,7 +181,19 @@ impl<'a> Transaction<'a> {
         ranges
     }
 
-    /// Whether an operation of this kind is part of the transaction, also in nested ones.
+    /// The leases to which the transaction or a nested one can attach keys.
+    #[must_use]
+    pub fn leases(&self) -> BTreeSet<u64> {
+        let operations = self.then.iter().chain(&self.or_else);
+        let leases = operations.flat_map(|operation| match operation {
+            Operation::Put(Put { lease: Some(lease), .. }) => BTreeSet::from([*lease]),
+            Operation::Transaction(nested) => nested.leases(),
+            _ => BTreeSet::new(),
+        });
+        leases.collect()
+    }
+
+    /// Whether `wanted` is true for an operation of the transaction or of a nested one.
     pub(super) fn any(&self, wanted: fn(&Operation<'_>) -> bool) -> bool {
         self.then.iter().chain(&self.or_else).any(|operation| match operation {
             Operation::Transaction(nested) => nested.any(wanted),
@@ -188,8 +203,12 @@ impl<'a> Transaction<'a> {
 
     /// Checks the invariant (one change a key).
     pub(super) fn check_changes(&self) -> Result<(), CommandError> {
-        Changes::of(&self.then)?;
-        Changes::of(&self.or_else)?;
+        for operations in [&self.then, &self.or_else] {
+            // A single operation changes each key at most once, so it needs no check.
+            if operations.len() > 1 || matches!(operations[..], [Operation::Transaction(_)]) {
+                Changes::of(operations)?;
+            }
+        }
         Ok(())
     }
 }
@@ -215,19 +234,20 @@ impl<'a> Operation<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Holds if `key` has this property.
+    /// Creates a comparison that holds if `key` has this property.
     #[must_use]
     pub const fn equal(key: &'a [u8], target: Target<'a>) -> Self {
         Self { keys: Keys::One(key), relation: Relation::Equal, target }
     }
 
-    /// Holds if `key` does not exist.
+    /// Creates a comparison that holds if `key` does not exist.
     #[must_use]
     pub const fn absent(key: &'a [u8]) -> Self {
         Self::equal(key, Target::Version(0))
     }
 
-    /// Whether the comparison holds for a key with this metadata and value, or for a range without keys.
+    /// Whether the comparison holds for a key with this metadata and value. `None` means that the
+    /// key does not exist, or that the range contains no keys.
     #[must_use]
     pub fn holds(&self, found: Option<(KeyMeta, &[u8])>) -> bool {
         let number = |of: fn(KeyMeta) -> u64| found.map_or(0, |(meta, _)| of(meta));
@@ -250,7 +270,7 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// The keys that some operations change.
+/// The keys that a list of operations changes.
 #[derive(Default)]
 struct Changes<'a> {
     written: BTreeSet<&'a [u8]>,
@@ -270,7 +290,7 @@ impl<'a> Changes<'a> {
                 Operation::Delete(delete) => own.deleted.push(delete.keys),
                 Operation::Read(_) => continue,
                 Operation::Transaction(nested) => {
-                    // Only one of the two lists runs, so both may change the same key.
+                    // Only one of the two lists runs, so both lists may change the same key.
                     own = Self::of(&nested.then)?;
                     own.add(Self::of(&nested.or_else)?);
                 }
@@ -288,8 +308,8 @@ impl<'a> Changes<'a> {
         self.deleted.extend(other.deleted);
     }
 
-    /// A key that these changes and some more both write, or that one writes and the other deletes. Costs little if there are
-    /// few more.
+    /// Returns a key that both `self` and `more` write, or that one side writes and the other side
+    /// deletes. The cost depends mainly on the size of `more`.
     fn conflict(&self, more: &Self) -> Option<&'a [u8]> {
         let is_changed =
             |key: &&[u8]| self.written.contains(key) || self.deleted.iter().any(|keys| keys.contains(key));

@@ -1,34 +1,35 @@
-//! The driver: the task that owns a stream.
+//! The driver, which is the task that owns the stream of a connection.
 
 use std::collections::{HashMap, VecDeque};
-use std::io;
 use std::mem;
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use raft_net::frame::{Frame, FrameDecoder, WriteBuffer};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
+use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{Answered, Call, FRAME_LIMITS, Failed, SLOTS, Ticket};
-use crate::connector::BoxStream;
 use crate::error::Problem;
 use crate::protocol::{Reply, Request, SIGN_OF_LIFE, decode_head};
+use raft_net::connector::{BoxStream, write_some};
 
-/// The size of one read. One read can contain many small replies.
+/// The size of the buffer for one read, in bytes. One read can return many small replies.
 const READ_BYTES: usize = 64 * 1024;
 
-/// The driver encodes requests up to about this many unsent bytes. Other requests wait.
+/// The number of unsent bytes at which the driver stops encoding requests. Further requests wait
+/// until the driver has sent some bytes.
 const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 
-/// The driver closes the connection if the node owes a reply and sends nothing for this long, in addition to the time
-/// that a request and its reply spend on the way.
+/// The maximum silence of a node while a reply is missing. After this time plus one round trip, the
+/// driver treats the node as failed. A working node sends a frame at least every [`SIGN_OF_LIFE`].
 const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
-/// The node gets a time limit that is shorter than the caller's by at most this much. Its answer can then arrive
-/// before the caller stops waiting.
+/// The maximum difference between the time limit of the caller and the time limit that the node
+/// gets. The node gets a shorter limit, so that its answer can arrive before the caller stops
+/// waiting.
 const MOST_MARGIN: Duration = Duration::from_millis(100);
 
 /// The bytes that were read and not decoded yet.
@@ -38,7 +39,7 @@ pub(super) struct Incoming {
 }
 
 impl Incoming {
-    /// The next complete frame.
+    /// Returns the next complete frame, or `None` if more bytes are needed.
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, Problem> {
         self.decoder.decode(&mut self.buffer).map_err(Problem::Frame)
     }
@@ -67,13 +68,16 @@ pub(super) struct Driver {
     /// Requests that were sent, by their id.
     sent: HashMap<u64, Ticket>,
     next_id: u64,
-    /// How long a node that owes a reply may send nothing.
+    /// The maximum time without any bytes from the node while a reply is missing.
     patience: Duration,
-    /// The time at which a silent node counts as failed. It is set while the node owes a reply.
+    /// The time until which the node must send something, while a reply is missing. `None` while no
+    /// reply is missing.
     silent_until: Option<Instant>,
-    /// Whether that time has passed. The driver then reads once more before it closes the connection.
+    /// Whether `silent_until` has passed once. The driver then waits a little longer before it
+    /// closes the connection.
     is_doubted: bool,
-    /// Expires at the first time limit of a request. It runs while `armed` is set.
+    /// Expires at the earliest time limit of a request, or at `silent_until` if that is earlier.
+    /// The timer runs while `armed` is set.
     timer: Pin<Box<Sleep>>,
     armed: bool,
 }
@@ -108,11 +112,12 @@ impl Driver {
 
     pub(super) async fn run(mut self) {
         if let Err(problem) = self.serve().await {
-            self.fail_all(&problem);
+            self.fail_all(&problem).await;
         }
     }
 
-    /// Handles expired time limits first. Takes all new requests before it writes, so that they share one write.
+    /// Serves the connection until it fails. The driver handles expired time limits first. The
+    /// driver takes all new requests before it writes, so that these requests share one write.
     async fn serve(&mut self) -> Result<(), Problem> {
         let mut handed_over = Vec::new();
         loop {
@@ -163,15 +168,15 @@ impl Driver {
         }
     }
 
-    fn encode(&mut self, Call { body, tail, ticket }: Call) {
-        let now = Instant::now();
-        let request = Request { id: self.next_id, deadline_ms: told(ticket.limit.ends_at - now), body };
+    fn encode(&mut self, Call { user, body, tail, ticket }: Call) {
+        let (id, now) = (self.next_id, Instant::now());
+        let request = Request { id, deadline_ms: told(ticket.limit.ends_at - now), user, body };
         self.head.clear();
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("plain data written to memory cannot fail");
-        self.out
-            .push(&self.head, [&tail])
-            .expect("keys and commands are checked against limits below a frame's");
+        if let Err(too_long) = self.out.push(&self.head, [&tail]) {
+            return ticket.end(Err(Failed { sent: false, problem: Problem::TooLong(too_long) }));
+        }
         self.unflushed = true;
         self.sent.insert(self.next_id, ticket);
         self.next_id += 1;
@@ -180,7 +185,7 @@ impl Driver {
         }
     }
 
-    /// Expects a sign of life from the node, because it owes a reply.
+    /// Sets the time until which the node must send something, because a reply is missing.
     fn expect_sign(&mut self, now: Instant) {
         let until = now + self.patience;
         self.silent_until = Some(until);
@@ -191,7 +196,7 @@ impl Driver {
         (self.silent_until, self.is_doubted) = (None, false);
         while let Some(Frame { head, tail }) = self.incoming.next_frame()? {
             if head.is_empty() {
-                continue; // This is a sign of life.
+                continue; // The node sends an empty frame if no reply is ready.
             }
             let reply: Reply = decode_head(&head).map_err(Problem::Head)?;
             match self.sent.remove(&reply.id) {
@@ -206,7 +211,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Ends the requests that have reached their time limit. Returns an error if the node sends no signs of life.
+    /// Ends the requests that have reached their time limit. Returns an error if the node has sent
+    /// nothing for too long.
     fn expire(&mut self) -> Result<(), Problem> {
         let now = Instant::now();
         for call in mem::take(&mut self.waiting) {
@@ -229,9 +235,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Checks whether the node still sends signs of life. A slow node that works does this during a long write. A
-    /// node that hangs or is partitioned does not, even if its host still acknowledges bytes. This check also
-    /// continues after the caller has stopped waiting.
+    /// Checks that the node still sends something. A slow node sends empty frames while it works on
+    /// a request. A node that hangs or is partitioned sends nothing, even if its kernel still
+    /// acknowledges bytes. The check continues after the callers have stopped waiting.
     fn check_for_life(&mut self, now: Instant) -> Result<(), Problem> {
         if self.silent_until.is_none_or(|until| now < until) {
             return Ok(());
@@ -239,16 +245,17 @@ impl Driver {
         if mem::replace(&mut self.is_doubted, true) {
             return Err(Problem::Silent(self.patience));
         }
-        // This process may have been paused itself.
+        // The operating system may have paused this process, so the node gets a little more time.
         self.silent_until = Some(now + SIGN_OF_LIFE);
         Ok(())
     }
 
-    fn fail_all(&mut self, problem: &Problem) {
-        // No further requests can be added from now on.
+    async fn fail_all(&mut self, problem: &Problem) {
+        // The closed queue accepts no further requests. A caller may still be adding one, which
+        // `try_recv` would miss.
         self.queue.close();
         let mut queued = mem::take(&mut self.waiting);
-        while let Ok(call) = self.queue.try_recv() {
+        while let Some(call) = self.queue.recv().await {
             queued.push_back(call);
         }
         for call in queued {
@@ -267,24 +274,13 @@ impl Ticket {
     }
 
     fn end(self, end: Result<Answered, Failed>) {
-        // The send fails if the caller has stopped waiting. Then the result is not needed.
+        // The send fails if the caller has stopped waiting and does not need the result.
         drop(self.end.send(end));
     }
 }
 
-/// Writes some bytes to the stream. Returns whether more remain. The call can be cancelled safely.
-async fn write_some(writer: &mut WriteHalf<BoxStream>, out: &mut WriteBuffer) -> io::Result<bool> {
-    if !out.has_remaining() {
-        writer.flush().await?;
-        return Ok(false);
-    }
-    match writer.write_buf(out).await? {
-        0 => Err(io::ErrorKind::WriteZero.into()),
-        _ => Ok(true),
-    }
-}
-
-/// The time limit that the node gets, in milliseconds. It is never 0, because 0 means no limit.
+/// Returns the time limit that the node gets, in milliseconds. The result is never 0, because 0
+/// means the default limit of the node.
 fn told(left: Duration) -> u32 {
     let told = left - (left / 10).min(MOST_MARGIN);
     u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1)

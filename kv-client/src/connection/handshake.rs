@@ -7,9 +7,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::FRAME_LIMITS;
 use super::driver::Incoming;
-use crate::connector::BoxStream;
 use crate::error::Problem;
 use crate::protocol::{ClientHello, PREAMBLE, ServerHello, Welcome, decode_head, encode_head};
+use raft_net::connector::BoxStream;
 
 /// Sends the client's hello. Returns the node's hello and the bytes that were read after it.
 pub(super) async fn greet(
@@ -24,6 +24,10 @@ pub(super) async fn greet(
 
     let mut preamble = [0; PREAMBLE_BYTES];
     stream.read_exact(&mut preamble).await.map_err(Problem::ended)?;
+    // The alert with which a TLS server answers a client without TLS. `[RFC 8446 §5.1]`
+    if let [0x15, 0x03, ..] = preamble {
+        return Err(Problem::NeedsTls);
+    }
     Preamble::Client.check(preamble).map_err(Problem::Preamble)?;
     let mut incoming = Incoming { decoder: FrameDecoder::new(FRAME_LIMITS), buffer: BytesMut::new() };
     loop {

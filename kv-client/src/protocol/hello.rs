@@ -1,8 +1,10 @@
-//! The first message of each side.
+//! The messages of the handshake, which the client and the node exchange first on a connection.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+use crate::command::Secret;
 
 /// The protocol versions that a program supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +19,8 @@ impl ProtocolRange {
     /// The versions that this program supports.
     pub const OURS: Self = Self { oldest: 1, newest: 1 };
 
-    /// The newest version that both sides support.
+    /// Returns the newest version that both ranges contain, or `None` if they have no common
+    /// version.
     #[must_use]
     pub fn common(self, other: Self) -> Option<u16> {
         let newest = self.newest.min(other.newest);
@@ -34,14 +37,18 @@ impl fmt::Display for ProtocolRange {
     }
 }
 
-/// A secret that identifies the client. It never appears in debug output.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token(pub String);
-
-impl fmt::Debug for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(…)")
-    }
+/// Identifies the user of a client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Credentials {
+    /// The name and the password of a user.
+    Password {
+        /// The name.
+        user: String,
+        /// The password.
+        password: Secret,
+    },
+    /// A token, which a node has issued for a user, or for itself.
+    Token(Secret),
 }
 
 /// The client's part of the handshake.
@@ -50,8 +57,9 @@ pub struct ClientHello {
     /// The protocol versions that the client supports.
     pub protocol: ProtocolRange,
     /// The credentials of the client, if the cluster requires them.
-    pub credentials: Option<Token>,
-    /// Whether a follower forwards the client's writes to the leader. Otherwise it refuses them and names the leader.
+    pub credentials: Option<Credentials>,
+    /// Whether a follower forwards the client's writes to the leader. If this field is false, a
+    /// follower refuses writes and returns the address of the leader.
     pub forward: bool,
 }
 
@@ -69,7 +77,7 @@ pub enum ServerHello {
 pub struct Welcome {
     /// The protocol version for this connection.
     pub protocol: u16,
-    /// The cluster of the node, or `None` if it belongs to no cluster yet.
+    /// The id of the node's cluster, or `None` if the node belongs to no cluster yet.
     pub cluster_id: Option<u128>,
     /// The id of the node, shown as 16 hex digits.
     pub node_id: u64,
@@ -77,7 +85,7 @@ pub struct Welcome {
     pub name: String,
 }
 
-/// Why a node refuses a connection.
+/// The reason why a node refuses a connection.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum HelloRefusal {
@@ -91,11 +99,13 @@ pub enum HelloRefusal {
         /// The versions that the node supports.
         node: ProtocolRange,
     },
-    /// The credentials are missing or wrong.
-    #[error("node {name} does not accept these credentials")]
+    /// The certificate or the credentials of the client are missing or wrong.
+    #[error("node {name} does not accept the client: {reason}")]
     Credentials {
         /// The name of the node.
         name: String,
+        /// Why the node refuses the client.
+        reason: String,
     },
     /// The node has reached its maximum number of connections.
     #[error("node {name} already serves {most} connections, its maximum: try another node")]
@@ -104,5 +114,13 @@ pub enum HelloRefusal {
         name: String,
         /// The maximum number of connections.
         most: u32,
+    },
+    /// The node cannot check the credentials now, because it reaches no majority of the voters.
+    #[error("node {name} cannot check the password now: {reason}")]
+    NotReady {
+        /// The name of the node.
+        name: String,
+        /// Why the node cannot check the credentials.
+        reason: String,
     },
 }

@@ -1,16 +1,24 @@
-//! The messages for changes of the members and of the leader, and the reasons to refuse them.
+//! The messages for changes of the members and of the leader, and the reasons to refuse such
+//! changes.
 
 use serde::{Deserialize, Serialize};
 
 /// One change in a [`Body::ChangeMembers`](super::Body::ChangeMembers).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
-    /// Adds a member, or changes the name, the addresses and the role of an existing one.
+    /// Adds a member, or changes the name, the addresses and the role of an existing member.
     Put(WishedMember),
     /// Removes a member.
     Remove {
         /// The id of the member.
         id: u64,
+    },
+    /// Records the newest cluster version that a member supports.
+    Upgrade {
+        /// The id of the member.
+        id: u64,
+        /// The newest cluster version that the member supports.
+        newest_version: u32,
     },
 }
 
@@ -19,11 +27,11 @@ pub enum MemberChange {
 pub struct WishedMember {
     /// The id of the member.
     pub id: u64,
-    /// The name of the member. No other member may have it.
+    /// The name of the member, which must be unique in the cluster.
     pub name: String,
-    /// The address (`host:port`) for other members.
+    /// The address (`host:port`) for connections from other members.
     pub peer_address: String,
-    /// The address (`host:port`) for clients.
+    /// The address (`host:port`) for connections from clients.
     pub client_address: String,
     /// The newest cluster version that the member supports.
     pub newest_version: u32,
@@ -42,7 +50,7 @@ pub enum WishedRole {
     Promotable,
 }
 
-/// Why the members were not changed.
+/// The reason why the leader has not changed the members.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ChangeRefusal {
@@ -82,7 +90,7 @@ pub enum ChangeRefusal {
     /// The change would remove the last voter.
     #[error("no voter would be left")]
     NoVoter,
-    /// Another member has the same name, or a text is empty or too long.
+    /// Another member has the same name, or a name or an address is empty or too long.
     #[error("another member has that name, or a name or address is empty or longer than 65535 bytes")]
     BadText,
     /// The new member does not support the cluster version.
@@ -97,8 +105,8 @@ pub enum ChangeRefusal {
         /// The version of the cluster.
         needed: u32,
     },
-    /// Too few of the new voters can be reached. The change and all writes would wait until enough of them answer.
-    /// A forced change skips this check.
+    /// Too few of the new voters can be reached. The change and all writes would wait until enough
+    /// voters answer. A forced change skips this check.
     #[error(
         "after the change, {needed} of the {voters} voters must answer, but only {reachable} do (no answer from {}): the \
          change and all writes would wait until enough voters answer",
@@ -107,11 +115,12 @@ pub enum ChangeRefusal {
     QuorumAtRisk {
         /// The number of voters after the change.
         voters: u32,
-        /// The number of voters that a majority needs.
+        /// The number of voters that form a majority.
         needed: u32,
-        /// The number of voters that have answered within an election timeout, including the leader.
+        /// The number of voters that have answered within an election timeout, including the
+        /// leader.
         reachable: u32,
-        /// The names of the other voters.
+        /// The names of the voters that have not answered within an election timeout.
         silent: Vec<String>,
     },
     /// The cluster would have too many members.
@@ -122,17 +131,17 @@ pub enum ChangeRefusal {
         /// The maximum number of members.
         limit: u64,
     },
-    /// The names and addresses of all members are too long together.
+    /// The names and addresses of all members exceed their maximum total length.
     #[error("the members' names and addresses take {found} bytes (expected at most {limit}): shorten them")]
     TooLarge {
-        /// The length of the list in bytes.
+        /// The total length of the names and addresses, in bytes.
         found: u64,
-        /// The maximum length in bytes.
+        /// The maximum total length, in bytes.
         limit: u64,
     },
 }
 
-/// Why leadership was not transferred.
+/// The reason why the leader has not transferred leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MoveRefusal {
@@ -154,7 +163,7 @@ pub enum MoveRefusal {
     /// Another transfer is in progress.
     #[error("leadership is already being moved to node {to:016x}")]
     InProgress {
-        /// The successor in that transfer.
+        /// The id of the successor in the transfer that is in progress.
         to: u64,
     },
     /// The chosen node did not win an election within an election timeout.

@@ -4,19 +4,22 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ChangeRefusal, MoveRefusal, ProtocolRange};
-use crate::command::{CommandError, KeyMeta, Outcome};
+use super::{ChangeRefusal, LeaseStatus, MoveRefusal, ProtocolRange};
+use crate::command::{AccessError, CommandError, KeyMeta, Outcome};
 
 /// The reply to one [`Request`](super::Request).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
     /// The id of the request.
     pub id: u64,
-    /// The revision of the store after the write, at the time of the read, or at the time of the reply.
+    /// The revision of the store after a write, or at the time of a read. For other requests, the
+    /// revision at the time of the reply.
     pub revision: u64,
-    /// The term of the applied entry, or the current term of the node.
+    /// For a write, the term of the applied log entry. For other requests, the current term of the
+    /// node.
     pub term: u64,
-    /// The index of the applied entry, or the last one that the node has applied.
+    /// For a write, the index of the applied log entry. For other requests, the index of the last
+    /// entry that the node has applied.
     pub index: u64,
     /// The result of the request.
     pub result: Result<Answer, Refusal>,
@@ -25,18 +28,20 @@ pub struct Reply {
 /// The answer to a request that was served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The command was applied, now or by an earlier copy of the request. The tail contains the results of a
-    /// transaction, see [`TransactionResult`](crate::command::TransactionResult).
+    /// The command was applied, now or by an earlier copy of the request. The tail contains the
+    /// results of a transaction, see [`TransactionResult`](crate::command::TransactionResult).
     Applied(Outcome),
-    /// The answer to a get. The value is in the tail. `None` means that the key does not exist.
+    /// The answer to a query for one key. The tail contains the value. `None` means that the key
+    /// does not exist.
     Value(Option<KeyMeta>),
-    /// The answer to a range query. The records are in the tail.
+    /// The answer to a range query. The tail contains the records.
     Page {
         /// The number of records.
         count: u32,
-        /// Whether the range contains more keys after these.
+        /// Whether the range contains more keys after the last record.
         more: bool,
-        /// The number of all keys from the start of the page on, or 0 if it was not requested.
+        /// The number of all keys from the start of the page to the end of the range, or 0 if the
+        /// query does not request it.
         total: u64,
     },
     /// Changes, in ascending order of revision and key. The tail contains their records, see
@@ -44,9 +49,12 @@ pub enum Answer {
     Changes {
         /// The number of records.
         count: u32,
-        /// The revision of the next query. All wanted changes before this revision were sent.
+        /// The revision for the next query. The node has sent all requested changes before this
+        /// revision.
         next: u64,
-        /// If changes of the revision `next` were sent too: the last key of it. The next query continues after this key.
+        /// The last key whose change at the revision `next` the node has sent. The next query
+        /// continues after this key. The field is empty if the node has sent no change of the
+        /// revision `next`.
         #[serde(with = "serde_bytes")]
         after: Vec<u8>,
     },
@@ -55,19 +63,42 @@ pub enum Answer {
         /// The time to live in milliseconds, from the moment when the client sent the request.
         ttl_ms: u64,
     },
-    /// All leases. The tail contains a list of [`LeaseStatus`](super::LeaseStatus), encoded by postcard.
+    /// Leases in ascending order of their ids. The tail contains a list of [`LeaseStatus`], encoded
+    /// by postcard. After the last lease, the list is empty.
     Leases,
-    /// The answer to a status request. The tail contains a [`NodeStatus`](super::NodeStatus) as JSON.
+    /// The answer to a status request. The tail contains a [`NodeStatus`](super::NodeStatus) as
+    /// JSON.
     Status,
     /// The members of the cluster, as this node knows them.
     Members(Vec<Member>),
-    /// The change of the members is complete. The reply contains the index of its entry.
+    /// The change of the members is complete. The field `index` of the reply contains the index of
+    /// its first log entry.
     MembersChanged,
     /// Leadership was transferred.
     LeaderMoved {
         /// The id of the new leader.
         to: u64,
     },
+    /// A lease. The tail contains its keys in ascending order, each after its length (`u16`,
+    /// little-endian).
+    Lease {
+        /// The lease.
+        status: LeaseStatus,
+        /// Whether more keys follow.
+        more: bool,
+    },
+    /// The hash of all keys.
+    Hash {
+        /// The hash.
+        hash: u128,
+        /// The revision to which the hash refers.
+        revision: u64,
+        /// The oldest revision that can be read.
+        oldest: u64,
+    },
+    /// The users and roles. The tail contains an [`AccessList`](crate::command::AccessList), encoded
+    /// by postcard.
+    Access,
 }
 
 /// A member of the cluster.
@@ -77,11 +108,11 @@ pub struct Member {
     pub id: u64,
     /// The name of the member, which the operator has chosen.
     pub name: String,
-    /// Whether the member votes. Otherwise it is a learner.
+    /// Whether the member is a voter. A member that is not a voter is a learner.
     pub voter: bool,
-    /// The address (`host:port`) for other members.
+    /// The address (`host:port`) for connections from other members.
     pub peer_address: String,
-    /// The address (`host:port`) for clients.
+    /// The address (`host:port`) for connections from clients.
     pub client_address: String,
 }
 
@@ -90,30 +121,33 @@ pub struct Member {
 pub struct Leader {
     /// The id of the leader, shown as 16 hex digits.
     pub id: u64,
-    /// The address (`host:port`) for clients.
+    /// The address (`host:port`) for connections from clients.
     pub client_address: String,
 }
 
-/// Why a node did not serve a request. Another node may serve it, or the same node later.
+/// The reason why a node did not serve a request. For some reasons, another node or a later attempt
+/// can serve the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// Another node is the leader. The client must send the request there.
+    /// Another node is the leader, and the client must send the request to that node.
     #[error("this node is not the leader{}", Hint(leader.as_ref()))]
     NotLeader {
         /// The leader, or `None` if the node does not know the leader's client address.
         leader: Option<Leader>,
     },
-    /// The node knows no leader. An election is in progress, or no majority of the voters can reach each other.
+    /// The node knows no leader. An election is in progress, or no majority of the voters can reach
+    /// each other.
     #[error("this node knows of no leader: check that a majority of the voters runs")]
     NoLeader,
-    /// The node has reached its limit of waiting requests.
+    /// The node has reached its maximum number of waiting requests.
     #[error("the node is busy; try again later")]
     Busy,
-    /// The write is not applied and will not be, or the read was not served.
+    /// The node has not served the read, or the write was not applied and never will be.
     #[error("{0}")]
     NotApplied(Reason),
-    /// The write may be applied, now or later. A client with a session can repeat it to learn its outcome.
+    /// The write may be applied, now or later. A client with a session can repeat the write to get
+    /// its outcome.
     #[error("{0}")]
     Unknown(Reason),
     /// The node has not applied the revision that the read needs.
@@ -124,7 +158,8 @@ pub enum Refusal {
         /// The current revision of the node.
         found: u64,
     },
-    /// The history before a revision was removed, so the state at the requested revision is unknown.
+    /// The history before a revision was removed, so the state at the requested revision is
+    /// unknown.
     #[error("revision {wanted} was compacted (the oldest readable revision is {oldest})")]
     Compacted {
         /// The revision that the read needs.
@@ -132,7 +167,7 @@ pub enum Refusal {
         /// The oldest revision that can be read.
         oldest: u64,
     },
-    /// The request is invalid. It was not applied, and repeating it does not help.
+    /// The request is invalid. The node has refused the request, and would refuse it again.
     #[error("{0}")]
     BadRequest(BadRequest),
     /// The members were not changed.
@@ -141,12 +176,25 @@ pub enum Refusal {
     /// Leadership was not transferred.
     #[error("leadership was not moved: {0}")]
     LeaderNotMoved(MoveRefusal),
-    /// Too few voters have room on their disks, or the store has reached its quota. The write was not applied. Deletes, reads and
-    /// elections still work.
+    /// Too few voters have room on their disks, or the store has reached its quota. The write was
+    /// not applied. Deletes, reads and elections still work.
     #[error(
         "no room: disks are full, or the store has reached its quota (see kvctl status); delete keys, which still works"
     )]
     NoRoom,
+    /// Some members cannot apply this kind of command yet, so the node has refused the command.
+    #[error(
+        "the command needs cluster version {needed}, and the cluster has {found}: upgrade the program of all members"
+    )]
+    NotSupportedYet {
+        /// The version that the command needs.
+        needed: u32,
+        /// The cluster version.
+        found: u32,
+    },
+    /// The user may not do this, or the users and roles cannot be changed in this way.
+    #[error("{0}")]
+    Access(AccessError),
 }
 
 impl Refusal {
@@ -164,31 +212,34 @@ pub enum Reason {
     /// The time limit of the client has passed.
     #[error("the node could not serve the request in time")]
     DeadlinePassed,
-    /// The node has lost leadership.
+    /// The node has lost its leadership.
     #[error("the node lost leadership")]
     LeadershipLost,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
-    /// The node belongs to no cluster. It waits to be added, or has lost its data folder. Its store is empty,
-    /// which says nothing about the data of a cluster.
+    /// The node belongs to no cluster. The node was not added to a cluster yet, or has lost its
+    /// data folder. The node refuses reads, because its empty store does not contain the data of a
+    /// cluster.
     #[error("the node belongs to no cluster, so it has no state to read: ask a member (see kvctl status)")]
     NoCluster,
-    /// The node has applied no entries since its start, so its state is older than before the restart.
+    /// The node has applied no entries since its start, so its state can be older than before the
+    /// restart.
     #[error(
         "the node has applied no entry since it started: ask another node, or try again when it has a leader"
     )]
     NothingApplied,
-    /// The node is transferring leadership. It can name the new leader a moment later.
+    /// The node is transferring leadership, and does not know yet whether the successor has become
+    /// the leader.
     #[error("the node is handing leadership over")]
     HandingOver,
-    /// The node is not in the newest configuration that it has. It was removed, or is about to be added, so its
-    /// data may be outdated.
+    /// The newest configuration in the node's log does not contain the node. The node was removed
+    /// from the cluster, or was not added yet, so its data may be outdated.
     #[error("the node is not a member of its cluster: ask a member (see kvctl status)")]
     NoMember,
 }
 
-/// Why a request is invalid.
+/// The reason why a request is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum BadRequest {

@@ -3,16 +3,20 @@
 use serde::{Deserialize, Serialize};
 
 use super::{MemberChange, WatchQuery};
-use crate::command::{Query, SessionTag};
+use crate::command::{AccessChange, Query, SessionTag, UserId};
 
-/// A request. The client chooses the ids. Requests in flight on one connection must have different ids.
+/// A request of a client. All requests in flight on one connection must have different ids.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The id of the request, which the reply repeats.
     pub id: u64,
-    /// How long the client waits, in milliseconds after the arrival of the request. After that, the node refuses
-    /// the request and states whether it may still be applied. The value 0 means the maximum time of the node.
+    /// The time limit of the request, in milliseconds after its arrival at the node. After this
+    /// time, the node refuses the request and states whether the request may still be applied. The
+    /// value 0 means the default time limit of the node.
     pub deadline_ms: u32,
+    /// The user of a request that a node forwards, or `None` for a request of the caller itself.
+    /// A node ignores this field if the request comes from a client.
+    pub user: Option<UserId>,
     /// The content of the request.
     pub body: Body,
 }
@@ -20,30 +24,36 @@ pub struct Request {
 /// The content of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// Proposes the command in the tail.
+    /// Proposes the command that the tail of the frame contains.
     Write {
-        /// The session and the sequence number of the request. Without a tag, a repeated request is applied again.
+        /// The session and the sequence number of the request. The store applies a repeated request
+        /// without a tag again.
         tag: Option<SessionTag>,
     },
     /// Reads a key or a range.
     Read {
         /// The required consistency.
         consistency: Consistency,
-        /// The lowest revision that the answering node must have applied, or 0 for any. With the revision of an
-        /// earlier reply, a client never sees an older state, whichever node answers.
+        /// The lowest revision that the answering node must have applied, or 0 for any. If the
+        /// client sets this field to the revision of an earlier reply, it never reads an older
+        /// state, even from another node.
         min_revision: u64,
         /// The keys to read.
         query: Query,
     },
-    /// Waits for changes, and returns them.
+    /// Waits for changes of keys, and returns these changes.
     Watch(WatchQuery),
-    /// Renews a lease. Only the leader can do this.
+    /// Renews a lease. Only the leader can renew a lease.
     RenewLease {
         /// The id of the lease.
         lease: u64,
     },
     /// Requests all leases with their remaining times, which only the leader knows.
-    Leases,
+    Leases {
+        /// The list starts after the lease with this id. With the value 0, the list starts with the
+        /// first lease.
+        after: u64,
+    },
     /// Requests the status of the node.
     Status,
     /// Requests the list of members.
@@ -60,10 +70,30 @@ pub enum Body {
         /// The id of the new leader, or `None` for the voter with the most complete log.
         to: Option<u64>,
     },
+    /// Requests a lease with its remaining time and its keys.
+    Lease {
+        /// The id of the lease.
+        lease: u64,
+        /// The list of keys starts after this key. With an empty `after`, the list starts with the
+        /// first key.
+        #[serde(with = "serde_bytes")]
+        after: Vec<u8>,
+    },
+    /// Requests the hash of all keys. At the same revision, all nodes have the same hash.
+    Hash {
+        /// The hash refers to the state at this revision. The value 0 means the newest revision of
+        /// the node that answers.
+        revision: u64,
+    },
+    /// Changes the users and roles.
+    ChangeAccess(AccessChange),
+    /// Requests the users and roles. A user without the role `root` sees only its own roles.
+    Access,
 }
 
 impl Body {
-    /// Whether the request changes something. If such a request fails, it may still have taken effect.
+    /// Whether the request can change the state of the cluster. A request that can change the state
+    /// may take effect even if the client gets an error.
     #[must_use]
     pub const fn is_write(&self) -> bool {
         matches!(
@@ -72,6 +102,7 @@ impl Body {
                 | Self::RenewLease { .. }
                 | Self::ChangeMembers { .. }
                 | Self::MoveLeader { .. }
+                | Self::ChangeAccess(_)
         )
     }
 }
@@ -84,7 +115,8 @@ pub enum Consistency {
     Linearizable,
     /// The read sees the state of the node that answers, which may be outdated.
     Serializable,
-    /// Like linearizable. If the nodes allow it, the leader relies on its lease instead of a quorum round. This is
-    /// correct as long as the speeds of the nodes' clocks differ by no more than the configured limit.
+    /// The read is linearizable. If the configuration of the nodes allows it, the leader relies on
+    /// its lease instead of a quorum round. A read with the lease is correct only if the speeds of
+    /// the nodes' clocks differ by no more than the configured limit.
     Lease,
 }

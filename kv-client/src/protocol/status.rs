@@ -1,9 +1,15 @@
 //! The status of a node, which is sent as JSON in the tail of a reply.
 //!
-//! Ids and hashes are texts of hex digits, because JSON numbers are exact only up to 2⁵³. New versions may add
-//! fields. A reader ignores unknown fields, and uses zero for missing ones.
+//! Ids and hashes are texts of hex digits, because JSON numbers are exact only up to 2⁵³. New
+//! versions may add fields. A reader ignores unknown fields, and uses 0 or an empty value for
+//! missing fields.
+
+use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+use super::Durations;
 
 /// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,8 +17,8 @@ use serde::{Deserialize, Serialize};
 pub struct NodeStatus {
     /// The id of the cluster as 32 hex digits, or `None` if the node belongs to no cluster yet.
     pub cluster_id: Option<String>,
-    /// The ids of the clusters that `kvd recover` has replaced with this one, each as 32 hex digits. Only the node
-    /// that ran the command knows them.
+    /// The ids of the clusters that `kvd recover` has replaced with this cluster, each as 32 hex
+    /// digits. Only the node on which the operator ran `kvd recover` knows these ids.
     pub ancestors: Vec<String>,
     /// The id of the node as 16 hex digits.
     pub node_id: String,
@@ -20,19 +26,20 @@ pub struct NodeStatus {
     pub name: String,
     /// The version of the node's program.
     pub program_version: String,
-    /// The cluster version, which all members support. It determines which new formats may be used.
+    /// The cluster version, which all members support. The cluster version determines which new
+    /// formats the nodes may use.
     pub cluster_version: u32,
     /// The newest cluster version that the node supports.
     pub newest_version: u32,
-    /// The address (`host:port`) for other members.
+    /// The address (`host:port`) for connections from other members.
     pub peer_address: String,
-    /// The address (`host:port`) for clients.
+    /// The address (`host:port`) for connections from clients.
     pub client_address: String,
     /// The time since the process started to serve requests, in milliseconds.
     pub uptime_ms: u64,
     /// A problem of the node, and what the operator can do about it. `None` if there is no problem.
     pub note: Option<String>,
-    /// The role of the node in the current term.
+    /// The role of the node in its current term.
     pub role: Role,
     /// The current term.
     pub term: u64,
@@ -42,7 +49,17 @@ pub struct NodeStatus {
     pub log: LogStatus,
     /// The status of the store.
     pub store: StoreStatus,
-    /// The members, as this node knows them.
+    /// The disk with the data folder.
+    pub disk: DiskStatus,
+    /// The memory that the process uses, in bytes.
+    pub memory_bytes: u64,
+    /// The time of the node's clock, in milliseconds since 1970.
+    pub clock_ms: u64,
+    /// The durations that the node has measured since it started. [`times`] lists the names.
+    pub durations: BTreeMap<String, Durations>,
+    /// The settings that must be the same on all members, with the names of their flags.
+    pub shared_settings: BTreeMap<String, String>,
+    /// The members of the cluster, as this node knows them.
     pub members: Vec<MemberStatus>,
 }
 
@@ -62,11 +79,32 @@ impl NodeStatus {
     }
 }
 
+/// The names of the measured durations in [`NodeStatus::durations`].
+pub mod times {
+    /// Reads, from the request to the answer.
+    pub const READ: &str = "read";
+    /// Writes, from the request to the answer.
+    pub const WRITE: &str = "write";
+    /// The syncs of the node's log.
+    pub const SYNC: &str = "sync";
+    /// The delays with which the node's task ran. They are long if the process gets too little CPU
+    /// time.
+    pub const DELAY: &str = "delay";
+    /// The first stage of the leader's writes: the queue of the node.
+    pub const QUEUE: &str = "queue";
+    /// The second stage of the leader's writes: the leader's disk.
+    pub const DISK: &str = "disk";
+    /// The third stage of the leader's writes: the other voters.
+    pub const QUORUM: &str = "quorum";
+    /// The last stage of the leader's writes: the state machine.
+    pub const APPLY: &str = "apply";
+}
+
 /// The role of a node in its current term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// The node follows a leader, or waits for one.
+    /// The node follows a leader, or does not know a leader.
     #[default]
     Follower,
     /// The node requests pre-votes.
@@ -84,22 +122,32 @@ pub enum Role {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogStatus {
-    /// The first entry that is still in the log.
+    /// The index of the first entry that is still in the log.
     pub first_index: u64,
-    /// The last entry in the log.
+    /// The index of the last entry in the log.
     pub last_index: u64,
-    /// The last entry that is known to be committed.
+    /// The index of the last entry that is known to be committed.
     pub commit_index: u64,
-    /// The last applied entry.
+    /// The index of the last applied entry.
     pub applied_index: u64,
-    /// The last entry in the newest snapshot.
+    /// The index of the last entry in the newest snapshot.
     pub snapshot_index: u64,
-    /// The number of syncs since the process started.
+    /// The number of times that the node has synced its log to disk since the process started.
     pub syncs: u64,
-    /// The number of entries that were made durable since the process started.
+    /// The number of log entries that the node has made durable since the process started.
     pub entries_written: u64,
-    /// The number of bytes that were written to the log since the process started.
+    /// The number of bytes that the node has written to its log since the process started.
     pub bytes_written: u64,
+}
+
+/// The disk that contains a node's data folder. The values are 0 if they are unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskStatus {
+    /// The free space in bytes.
+    pub free_bytes: u64,
+    /// The size of the disk in bytes.
+    pub size_bytes: u64,
 }
 
 /// The status of a node's store.
@@ -108,17 +156,34 @@ pub struct LogStatus {
 pub struct StoreStatus {
     /// The revision of the store.
     pub revision: u64,
+    /// The oldest revision that can be read.
+    pub oldest_revision: u64,
     /// The number of keys.
     pub keys: u64,
     /// The size of all keys and values in bytes.
     pub bytes: u64,
+    /// An estimate of the memory for the history, in bytes.
+    pub history_bytes: u64,
+    /// The maximum size of the store in bytes.
+    pub quota: u64,
+    /// The part of the quota that the keys and leases use, in bytes. Old history makes room for new
+    /// keys, so it does not count.
+    pub quota_used: u64,
+    /// Whether the cluster refuses writes that make the store larger, because the store has reached
+    /// its quota or disks are full.
+    pub lacks_room: bool,
+    /// The number of leases.
+    pub leases: u64,
     /// The number of open sessions.
     pub sessions: u64,
+    /// The number of watches on this node that wait for a change.
+    pub watches: u64,
     /// The cluster time in microseconds.
     pub cluster_time_micros: u64,
     /// The hash of the current state.
     pub state_hash: StateHash,
-    /// The hashes at certain indexes, in ascending order. Two nodes with the same index must have the same hash.
+    /// The hashes of the state at certain log indexes, in ascending order. At the same index, all
+    /// nodes must have the same hash.
     pub checkpoints: Vec<StateHash>,
 }
 
@@ -126,13 +191,13 @@ pub struct StoreStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StateHash {
-    /// The last applied entry.
+    /// The index of the last applied entry.
     pub index: u64,
     /// The hash as 32 hex digits.
     pub hash: String,
 }
 
-/// One member, as a node knows it.
+/// The status of a member, as one node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberStatus {
@@ -140,27 +205,36 @@ pub struct MemberStatus {
     pub node_id: String,
     /// The name of the member, which the operator has chosen.
     pub name: String,
-    /// Whether the member votes. Otherwise it is a learner.
+    /// Whether the member is a voter. A member that is not a voter is a learner.
     pub voter: bool,
     /// The role of the member.
     pub role: MemberRole,
     /// The newest cluster version that the member supports.
     pub newest_version: u32,
-    /// The address (`host:port`) for other members.
+    /// The address (`host:port`) for connections from other members.
     pub peer_address: String,
-    /// The address (`host:port`) for clients.
+    /// The address (`host:port`) for connections from clients.
     pub client_address: String,
-    /// The last entry that is known to be durable on the member. Only the leader reports it.
+    /// The index of the last entry that is known to be durable on the member. Only the leader
+    /// reports this field.
     pub match_index: Option<u64>,
-    /// The number of entries that the member still lacks. Only the leader reports it.
+    /// The number of entries in the leader's log after `match_index`. Only the leader reports this
+    /// field.
     pub lag: Option<u64>,
-    /// The time since the member's last answer in milliseconds, or `None` if it has not answered this leader yet.
-    /// Only the leader reports it.
+    /// The time since the member's last answer in milliseconds. If the member has not answered this
+    /// leader yet, the time since its election. Only the leader reports this field.
     pub silent_ms: Option<u64>,
-    /// How the leader sends entries to the member: `probe`, `replicate` or `snapshot`. Only the leader reports it.
+    /// Whether the member has answered this leader. Only the leader reports this field.
+    pub has_answered: bool,
+    /// The time until the member answered the last heartbeat, in microseconds. Only the leader
+    /// reports it.
+    pub round_trip_micros: Option<u64>,
+    /// How the leader sends entries to the member: `probe`, `replicate` or `snapshot`. Only the
+    /// leader reports this field.
     pub feeding: Option<String>,
-    /// Whether the member has lost entries that it had acknowledged. Its disk has lost data, or its data folder is
-    /// an old copy, so it must be replaced. Only the leader reports it.
+    /// Whether the member has lost entries that it had acknowledged. The operator must replace the
+    /// member, because its disk has lost data, or its data folder is an old copy. Only the leader
+    /// reports this field.
     pub lost_acknowledged: bool,
 }
 
@@ -176,9 +250,10 @@ pub enum MemberRole {
     Promotable,
     /// The current change makes the member a voter.
     Incoming,
-    /// The current change removes this voter. It still votes until then.
+    /// The current change removes this voter, which still votes until the change is complete.
     Outgoing,
-    /// The current change makes this voter a learner. It still votes until then.
+    /// The current change makes this voter a learner, which still votes until the change is
+    /// complete.
     Demoting,
     /// The current change removes this learner.
     Leaving,
@@ -186,4 +261,19 @@ pub enum MemberRole {
     #[default]
     #[serde(other)]
     Unknown,
+}
+
+impl fmt::Display for MemberRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Voter => "voter",
+            Self::Learner => "learner",
+            Self::Promotable => "learner, to be voter",
+            Self::Incoming => "joining voter",
+            Self::Outgoing => "leaving voter",
+            Self::Demoting => "voter, to be learner",
+            Self::Leaving => "leaving learner",
+            Self::Unknown => "unknown",
+        })
+    }
 }

@@ -1,7 +1,7 @@
 use super::*;
 use crate::command::{
-    CommandError, Field, KeyMeta, KeyValue, KeyValues, MAX_KEY_BYTES, Order, Outcome, PageError, Query,
-    RangeQuery, RevisionBounds, SessionTag, SortBy,
+    AccessChange, AccessError, CommandError, Field, KeyMeta, KeyValue, KeyValues, MAX_KEY_BYTES, Order,
+    Outcome, PageError, Query, RangeQuery, RevisionBounds, Secret, SessionTag, SortBy, UserId,
 };
 use crate::layout::Reader;
 
@@ -9,8 +9,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Checks that a message is encoded as the expected bytes, and decoded again. Truncated and extended bytes must be
-/// refused.
+/// Checks that a message is encoded as the expected bytes, and decoded again. Truncated and
+/// extended bytes must be refused.
 #[track_caller]
 fn check<T>(message: &T, golden: &str)
 where
@@ -35,16 +35,21 @@ fn the_format_of_the_handshake_has_not_changed() {
     let protocol = ProtocolRange { oldest: 1, newest: 2 };
     check(&ClientHello { protocol, credentials: None, forward: false }, "01020000");
     check(
-        &ClientHello { protocol, credentials: Some(Token("ab".to_owned())), forward: true },
-        "01020102616201",
+        &ClientHello {
+            protocol,
+            credentials: Some(Credentials::Token(Secret("ab".to_owned()))),
+            forward: true,
+        },
+        "0102010102616201",
     );
     let welcome = |cluster_id| Welcome { protocol: 1, cluster_id, node_id: 128, name: name() };
     check(&ServerHello::Welcome(welcome(None)), "0001008001026e31");
     check(&ServerHello::Welcome(welcome(Some(5))), "000101058001026e31");
     let refusals = [
         (HelloRefusal::Protocol { name: name(), client: protocol, node: protocol }, "0100026e3101020102"),
-        (HelloRefusal::Credentials { name: name() }, "0101026e31"),
+        (HelloRefusal::Credentials { name: name(), reason: "r".to_owned() }, "0101026e310172"),
         (HelloRefusal::TooManyConnections { name: name(), most: 9 }, "0102026e3109"),
+        (HelloRefusal::NotReady { name: name(), reason: "r".to_owned() }, "0103026e310172"),
     ];
     for (refusal, golden) in refusals {
         check(&ServerHello::Refused(refusal), golden);
@@ -53,7 +58,7 @@ fn the_format_of_the_handshake_has_not_changed() {
 
 #[test]
 fn the_format_of_requests_has_not_changed() {
-    let request = |body| Request { id: 7, deadline_ms: 500, body };
+    let request = |body| Request { id: 7, deadline_ms: 500, user: None, body };
     let tag = SessionTag { session: 4, sequence: 3, lowest_unacknowledged: 2 };
     let get = Query::Get { key: b"key".to_vec(), revision: 0 };
     let range = RangeQuery {
@@ -68,22 +73,22 @@ fn the_format_of_requests_has_not_changed() {
         bounds: RevisionBounds { least_mod: 4, most_mod: 5, least_create: 6, most_create: 7 },
     };
     let read = |consistency, query| Body::Read { consistency, min_revision: 1, query };
-    check(&request(Body::Write { tag: None }), "07f4030000");
-    check(&request(Body::Write { tag: Some(tag) }), "07f4030001040302");
-    check(&request(read(Consistency::Linearizable, get)), "07f40301000100036b657900");
+    check(&request(Body::Write { tag: None }), "07f403000000");
+    check(&request(Body::Write { tag: Some(tag) }), "07f403000001040302");
+    check(&request(read(Consistency::Linearizable, get)), "07f4030001000100036b657900");
     check(
         &request(read(Consistency::Serializable, Query::Range(range))),
-        "07f403010101010161016200030a0401010004050607",
+        "07f40300010101010161016200030a0401010004050607",
     );
     let (start, end) = (b"a".to_vec(), b"b".to_vec());
     let watch = WatchQuery { start, end, revision: 3, previous: true, ..WatchQuery::default() };
-    check(&request(Body::Watch(watch)), "07f40302016101620300010000");
-    check(&request(Body::RenewLease { lease: 9 }), "07f4030309");
-    check(&request(Body::Leases), "07f40304");
-    check(&request(Body::Status), "07f40305");
-    check(&request(Body::Members), "07f40306");
+    check(&request(Body::Watch(watch)), "07f4030002016101620300010000");
+    check(&request(Body::RenewLease { lease: 9 }), "07f403000309");
+    check(&request(Body::Leases { after: 0 }), "07f403000400");
+    check(&request(Body::Status), "07f4030005");
+    check(&request(Body::Members), "07f4030006");
     let get = Query::Get { key: b"key".to_vec(), revision: 0 };
-    check(&request(read(Consistency::Lease, get)), "07f40301020100036b657900");
+    check(&request(read(Consistency::Lease, get)), "07f4030001020100036b657900");
     let put = |role| {
         let (peer_address, client_address) = ("p".to_owned(), "c".to_owned());
         MemberChange::Put(WishedMember {
@@ -95,14 +100,25 @@ fn the_format_of_requests_has_not_changed() {
             role,
         })
     };
-    let changes = vec![put(WishedRole::Promotable), MemberChange::Remove { id: 8 }];
-    check(&request(Body::ChangeMembers { changes, force: true }), "07f40307020009026e31017001630102010801");
+    let upgrade = MemberChange::Upgrade { id: 8, newest_version: 2 };
+    let changes = vec![put(WishedRole::Promotable), MemberChange::Remove { id: 8 }, upgrade];
+    check(
+        &request(Body::ChangeMembers { changes, force: true }),
+        "07f4030007030009026e31017001630102010802080201",
+    );
     check(
         &request(Body::ChangeMembers { changes: vec![put(WishedRole::Learner)], force: false }),
-        "07f40307010009026e3101700163010100",
+        "07f4030007010009026e3101700163010100",
     );
-    check(&request(Body::MoveLeader { to: None }), "07f4030800");
-    check(&request(Body::MoveLeader { to: Some(3) }), "07f403080103");
+    check(&request(Body::MoveLeader { to: None }), "07f403000800");
+    check(&request(Body::MoveLeader { to: Some(3) }), "07f40300080103");
+    let change = AccessChange::AddRole { name: "r".to_owned() };
+    check(&request(Body::ChangeAccess(change)), "07f403000b070172");
+    check(&request(Body::Access), "07f403000c");
+    let forwarded = Request { user: Some(UserId(5)), ..request(Body::Access) };
+    check(&forwarded, "07f40301050c");
+    check(&request(Body::Lease { lease: 9, after: b"k".to_vec() }), "07f403000909016b");
+    check(&request(Body::Hash { revision: 9 }), "07f403000a09");
 }
 
 #[test]
@@ -116,6 +132,7 @@ fn the_format_of_replies_has_not_changed() {
         peer_address: "p".to_owned(),
         client_address: "c".to_owned(),
     };
+    let lease = LeaseStatus { lease: 1, ttl_ms: 2, left_ms: 3, keys: 4 };
     let leader = Leader { id: 1, client_address: "c".to_owned() };
     let command = CommandError::Limit { field: Field::Key, found: 0, least: 1, most: 2 };
     let results = [
@@ -132,6 +149,9 @@ fn the_format_of_replies_has_not_changed() {
         (Ok(Answer::Members(vec![member])), "00070101026e310101700163"),
         (Ok(Answer::MembersChanged), "0008"),
         (Ok(Answer::LeaderMoved { to: 3 }), "000903"),
+        (Ok(Answer::Lease { status: lease, more: true }), "000a0102030401"),
+        (Ok(Answer::Hash { hash: 1, revision: 2, oldest: 3 }), "000b010203"),
+        (Ok(Answer::Access), "000c"),
         (Err(Refusal::NotLeader { leader: None }), "010000"),
         (Err(Refusal::NotLeader { leader: Some(leader) }), "010001010163"),
         (Err(Refusal::NoLeader), "0101"),
@@ -147,6 +167,9 @@ fn the_format_of_replies_has_not_changed() {
         (Err(Refusal::Compacted { wanted: 3, oldest: 4 }), "01060304"),
         (Err(Refusal::BadRequest(BadRequest::Command(command))), "010700060d000102"),
         (Err(Refusal::BadRequest(BadRequest::Undecodable { protocol: ProtocolRange::OURS })), "0107010101"),
+        (Err(Refusal::NoRoom), "010a"),
+        (Err(Refusal::NotSupportedYet { needed: 3, found: 2 }), "010b0302"),
+        (Err(Refusal::Access(AccessError::LoggedOut)), "010c01"),
     ];
     for (result, golden) in results {
         check(&reply(result), &format!("07060504{golden}"));
@@ -182,6 +205,7 @@ fn the_format_of_refused_membership_changes_has_not_changed() {
         (MoveRefusal::Nobody, "02"),
         (MoveRefusal::InProgress { to: 9 }, "0309"),
         (MoveRefusal::NotTaken { to: 9 }, "0409"),
+        (MoveRefusal::OnlyVoter, "05"),
     ];
     for (refusal, golden) in refusals {
         check(&reply(Err(Refusal::LeaderNotMoved(refusal))), &format!("070605040109{golden}"));
@@ -210,7 +234,7 @@ fn the_newest_common_protocol_is_chosen() {
 fn a_token_is_never_shown() {
     let hello = ClientHello {
         protocol: ProtocolRange::OURS,
-        credentials: Some(Token("hunter2".to_owned())),
+        credentials: Some(Credentials::Token(Secret("hunter2".to_owned()))),
         forward: false,
     };
     assert!(!format!("{hello:?}").contains("hunter2"));

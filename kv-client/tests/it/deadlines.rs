@@ -1,5 +1,5 @@
-//! Errors of calls that exceed their time limit. The error of a write states whether the write may have been
-//! applied.
+//! Tests the errors of calls that exceed their time limit. The error of a write states whether the
+//! write may have been applied.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::fake::{Action, Fake, Reachability, Seen};
 
-/// The error of a put in an open session, if the nodes handle all writes with this script. Also returns the
-/// duration of the call.
+/// Returns the error of a put in an open session, and the duration of the call. `script` determines
+/// how the nodes handle the put.
 async fn put_under(script: impl FnMut(&Seen) -> Action + Send + 'static) -> (Error, Duration) {
     let fake = Fake::three();
     let client = fake.client(&["n0", "n1", "n2"]);
@@ -104,8 +104,8 @@ async fn a_session_that_could_not_be_opened_leaves_the_write_not_applied() {
     assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
 }
 
-/// A client whose connection is full, so that its next write is not sent. Also returns the large write that fills
-/// the connection.
+/// Returns a client whose connection is full, so that the client cannot send its next write. Also
+/// returns the large write that fills the connection.
 async fn stalled(fake: &Fake) -> (Client, JoinHandle<Result<Response<()>, Error>>) {
     let options = Options { attempt_timeout: Duration::from_secs(60), ..Options::default() };
     let client = fake.client_with(&["n0"], options).with_deadline(Duration::from_secs(20));

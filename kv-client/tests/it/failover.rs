@@ -1,5 +1,5 @@
-//! How many requests clients send after the leader has failed. The tests count requests, because their clock
-//! stands still while a request is running.
+//! Tests how many requests clients send after the leader has failed. The tests count requests
+//! instead of measuring time, because their clock does not advance while a request is running.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::fake::{Action, Fake, Reachability};
 
 const CALLERS: usize = 256;
 
-/// Starts writers whose requests the leader `n0` has received but not answered.
+/// Starts [`CALLERS`] writers, and waits until the leader `n0` has received their requests. The
+/// leader does not answer yet.
 async fn waiting_writers(fake: &Fake, client: &Client) -> JoinSet<Result<Response<i64>, Error>> {
     client.increment(b"n", 0).await.unwrap();
     fake.script(|_| Action::Hold);
@@ -72,8 +73,8 @@ async fn without_a_leader_many_callers_send_as_few_requests_as_one() {
     all_succeed(writers).await;
     let asked = fake.seen().len() - before - refusals;
     assert!((CALLERS..CALLERS + 4).contains(&asked), "{asked} requests after the election");
-    // There are five rounds, with pauses of at most 2, 4, 8 and 16 ms in between. The sixth round starts after
-    // another 32 ms.
+    // The client needs five rounds for the refusals, with pauses of at most 2, 4, 8 and 16 ms
+    // between the rounds. The sixth round starts after another pause of at most 32 ms.
     assert!(began.elapsed() <= Duration::from_millis(62), "{:?}", began.elapsed());
     assert_eq!(fake.state().store.value(b"n"), Some(CALLERS.to_string().as_bytes()));
 }
@@ -85,7 +86,7 @@ async fn after_a_transfer_one_caller_tries_the_new_leader_before_the_others() {
     let writers = waiting_writers(&fake, &client).await;
     let before = fake.seen().len();
     fake.state().leader = Some(1);
-    // `n1` does not know yet that it is the leader.
+    // `n1` refuses two requests, because it does not know yet that it is the leader.
     let mut early = 2;
     fake.script(move |seen| match (seen.node, early) {
         (1, 1..) => {

@@ -1,5 +1,5 @@
-//! A fake cluster. Its nodes use the real protocol on any kind of stream and share one store. A script decides
-//! what happens to each request.
+//! A fake cluster. The fake nodes use the real protocol on any kind of stream, and share one store.
+//! A script determines how a node handles each request.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,10 +24,11 @@ use tokio::time::{Instant, interval_at, sleep};
 
 pub(crate) const CLUSTER_ID: u128 = 0xc1;
 
-/// Small buffers, so that a node that does not read soon blocks its client.
+/// The size of the buffer of a stream. The buffer is small, so that a node that reads nothing soon
+/// blocks its client.
 const STREAM_BYTES: usize = 4096;
 
-/// What a fake node does with a request.
+/// The reaction of a fake node to a request.
 pub(crate) enum Action {
     /// Serves the request.
     Serve,
@@ -67,7 +68,8 @@ impl Seen {
         matches!(self.request.body, Body::Write { .. })
     }
 
-    /// Whether this is a write in a session. Opening and closing a session does not count.
+    /// Whether the request is a write in a session. The requests to open and to close a session
+    /// have no tag.
     pub(crate) fn is_tagged(&self) -> bool {
         self.tag().is_some()
     }
@@ -120,7 +122,7 @@ pub(crate) enum Reachability {
 }
 
 impl Fake {
-    /// A cluster of nodes with these addresses. The first one leads.
+    /// Creates a cluster of nodes with these addresses. The first node leads.
     pub(crate) fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let node = |address: String| FakeNode {
             address,
@@ -142,7 +144,7 @@ impl Fake {
         Self { shared: Arc::new(Shared { state: Mutex::new(state), seen, deaf, read_pause, hung_up }) }
     }
 
-    /// Three nodes in memory: the leader `n0`, and `n1` and `n2`.
+    /// Creates three nodes in memory: the leader `n0`, and the followers `n1` and `n2`.
     pub(crate) fn three() -> Self {
         Self::new(["n0", "n1", "n2"])
     }
@@ -159,17 +161,18 @@ impl Fake {
         self.shared.state.lock().unwrap()
     }
 
-    /// Lets `script` handle all further requests. Requests for the members are always served.
+    /// Uses `script` for all further requests, except for requests for the members, which the nodes
+    /// always serve.
     pub(crate) fn script(&self, script: impl FnMut(&Seen) -> Action + Send + 'static) {
         self.state().script = Box::new(script);
     }
 
-    /// Lets the nodes wait this long before each read, as on a slow connection.
+    /// Makes the nodes wait before each read, to simulate a slow connection.
     pub(crate) fn pauses_before_reads(&self, milliseconds: u64) {
         self.shared.read_pause.store(milliseconds, Relaxed);
     }
 
-    /// Makes node `n0` hang, or continue. While it hangs it reads no requests and sends no signs of life.
+    /// Makes node `n0` hang, or continue. A node that hangs reads no requests and sends nothing.
     pub(crate) fn deaf(&self, deaf: bool) {
         self.shared.deaf.send_replace(deaf);
     }
@@ -183,7 +186,7 @@ impl Fake {
         self.shared.seen.borrow().clone()
     }
 
-    /// The tags of the writes seen so far.
+    /// Returns the session tags of all writes that the nodes have received.
     pub(crate) fn tags(&self) -> Vec<SessionTag> {
         self.seen().iter().filter_map(Seen::tag).collect()
     }
@@ -193,7 +196,7 @@ impl Fake {
         self.shared.seen.subscribe().wait_for(|seen| seen.len() >= count).await.unwrap();
     }
 
-    /// Serves all held requests, starting with the newest.
+    /// Serves all requests with [`Action::Hold`], starting with the newest request.
     pub(crate) fn release(&self) {
         let held = std::mem::take(&mut self.state().held);
         for release in held.into_iter().rev() {
@@ -221,7 +224,8 @@ impl Fake {
         let mut signs = interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
         loop {
             let is_deaf = *deaf.borrow() && node == 0;
-            // Like a real node, it sends signs of life only while it owes a reply or has read a part of a request.
+            // The fake node sends empty frames only while a reply is missing, or while it has read
+            // only a part of a request. A real node does the same.
             if owes != (greeted && (owed > 0 || !buffer.is_empty())) {
                 owes = !owes;
                 signs.reset();
@@ -325,7 +329,7 @@ fn reply(id: u64, revision: u64, index: u64, result: Result<Answer, Refusal>) ->
 }
 
 impl State {
-    /// The reply of a node that works correctly.
+    /// Returns the reply of a node that works correctly.
     fn reply(&mut self, seen: &Seen) -> (Vec<u8>, Bytes) {
         let leads = self.leader == Some(seen.node);
         let served = match &seen.request.body {

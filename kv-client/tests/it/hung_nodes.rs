@@ -1,4 +1,5 @@
-//! Nodes that accept requests without serving them, and slow nodes that look similar.
+//! Tests with nodes that accept requests without serving them. Other tests use slow nodes, which
+//! the client must distinguish from nodes that hang.
 
 use std::io;
 use std::time::Duration;
@@ -24,8 +25,8 @@ async fn failures_before_success(client: &Client) -> usize {
     failures
 }
 
-/// The time limit of the calls is shorter than the time after which a client leaves a silent node. The client must
-/// still leave the node after a few calls.
+/// The time limit of the calls is shorter than the time after which a client leaves a silent node.
+/// The client must still stop using the silent node after a few calls.
 #[tokio::test(start_paused = true)]
 async fn callers_with_short_time_limits_leave_a_hung_leader_too() {
     for (limit, most) in [(100, 10), (300, 4), (600, 2), (1500, 0)] {
@@ -39,8 +40,9 @@ async fn callers_with_short_time_limits_leave_a_hung_leader_too() {
     }
 }
 
-/// The disk of a follower hangs, so it answers no linearizable reads. It still sends signs of life. The client
-/// must leave it nevertheless.
+/// The node `n0` answers no requests, for example because its disk hangs. The node still sends an
+/// empty frame every [`SIGN_OF_LIFE`](kv_client::protocol::SIGN_OF_LIFE). The client must still
+/// stop using this node.
 #[tokio::test(start_paused = true)]
 async fn a_client_leaves_a_node_that_only_sends_signs_of_life() {
     for (limit, most) in [(500, 4), (1000, 2), (5000, 0)] {
@@ -57,8 +59,8 @@ async fn a_client_leaves_a_node_that_only_sends_signs_of_life() {
     }
 }
 
-/// The node reads 4 KiB in 4 ms, so 1 MiB takes a second. Meanwhile it sends no reply. The client must wait and
-/// not send the value again.
+/// The node reads 4 KiB in 4 ms, so 1 MiB takes a second. While the node reads the value, it sends
+/// no reply. The client must wait, and must not send the value again.
 #[tokio::test(start_paused = true)]
 async fn a_large_value_over_a_slow_link_is_sent_once() {
     let fake = Fake::three();
@@ -71,7 +73,7 @@ async fn a_large_value_over_a_slow_link_is_sent_once() {
     assert_eq!(fake.state().dials, [0]);
 }
 
-/// Connects to the fake nodes over a link on which each byte travels for this long.
+/// Connects to the fake nodes over links that delay each byte by the given time.
 struct Distant(Fake, Duration);
 
 #[async_trait]
@@ -106,7 +108,8 @@ async fn carry(
     }
 }
 
-/// The first sign of life arrives one round trip after the request, plus the time between two signs.
+/// The first frame of a slow node arrives one round trip after the request, plus the time between
+/// two empty frames.
 #[tokio::test(start_paused = true)]
 async fn a_distant_node_is_not_taken_for_a_hung_one() {
     for travel in [1, 250, 400, 1000].map(Duration::from_millis) {
@@ -125,8 +128,8 @@ async fn a_distant_node_is_not_taken_for_a_hung_one() {
     }
 }
 
-/// The machine of the leader `n0` has failed, and `n1` becomes leader a second later. Callers that still try to
-/// connect to `n0` must learn of the new leader.
+/// The machine of the leader `n0` has failed, and `n1` becomes leader a second later. Callers that
+/// still try to connect to `n0` must also find the new leader.
 #[tokio::test(start_paused = true)]
 async fn callers_that_connect_to_a_lost_node_learn_of_the_next_leader() {
     for callers in [1, 16] {
@@ -151,8 +154,8 @@ async fn callers_that_connect_to_a_lost_node_learn_of_the_next_leader() {
     }
 }
 
-/// `n1` is the new leader, but does not know it yet and refuses the first request. `n2` then names `n1`. The
-/// client must try `n1` again before it tries the failed node.
+/// `n1` is the new leader, but refuses the first request, because it does not know yet that it
+/// leads. `n2` then names `n1`. The client must try `n1` again before it tries the failed node.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_named_as_leader_is_tried_again_before_a_failed_one() {
     let fake = Fake::three();

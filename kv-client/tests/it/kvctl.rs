@@ -1,4 +1,4 @@
-//! The program `kvctl`, run against a fake cluster on loopback.
+//! Tests the program `kvctl` with a fake cluster on loopback.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -17,24 +17,24 @@ use tokio::runtime::Runtime;
 use crate::fake::{Action, Fake};
 
 /// Three nodes on loopback, and a folder for files.
-struct Bed {
-    fake: Fake,
-    addresses: Vec<String>,
+pub(crate) struct Bed {
+    pub(crate) fake: Fake,
+    pub(crate) addresses: Vec<String>,
     folder: TempDir,
-    // The runtime serves the nodes, so it is dropped last.
+    // The runtime serves the nodes, so it must be the last field, which Rust drops last.
     runtime: Runtime,
 }
 
 /// The result of one `kvctl` process.
 #[derive(Debug)]
-struct Run {
+pub(crate) struct Run {
     code: i32,
-    stdout: Vec<u8>,
+    pub(crate) stdout: Vec<u8>,
     stderr: String,
 }
 
 impl Bed {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let listeners: Vec<_> = (0..3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
@@ -69,18 +69,18 @@ impl Bed {
         self.run_with(arguments, b"")
     }
 
-    fn run_with(&self, arguments: &[&str], stdin: &[u8]) -> Run {
+    pub(crate) fn run_with(&self, arguments: &[&str], stdin: &[u8]) -> Run {
         let endpoints = self.addresses.join(",");
         run(Command::new(env!("CARGO_BIN_EXE_kvctl")).args(arguments).env("KV_ENDPOINTS", endpoints), stdin)
     }
 
-    /// The number of keys in the store.
+    /// Returns the number of keys in the store.
     fn keys(&self) -> usize {
         let store = &self.fake.state().store;
         store.pairs(store.revision).count()
     }
 
-    fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.fake.state().store.value(key).map(<[u8]>::to_vec)
     }
 }
@@ -96,19 +96,19 @@ fn run(command: &mut Command, stdin: &[u8]) -> Run {
 
 impl Run {
     #[track_caller]
-    fn exits_with(self, code: i32) -> Self {
+    pub(crate) fn exits_with(self, code: i32) -> Self {
         assert_eq!(self.code, code, "{self:?}");
         self
     }
 
     #[track_caller]
-    fn prints(self, expected: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn prints(self, expected: impl AsRef<[u8]>) -> Self {
         assert_eq!(self.stdout, expected.as_ref(), "{self:?}");
         self.exits_with(0)
     }
 
     #[track_caller]
-    fn says(self, text: &str) -> Self {
+    pub(crate) fn says(self, text: &str) -> Self {
         assert!(self.stderr.contains(text), "{self:?}");
         self
     }
@@ -212,7 +212,8 @@ fn a_command_that_no_node_serves_prints_the_reason_and_a_hint() {
     said.says("this node knows of no leader").says("hint: enough voters answer, but none leads");
     bed.fake.state().nodes[1].note = Some("its disk is full".to_owned());
     put().says("hint: n1: its disk is full");
-    // No program listens at these ports. The system has assigned them, and the test has closed them again.
+    // No program listens at these ports, because the test closes each port directly after the
+    // system has assigned it.
     for node in 1..3 {
         let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         bed.fake.state().nodes[node].address = gone;
@@ -233,6 +234,16 @@ fn a_flag_wins_over_the_environment() {
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
     kvctl.env("KV_ENDPOINTS", "127.0.0.1:1").args(["-e", &bed.addresses[2], "put", "k", "v"]);
     run(&mut kvctl, b"").exits_with(0);
+}
+
+#[test]
+fn an_endpoint_can_be_a_url_but_only_without_encryption() {
+    let bed = Bed::new();
+    let plain = format!("http://{}/", bed.addresses[2]);
+    bed.run(&["-e", &plain, "put", "k", "v"]).exits_with(0);
+    for refused in [&plain.replace("http", "https"), "127.0.0.1", "n1:port", ":7101", "127.0.0.1:0"] {
+        bed.run(&["-e", refused, "get", "k"]).exits_with(2).says("expected HOST:PORT; --tls-ca encrypts");
+    }
 }
 
 #[test]
@@ -284,7 +295,8 @@ fn status_shows_the_whole_cluster_from_one_endpoint() {
 #[test]
 fn status_shows_why_a_node_does_not_answer_and_fails_if_none_does() {
     let bed = Bed::new();
-    // No program listens at this port. The system has assigned it, and the test has closed it again.
+    // No program listens at this port, because the test closes the port directly after the system
+    // has assigned it.
     let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     bed.fake.state().nodes[2].address.clone_from(&gone);
     let status = bed.run(&["-o", "json", "-e", &bed.addresses[0], "status"]).exits_with(0).json();
@@ -393,7 +405,7 @@ fn a_line_waits_for_earlier_lines_of_the_same_key() {
 fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
     let bed = Bed::new();
     let good = r#"{"key":"k","value":"v"}"#;
-    let long = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat((1 << 20) + 1));
+    let long = format!(r#"{{"key":"k","value":"{}"}}"#, "x".repeat((3 << 19) + 1));
     for (bad, error) in [
         ("{\"key\":\"k\",\"value\"", "line 2: not a pair: EOF"),
         (r#"{"key":"k"}"#, "line 2: has neither value nor value_b64"),
@@ -401,7 +413,7 @@ fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
         (r#"{"key_b64":"!","value":""}"#, "line 2: key_b64 is not base64"),
         (r#"{"key":"k","value":"v","ttl":3}"#, "line 2: not a pair: unknown field `ttl`"),
         (r#"{"key":"","value":"v"}"#, "line 2: not applied: key is 0 bytes"),
-        (&long, "line 2: not applied: value is 1048577 bytes (expected 0 to 1048576)"),
+        (&long, "line 2: not applied: value is 1572865 bytes (expected 0 to 1572864)"),
     ] {
         let run = bed.run_with(&["import", "-"], format!("{good}\n{bad}\n{good}\n").as_bytes());
         run.exits_with(1).says(error).says("imported ").says("run it again to continue");
@@ -450,7 +462,7 @@ fn a_signal_closes_the_session() {
         let mut child = kvctl.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut stdin = child.stdin.take().unwrap();
         stdin.write_all(b"{\"key\":\"k\",\"value\":\"v\"}\n").unwrap();
-        // The put has arrived. The import now waits for more input, which never comes.
+        // After the put has arrived, the import waits for more input, which the test does not send.
         bed.runtime.block_on(bed.fake.wait_for(2));
         kill(&child, signal);
         let output = child.wait_with_output().unwrap();
@@ -459,6 +471,23 @@ fn a_signal_closes_the_session() {
         assert!(bed.fake.state().store.sessions.is_empty());
         drop(stdin);
     }
+}
+
+#[test]
+fn a_signal_ends_a_put_that_waits_for_its_value() {
+    let bed = Bed::new();
+    let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    let fifo = bed.path("fifo");
+    assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+    kvctl.args(["-e", &bed.addresses[0], "put", "k", &format!("@{}", fifo.display())]);
+    let child = kvctl.stderr(Stdio::piped()).spawn().unwrap();
+    // The call returns when `kvctl` has also opened the named pipe.
+    let writer = fs::File::create(&fifo).unwrap();
+    kill(&child, "-INT");
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(130), "{output:?}");
+    assert_eq!(bed.value(b"k"), None);
+    drop(writer);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! How a client finds the leader and follows it.
+//! Tests how a client finds the leader, also after a change of the leader.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::fake::{Action, Fake, Reachability};
 
-/// The nodes that have received requests, in order.
+/// Returns the node that has received each request, in the order of the requests.
 fn asked(fake: &Fake) -> Vec<usize> {
     fake.seen().iter().map(|seen| seen.node).collect()
 }
@@ -154,15 +154,31 @@ async fn a_node_of_another_cluster_is_ignored() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_status_request_to_another_cluster_does_not_redirect_writes() {
+    let fake = Fake::three();
+    {
+        let mut state = fake.state();
+        state.nodes[1].reachability = Reachability::Down;
+        state.nodes[2].cluster_id = 0xbad;
+        state.leader = Some(2);
+    }
+    let client = fake.client(&["n1"]).with_deadline(Duration::from_millis(250));
+    client.status("n2").await.unwrap();
+    client.put(b"k", b"v").await.unwrap_err();
+    assert_eq!(asked(&fake), [2], "only the request for the status");
+}
+
+#[tokio::test(start_paused = true)]
 async fn refused_credentials_end_the_call_at_once_and_a_full_node_is_skipped() {
     let fake = Fake::three();
     let name = || "n1".to_owned();
     fake.state().nodes[1].refusal = Some(HelloRefusal::TooManyConnections { name: name(), most: 1 });
     fake.client(&["n1", "n0"]).get(b"k").await.unwrap();
-    fake.state().nodes[1].refusal = Some(HelloRefusal::Credentials { name: name() });
+    fake.state().nodes[1].refusal =
+        Some(HelloRefusal::Credentials { name: name(), reason: "no certificate".to_owned() });
     let started = Instant::now();
     let error = fake.client(&["n1", "n0"]).put(b"k", b"v").await.unwrap_err();
-    assert_eq!(error.to_string(), "not applied: n1: node n1 does not accept these credentials");
+    assert_eq!(error.to_string(), "not applied: n1: node n1 does not accept the client: no certificate");
     assert_eq!(started.elapsed(), Duration::ZERO);
 }
 

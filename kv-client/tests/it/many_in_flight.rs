@@ -1,4 +1,6 @@
-//! Many concurrent requests on one connection.
+//! Tests many concurrent requests on one connection.
+
+use std::time::Duration;
 
 use tokio::task::JoinSet;
 
@@ -33,11 +35,19 @@ async fn replies_in_any_order_reach_their_callers() {
 async fn requests_above_the_limit_of_a_connection_wait_and_are_served() {
     let fake = Fake::three();
     let client = fake.client(&["n0"]);
+    client.get(b"k").await.unwrap();
+    let before = fake.seen().len();
+    fake.script(|_| Action::Hold);
     let mut callers = JoinSet::new();
     for _ in 0..5000 {
         let client = client.clone();
         callers.spawn(async move { client.get(b"k").await });
     }
+    fake.wait_for(before + 1024).await;
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    assert_eq!(fake.seen().len(), before + 1024);
+    fake.script(|_| Action::Serve);
+    fake.release();
     while let Some(joined) = callers.join_next().await {
         joined.unwrap().unwrap();
     }

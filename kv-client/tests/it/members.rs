@@ -1,4 +1,5 @@
-//! Changes of the members and of the leader, whose answers are lost.
+//! Tests changes of the members and of the leader. In these tests, answers are lost, or the leader
+//! refuses the change.
 
 use kv_client::protocol::{
     Answer, Body, ChangeRefusal, MemberChange, MoveRefusal, Reason, Refusal, WishedMember, WishedRole,
@@ -11,7 +12,8 @@ fn is_change(seen: &Seen) -> bool {
     matches!(seen.request.body, Body::ChangeMembers { .. } | Body::MoveLeader { .. })
 }
 
-/// Handles the operator's requests with these actions, one after the other. Serves all later requests.
+/// Uses these actions for the changes of members and leader, one action for each request. The nodes
+/// serve all other requests.
 fn one_by_one(fake: &Fake, actions: impl IntoIterator<Item = Action> + Send) {
     let mut actions: Vec<_> = actions.into_iter().collect();
     actions.reverse();

@@ -1,10 +1,10 @@
-//! Reads, scans, the status of nodes, and the list of members.
+//! Tests reads, scans, the status of nodes, and the list of members.
 
 use std::time::Duration;
 
 use kv_client::command::RangeQuery;
-use kv_client::protocol::{Consistency, Role};
-use kv_client::{Client, Options, ReadOptions};
+use kv_client::protocol::{Consistency, Refusal, Role};
+use kv_client::{Cause, Client, Error, Options, ReadOptions};
 use tokio::time::Instant;
 
 use crate::fake::{Action, Fake, Reachability};
@@ -13,7 +13,7 @@ fn serializable() -> ReadOptions {
     ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() }
 }
 
-/// A client that may send serializable reads to any endpoint.
+/// Creates a client that may send serializable reads to any endpoint.
 fn any(fake: &Fake, endpoints: &[&str]) -> Client {
     fake.client_with(endpoints, Options { serializable_anywhere: true, ..Options::default() })
 }
@@ -113,6 +113,31 @@ async fn all_pages_show_the_revision_of_the_first_page() {
         client.delete(b"b").await.unwrap();
     }
     assert_eq!(found, [b"a", b"b", b"c"].map(|key| (key.to_vec(), b"old".to_vec())));
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_pages_show_the_revision_that_the_client_reads() {
+    let fake = Fake::three();
+    let client = fake.client(&["n0"]);
+    client.put(b"a", b"old").await.unwrap();
+    let revision = client.put(b"b", b"old").await.unwrap().revision;
+    client.put(b"b", b"new").await.unwrap();
+    let past = client.with_reads(ReadOptions { revision, ..ReadOptions::default() });
+    let mut scan = past.scan(RangeQuery { limit: 1, ..RangeQuery::default() });
+    while let Some(record) = scan.next().await.unwrap() {
+        assert_eq!(record.value, "old", "{record:?}");
+    }
+}
+
+/// The client does not repeat such a read, because the leader knows all revisions.
+#[tokio::test(start_paused = true)]
+async fn a_linearizable_read_of_a_future_revision_fails_at_once() {
+    let fake = Fake::three();
+    let client = fake.client(&["n0"]);
+    fake.script(|_| Action::Refuse(Refusal::RevisionNotReached { wanted: 9, found: 8 }));
+    let error = client.get(b"k").await.unwrap_err();
+    assert!(matches!(&error, Error::NotApplied(Cause::Refused(_))), "{error}");
+    assert_eq!(fake.seen().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Sessions, which make sure that each write is applied exactly once.
+//! Tests sessions. With a session, each write is applied exactly once.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use tokio::time::timeout;
 
 use crate::fake::{Action, Fake, Seen};
 
-/// A script that handles the first write in a session with `action`, and serves all other requests.
+/// Returns a script that uses `action` for the first write in a session, and serves all other
+/// requests.
 fn first_write(action: Action) -> impl FnMut(&Seen) -> Action + Send {
     let mut first = Some(action);
     move |seen| if seen.is_tagged() { first.take().unwrap_or(Action::Serve) } else { Action::Serve }
@@ -156,6 +157,20 @@ async fn close_waits_for_the_writes_in_flight() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_session_that_was_not_closed_in_time_can_be_closed_later() {
+    let fake = Fake::three();
+    let client = fake.client(&["n0"]);
+    client.increment(b"n", 1).await.unwrap();
+    fake.script(|_| Action::Ignore);
+    client.close().await.unwrap_err();
+    assert_eq!(fake.state().store.sessions.len(), 1);
+    assert!(matches!(client.increment(b"n", 1).await, Err(Error::NotApplied(Cause::Closed))));
+    fake.script(|_| Action::Serve);
+    client.close().await.unwrap();
+    assert!(fake.state().store.sessions.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_never_wrote_opens_and_closes_no_session() {
     let fake = Fake::three();
     let client = fake.client(&["n0"]);
@@ -164,7 +179,7 @@ async fn a_client_that_never_wrote_opens_and_closes_no_session() {
     assert_eq!(fake.seen().len(), 1);
 }
 
-/// A client whose session the cluster has removed.
+/// Returns a client whose session the cluster has removed.
 async fn client_without_session(fake: &Fake) -> Client {
     let client = fake.client(&["n0"]);
     client.increment(b"n", 1).await.unwrap();
@@ -220,7 +235,7 @@ async fn a_request_above_a_limit_is_not_sent() {
     for error in [
         client.put(b"", b"v").await.unwrap_err(),
         client.put(&[b'k'; 4097], b"v").await.unwrap_err(),
-        client.put(b"k", &vec![0; (1 << 20) + 1]).await.unwrap_err(),
+        client.put(b"k", &vec![0; (3 << 19) + 1]).await.unwrap_err(),
         client.get(b"").await.unwrap_err(),
     ] {
         assert!(matches!(error, Error::NotApplied(Cause::Invalid(_))), "{error}");

@@ -1,4 +1,5 @@
-//! The nodes: `kvd` processes, which are started again when they end by themselves.
+//! Runs the nodes as `kvd` processes. If a process ends without a fault, this module starts it
+//! again.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::PathBuf;
@@ -14,22 +15,26 @@ use kv_client::protocol::{NodeStatus, Role};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Handle;
 
-use crate::callers::Shared;
+use crate::clients::Shared;
 use crate::sandbox;
 
 pub(crate) const NODES: usize = 5;
-/// The first members are the nodes 0 to 2. The others are spares.
+/// The first members are the nodes 0 to 2. All other nodes are spare nodes, which faults can add to
+/// the cluster.
 const FIRST_MEMBERS: usize = 3;
-/// Small snapshots and log files, so that a short run has many of them.
+/// Frequent snapshots and small log files, so that even a short run creates many of both.
 const FLAGS: &str =
     "--snapshot-bytes 256KiB --snapshot-every 64 --log-retain 256 --log-segment 1MiB --lease-drift 10";
 const CLIENT_PORT: u16 = 7101;
 const PEER_PORT: u16 = 7201;
 const POLL: Duration = Duration::from_millis(20);
-/// A node must end so soon after SIGTERM.
+/// The time limit for a node to end after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(15);
-/// The cluster must have a leader, and equal states, so soon after the last fault.
+/// The time limit for the election of a leader, and for all members to reach the same state.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
+
+/// The time limit for the end of all leases after their owners have stopped.
+const LEASE_LIMIT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Cluster {
     /// The folder with the data and the logs of the nodes.
@@ -51,9 +56,9 @@ pub(crate) struct Cluster {
 
 #[derive(Default)]
 struct Node {
-    /// `None` if a fault has stopped the node.
+    /// The process of the node, or `None` if a fault has stopped the node.
     process: Option<Child>,
-    /// The data was deleted, so the node has to be added again.
+    /// Whether the data of the node was deleted, so that the node must join the cluster again.
     is_new: bool,
 }
 
@@ -87,7 +92,7 @@ impl Cluster {
         self.events.push((time, text));
     }
 
-    /// Notes a violation, with the present status of all nodes.
+    /// Records a violation together with the current status of all nodes.
     pub(crate) fn violation(&mut self, what: &str) -> Result<()> {
         let status = self.begin_kvctl(&["status", "-o", "table"])?.wait_with_output()?;
         let text = [&status.stdout[..], &status.stderr].concat();
@@ -109,7 +114,7 @@ impl Cluster {
     }
 
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
-        // The kernel kills the node when this program ends for any reason.
+        // With `--pdeathsig`, the kernel kills the node when this program ends for any reason.
         let mut command = Command::new("setpriv");
         if self.has_network {
             command = Command::new("nsenter");
@@ -139,19 +144,18 @@ impl Cluster {
         OpenOptions::new().create(true).append(true).open(&path).with_context(|| path.display().to_string())
     }
 
-    /// The process of a node that runs.
     pub(crate) fn process(&self, node: usize) -> Option<Pid> {
         self.nodes[node].process.as_ref().map(Pid::from_child)
     }
 
     pub(crate) fn signal(&self, node: usize, signal: Signal) {
         if let Some(process) = self.process(node) {
-            // The process may just have ended.
+            // Sending the signal can fail, because the process may have ended a moment ago.
             _ = kill_process(process, signal);
         }
     }
 
-    /// Kills all `nodes` before it waits for the first one to end.
+    /// Kills all `nodes`, and then waits until they have ended.
     pub(crate) fn kill(&mut self, nodes: &[usize]) -> Result<()> {
         nodes.iter().for_each(|node| self.signal(*node, Signal::KILL));
         for node in nodes {
@@ -189,7 +193,8 @@ impl Cluster {
         }
     }
 
-    /// Waits. Meanwhile it starts nodes again that end by themselves, as systemd does.
+    /// Waits until `time` has passed. During the wait, restarts each node that ends without a
+    /// fault, as systemd does.
     pub(crate) fn wait(&mut self, time: Duration) -> Result<()> {
         let end = Instant::now() + time;
         loop {
@@ -211,7 +216,8 @@ impl Cluster {
         }
     }
 
-    /// What each node reports about itself. `None` if it does not answer.
+    /// Requests the status of all nodes. The result contains `None` for each node that does not
+    /// answer.
     pub(crate) fn statuses(&self) -> Vec<Option<NodeStatus>> {
         let ask = |node| {
             let (client, address) = (self.client.clone(), self.client_address(node));
@@ -227,7 +233,8 @@ impl Cluster {
         })
     }
 
-    /// Waits for a leader. If there is none for too long, this is a violation, and the result is any member.
+    /// Waits for a leader. If there is no leader within [`SETTLE_LIMIT`], records a violation and
+    /// returns any member.
     pub(crate) fn leader(&mut self) -> Result<usize> {
         let began = Instant::now();
         while began.elapsed() < SETTLE_LIMIT {
@@ -243,7 +250,8 @@ impl Cluster {
         Ok(self.members[0])
     }
 
-    /// Waits until all members have applied the same entries. Their states must be equal.
+    /// Waits until all members have applied the same entries. Records a violation if their states
+    /// differ.
     pub(crate) fn settle(&mut self) -> Result<()> {
         let began = Instant::now();
         while began.elapsed() < SETTLE_LIMIT {
@@ -260,13 +268,29 @@ impl Cluster {
         self.violation(&format!("the members did not reach the same state within {SETTLE_LIMIT:?}"))
     }
 
+    /// Waits until all leases have ended, because their owners no longer renew them.
+    pub(crate) fn end_leases(&mut self) -> Result<()> {
+        let began = Instant::now();
+        loop {
+            let leases = self.runtime.block_on(self.client.leases());
+            match leases {
+                Ok(leases) if leases.is_empty() => return Ok(()),
+                leases if began.elapsed() > LEASE_LIMIT => {
+                    let what = format!("leases without owners still exist after {LEASE_LIMIT:?}: {leases:?}");
+                    return self.violation(&what);
+                }
+                _ => self.wait(POLL)?,
+            }
+        }
+    }
+
     /// Runs `kvctl` and returns its exit code.
     pub(crate) fn kvctl(&mut self, arguments: &[&str]) -> Result<Option<i32>> {
         let output = self.begin_kvctl(arguments)?.wait_with_output()?;
         Ok(self.report(arguments, &output))
     }
 
-    /// Starts `kvctl` and does not wait for it.
+    /// Starts `kvctl`, and returns without waiting for its end.
     pub(crate) fn begin_kvctl(&self, arguments: &[&str]) -> Result<Child> {
         let endpoints: Vec<_> = self.members.iter().map(|node| self.client_address(*node)).collect();
         let mut command = Command::new(self.programs.join("kvctl"));
@@ -274,7 +298,7 @@ impl Cluster {
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().context("cannot start kvctl")
     }
 
-    /// Notes what `kvctl` has done.
+    /// Records the output of `kvctl`. Returns its exit code.
     pub(crate) fn report(&mut self, arguments: &[&str], output: &Output) -> Option<i32> {
         let text = [&output.stdout[..], &output.stderr].concat();
         let text = String::from_utf8_lossy(&text).trim().replace('\n', "; ");
@@ -282,7 +306,7 @@ impl Cluster {
         output.status.code()
     }
 
-    /// Stops all nodes. It is a violation if one has panicked during the run.
+    /// Stops all nodes. Records a violation for each panic in their logs.
     pub(crate) fn finish(&mut self) -> Result<()> {
         for node in 0..NODES {
             self.stop(node)?;
@@ -295,12 +319,13 @@ impl Cluster {
     }
 }
 
-/// The name of a node. Its position starts at 0, its name at 1.
+/// Returns the name of a node. The nodes have the positions 0 to 4 and the names `n1` to `n5`.
 pub(crate) fn name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-/// The folder with `kvd` and `kvctl`. Cargo puts examples in a folder inside it.
+/// Returns the folder with `kvd` and `kvctl`. Cargo builds this program in a subfolder of that
+/// folder.
 fn programs() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let folder = own.ancestors().nth(2).context("this program is in no target folder")?;

@@ -1,4 +1,4 @@
-//! The kinds of faults, and what each of them needs.
+//! The kinds of faults, with the programs and rights that each kind needs.
 
 use std::env;
 use std::fmt::Write as _;
@@ -8,19 +8,19 @@ use anyhow::{Result, ensure};
 
 use crate::nemesis::{Nemesis, Target};
 
-/// A kind of fault.
 #[derive(Debug)]
 pub(crate) struct Fault {
     pub(crate) name: &'static str,
     help: &'static str,
-    /// Starts the fault and ends it.
+    /// The function that starts the fault and ends it.
     pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
 }
 
-/// Faults with the same needs.
+/// Faults that need the same programs.
 struct Group {
     title: &'static str,
-    /// The programs that the faults need, with their Debian packages. Faults that need programs also need root.
+    /// The programs that the faults need, with their Debian packages. Faults that need programs
+    /// also need root.
     tools: &'static [(&'static str, &'static str)],
     faults: &'static [Fault],
 }
@@ -50,7 +50,7 @@ static GROUPS: [Group; 5] = [
             fault("transfer", "Move leadership", Nemesis::transfer),
             fault("late-transfer", "Move leadership to a frozen member", Nemesis::transfer_late),
             fault("members", "Add a member, and remove one", |all| all.change_members(false)),
-            fault("members-kill", "The same, and kill a member meanwhile", |all| all.change_members(true)),
+            fault("members-kill", "Kill a member during a member change", |all| all.change_members(true)),
             fault("replace", "Delete the data of a member, and replace it", Nemesis::lose_data),
             fault("rot", "Flip a bit in a file of a stopped member", Nemesis::flip_bit),
         ],
@@ -61,7 +61,7 @@ static GROUPS: [Group; 5] = [
         faults: &[
             fault("part-leader", "Separate the leader from the other nodes", |all| all.part(Target::Leader)),
             fault("part-random", "Separate a member from the other nodes", |all| all.part(Target::Any)),
-            fault("part-oneway", "The same, but only in one direction", Nemesis::part_one_way),
+            fault("part-oneway", "Cut one direction between a member and the others", Nemesis::part_one_way),
             fault("part-bridge", "Cut the link between two members", Nemesis::cut_one_link),
             fault("unplug", "Separate a member from all nodes and clients", Nemesis::unplug),
             fault("lossy", "Drop some of the packets that a member receives", Nemesis::lose_packets),
@@ -88,7 +88,7 @@ static GROUPS: [Group; 5] = [
 ];
 
 impl Group {
-    /// What this machine lacks.
+    /// Returns the programs and rights that this machine lacks, or an empty text.
     fn missing(&self) -> String {
         let absent = self.tools.iter().filter(|(program, _)| !is_installed(program));
         let root =
@@ -98,7 +98,6 @@ impl Group {
 }
 
 impl Fault {
-    /// Finds a fault by its name.
     pub(crate) fn parse(name: &str) -> Result<&'static Self, String> {
         let mut all = GROUPS.iter().flat_map(|group| group.faults);
         all.find(|fault| fault.name == name)
@@ -119,10 +118,11 @@ impl Fault {
     }
 }
 
-/// The faults for a run: the wished ones, or all that this machine allows.
+/// Returns the faults for a run: the requested faults, or all faults that this machine supports if
+/// none is requested.
 ///
 /// # Errors
-/// The machine lacks something that a wished fault needs.
+/// The machine lacks a program or a right that a requested fault needs.
 pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
     for fault in wished {
         let missing = fault.group().missing();
@@ -138,7 +138,6 @@ pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
     Ok(chosen)
 }
 
-/// The list of all faults for `--help`.
 pub(crate) fn help() -> String {
     let mut text = String::new();
     for Group { title, tools, faults } in &GROUPS {

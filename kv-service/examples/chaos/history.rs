@@ -1,4 +1,5 @@
-//! Reads the history of the store while the clients write, and compacts what it has read.
+//! Reads the history of the store while the clients write. Compacts the revisions that this program
+//! has already read.
 
 use std::mem;
 use std::sync::Arc;
@@ -8,12 +9,13 @@ use std::time::Duration;
 use kv_client::command::RangeQuery;
 use kv_client::{Client, Error};
 
-use crate::callers::Shared;
-use crate::record::{Changes, History, Pairs, difference, patch};
+use crate::clients::{Shared, compacted};
+use crate::record::{Changes, History, Pairs, Record, difference, patch};
 
-/// The number of revisions that are read at the same time.
+/// The maximum number of revisions that are read at the same time.
 const AT_ONCE: usize = 32;
-/// The history is compacted when it has this many revisions, and half of them are removed.
+/// When the history of the store has this number of revisions, the program compacts about half of
+/// them.
 const MAX_REVISIONS: usize = 2000;
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -24,7 +26,7 @@ pub(crate) struct Historian {
     history: History,
     /// The keys at the last revision of `history`.
     keys: Pairs,
-    /// The oldest revision that the store may still have.
+    /// The oldest revision that the store may still contain.
     oldest: usize,
 }
 
@@ -34,14 +36,18 @@ impl Historian {
         Self { shared, client, history: vec![Changes::new()], keys: Pairs::new(), oldest: 1 }
     }
 
-    /// Follows the store until the run is stopped.
+    /// Reads new revisions until the run is stopped.
     pub(crate) async fn run(mut self) -> Self {
         while !self.shared.is_stopped() {
-            // Reads fail during faults. The next round continues where this one ended.
+            // Reads can fail during faults. The next iteration of the loop continues at the same
+            // revision.
             _ = self.read_to(self.shared.revision.load(SeqCst)).await;
-            if self.history.len() >= self.oldest + MAX_REVISIONS {
-                self.oldest = self.history.len() - MAX_REVISIONS / 2;
-                // If this fails, the next compaction includes it.
+            // The compaction keeps all revisions that a watcher has not received yet.
+            let watched = usize::try_from(self.shared.watched()).unwrap_or(usize::MAX);
+            let kept = watched.min(self.history.len().saturating_sub(MAX_REVISIONS / 2));
+            if self.history.len() >= self.oldest + MAX_REVISIONS && kept > self.oldest {
+                self.oldest = kept;
+                // If this compaction fails, the next compaction includes the same revisions.
                 _ = self.client.compact(self.oldest as u64).await;
             }
             tokio::time::sleep(PAUSE).await;
@@ -49,17 +55,23 @@ impl Historian {
         self
     }
 
-    /// Reads the history again from the last compaction on, and returns all of it.
-    pub(crate) async fn finish(mut self) -> Result<History, Error> {
+    /// Reads the history since the last compaction again, and adds the whole history to the record.
+    pub(crate) async fn finish(mut self, record: &mut Record) -> Result<(), Error> {
+        // While disks are full, the cluster removes history without a request. So the oldest
+        // revision may have changed.
+        if let Err(error) = keys_at(self.client.clone(), self.oldest as u64).await {
+            self.oldest = compacted(&error).ok_or(error)? as usize;
+        }
         self.history.truncate(self.oldest);
         self.keys.clear();
         self.history.iter().for_each(|changes| patch(&mut self.keys, changes));
         let newest = self.client.get("r0").await?.revision;
         self.read_to(newest).await?;
-        Ok(self.history)
+        (record.history, record.oldest) = (self.history, self.oldest as u64);
+        Ok(())
     }
 
-    /// Reads the revisions after the last known one, through `newest`.
+    /// Reads all revisions after the last revision in `history`, up to `newest` (inclusive).
     async fn read_to(&mut self, newest: u64) -> Result<(), Error> {
         while (self.history.len() as u64) < newest {
             let next = self.history.len() as u64 + 1;

@@ -1,9 +1,11 @@
-//! Runs a real cluster under faults, and judges what its clients see. `cargo xtask chaos` builds and starts it.
+//! Runs a real cluster under faults, and checks the answers that its clients receive.
+//! `cargo xtask chaos` builds and starts this program.
 //!
-//! `nemesis` injects the `fault`s into the `cluster`, while `callers` record their calls and `history` reads every
-//! revision of the store. Then `judge` decides, and `report` shows the result.
+//! `nemesis` injects the faults of `fault` into the `cluster`. At the same time, the `clients`
+//! record all answers, and `history` reads every revision of the store. Then `judge` checks the
+//! answers and the history, and `report` shows the result.
 
-mod callers;
+mod clients;
 mod cluster;
 mod fault;
 mod history;
@@ -24,27 +26,30 @@ use clap::Parser;
 use raft_core::rng::Rng;
 use tokio::runtime::Runtime;
 
-use callers::Caller;
+use clients::Clients;
 use cluster::{Cluster, NODES, name};
 use fault::Fault;
 use history::Historian;
 use nemesis::Nemesis;
 use report::Report;
 
-/// Runs a cluster of real processes under faults, while clients read and write, and checks that it was strictly
-/// serializable and served again after each fault.
+/// Runs a cluster of real processes under faults, while clients read, write, watch, renew leases
+/// and take a lock. Checks that the cluster serves again after each fault, and that all answers to
+/// clients are correct.
 ///
 /// Exit status: 0 no violation, 1 a violation, 2 wrong usage, or the run itself failed.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "chaos", bin_name = "cargo xtask chaos", after_help = fault::help())]
 struct Args {
-    /// Faults to inject, separated by commas; see below [default: all that this machine allows]
+    /// Faults to inject, separated by commas; see the list below [default: all faults that this
+    /// machine supports]
     #[arg(long, value_name = "FAULT,..", value_delimiter = ',', value_parser = Fault::parse)]
     kinds: Vec<&'static Fault>,
-    /// Time in which faults are injected
+    /// Time during which faults are injected, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Determines the order of the faults. Their timing differs between runs
+    /// Seed for the random order of the faults. Two runs with the same seed differ in the exact
+    /// times of the faults
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Size of the file system of each node in MiB, for the faults of disks
@@ -53,10 +58,11 @@ struct Args {
     /// Number of clients that read and write
     #[arg(long, value_name = "COUNT", default_value_t = 15)]
     callers: usize,
-    /// Folder for the report, and for the data and logs of the nodes. The next run replaces them
+    /// Folder for the report, and for the data and logs of the nodes. The next run replaces all
+    /// these files
     #[arg(long, default_value = "target/chaos")]
     dir: PathBuf,
-    /// The program has its own namespaces
+    /// The program already runs in its own namespaces
     #[arg(long, hide = true)]
     isolated: bool,
 }
@@ -72,14 +78,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether there was no violation.
+/// Runs the program. Returns `true` if there was no violation.
 fn run(mut args: Args) -> Result<bool> {
     args.kinds = fault::choose(&args.kinds)?;
     let has_network = args.kinds.iter().any(|fault| fault.needs("ip"));
     if !args.isolated && args.kinds.iter().any(|fault| fault.needs_root()) {
         return Err(sandbox::enter(has_network)).context("cannot start unshare");
     }
-    // Programs on the disks of the nodes need absolute paths.
+    // The programs that create and mount the disks of the nodes need absolute paths.
     let dir = std::path::absolute(&args.dir)?;
     let nodes = dir.join("nodes");
     if nodes.exists() {
@@ -94,7 +100,8 @@ fn run(mut args: Args) -> Result<bool> {
         sandbox::connect()?;
         sandbox::NETWORK.to_owned()
     } else {
-        // Another run on this machine has another process id, and so other addresses.
+        // The addresses contain the process id, so that several runs on this machine do not use the
+        // same addresses.
         let [.., high, low] = std::process::id().to_be_bytes();
         format!("127.{}.{low}", high | 128)
     };
@@ -105,11 +112,10 @@ fn run(mut args: Args) -> Result<bool> {
     Ok(report.violations.is_empty())
 }
 
-/// Injects the faults, and judges the calls that the clients have made meanwhile.
+/// Injects faults while the clients run. Then checks the answers that the clients have received.
 fn torment(args: &Args, runtime: &Runtime, cluster: Cluster) -> Result<Report> {
     let shared = Arc::clone(&cluster.shared);
-    let caller = |number| runtime.spawn(Caller::new(number, args.seed, Arc::clone(&shared)).run());
-    let callers: Vec<_> = (0..args.callers).map(caller).collect();
+    let mut clients = Clients::start(runtime.handle(), args.callers, args.seed, &shared);
     let historian = runtime.spawn(Historian::new(Arc::clone(&shared)).run());
 
     let mut nemesis = Nemesis { cluster, rng: Rng::new(args.seed) };
@@ -117,33 +123,32 @@ fn torment(args: &Args, runtime: &Runtime, cluster: Cluster) -> Result<Report> {
     let faults = nemesis.run(&args.kinds, Duration::from_secs(args.seconds))?;
     let length = shared.now();
     shared.stop();
-    let mut calls = Vec::new();
-    for caller in callers {
-        calls.extend(runtime.block_on(caller)?);
-    }
+    let mut record = runtime.block_on(clients.stopped())?;
     let historian = runtime.block_on(historian)?;
 
-    // The state must survive a crash of all nodes.
+    // The next steps check that the cluster keeps its state after a crash of all nodes.
     let mut cluster = nemesis.cluster;
     cluster.settle()?;
     let members = cluster.members.clone();
     cluster.kill(&members)?;
     members.iter().try_for_each(|node| cluster.start(*node))?;
+    cluster.end_leases()?;
+    runtime.block_on(clients.finish(&mut record))?;
     cluster.settle()?;
-    match runtime.block_on(historian.finish()) {
-        Ok(history) => {
-            cluster.say(format!("judge {} calls and {} revisions", calls.len(), history.len()));
-            cluster.violations.extend(judge::judge(&calls, &history));
+    match runtime.block_on(historian.finish(&mut record)) {
+        Ok(()) => {
+            cluster.say(format!("judge {} calls and {} revisions", record.calls.len(), record.history.len()));
+            cluster.violations.extend(judge::judge(&record));
         }
         Err(error) => cluster.violation(&format!("the history cannot be read after the run: {error}"))?,
     }
     cluster.finish()?;
     let (violations, events) = (cluster.violations, cluster.events);
-    Ok(Report { command: args.command(), length, calls, faults, events, violations })
+    Ok(Report { command: args.command(), length, record, faults, events, violations })
 }
 
 impl Args {
-    /// The command that repeats the run.
+    /// Returns the command that repeats the run.
     fn command(&self) -> String {
         let Self { kinds, seconds, seed, disk, callers, .. } = self;
         let kinds = kinds.iter().map(|fault| fault.name).collect::<Vec<_>>().join(",");

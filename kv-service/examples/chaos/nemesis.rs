@@ -1,4 +1,5 @@
-//! Injects faults, one after the other. Each fault is a method that starts it and ends it.
+//! Injects faults, one after the other. For each fault, [`Nemesis`] has a method that starts the
+//! fault and ends it.
 
 mod disks;
 mod members;
@@ -16,14 +17,14 @@ use rustix::process::Signal;
 use crate::cluster::{Cluster, name};
 use crate::fault::Fault;
 
-/// Writes must succeed so soon after the end of a fault.
+/// The time limit for [`WRITES`] successful writes after the end of a fault.
 const SERVE_LIMIT: Duration = Duration::from_secs(10);
-/// The run ends if writes do not succeed for so long.
+/// The run ends early if fewer than [`WRITES`] writes succeed within this time after a fault.
 const GIVE_UP: Duration = Duration::from_secs(60);
-/// The cluster serves again after this many writes.
+/// The number of successful writes after which the cluster counts as available again.
 const WRITES: u64 = 20;
 
-/// A fault that has happened.
+/// A fault that was injected, with its start and its end.
 pub(crate) struct Injected {
     pub(crate) what: String,
     pub(crate) time: Range<Duration>,
@@ -38,12 +39,12 @@ pub(crate) struct Nemesis {
 pub(crate) enum Target {
     Leader,
     Follower,
-    /// A random member. Half of the time the leader.
+    /// A random member. The probability of the leader is more than one half.
     Any,
 }
 
 impl Nemesis {
-    /// Injects all `faults` in a random order, again and again, until `time` has passed.
+    /// Injects all `faults` in random order. Starts again with all faults until `time` has passed.
     pub(crate) fn run(&mut self, faults: &[&'static Fault], time: Duration) -> Result<Vec<Injected>> {
         let (end, mut next, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
         while Instant::now() < end {
@@ -63,7 +64,7 @@ impl Nemesis {
         Ok(injected)
     }
 
-    /// Returns whether the cluster serves again.
+    /// Waits until writes succeed again. Returns `false` if they still fail after [`GIVE_UP`].
     fn wait_for_writes(&mut self, fault: &Fault) -> Result<bool> {
         let changes = |nemesis: &Self| nemesis.cluster.shared.changes.load(SeqCst);
         let (before, began, mut is_late) = (changes(self), Instant::now(), false);
@@ -81,7 +82,7 @@ impl Nemesis {
         Ok(true)
     }
 
-    /// A random position in a list of this length.
+    /// Returns a random position in a list of `length` elements.
     fn below(&mut self, length: usize) -> usize {
         self.rng.below(length as u64) as usize
     }
@@ -94,7 +95,7 @@ impl Nemesis {
         self.rng.below(2) == 0
     }
 
-    /// A random time in milliseconds.
+    /// Returns a random time, between two limits in milliseconds.
     fn between(&mut self, least: u64, most: u64) -> Duration {
         Duration::from_millis(least + self.rng.below(most - least))
     }
@@ -104,7 +105,8 @@ impl Nemesis {
         self.cluster.wait(time)
     }
 
-    /// Chooses a member. The text tells whether it leads.
+    /// Chooses a member. The returned text contains the name of the member, and `(leader)` if the
+    /// member is the leader.
     fn choose(&mut self, target: Target) -> Result<(usize, String)> {
         let leader = self.cluster.leader()?;
         let node = match target {
@@ -122,7 +124,7 @@ impl Nemesis {
         self.pick(&others)
     }
 
-    /// Freezes a node for some time.
+    /// Suspends the process of a node for some time.
     fn freeze(&mut self, node: usize, time: Duration) -> Result<()> {
         self.cluster.signal(node, Signal::STOP);
         self.cluster.wait(time)?;

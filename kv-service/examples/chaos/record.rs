@@ -1,9 +1,10 @@
-//! The record of a run: the calls of the clients, and the history of the store.
+//! The record of a run: all calls of the clients with their outcomes, and the history of the store.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
+use kv_client::Update;
 use kv_client::command::{
     Command, Comparison, Delete, Keys, Operation, Put, Query, RangeQuery, Target, Transaction,
     TransactionResult,
@@ -16,30 +17,40 @@ pub(crate) type Pairs = BTreeMap<Vec<u8>, Versioned>;
 /// The keys that changed at one revision, each with its new version, or `None` if it was deleted.
 pub(crate) type Changes = BTreeMap<Vec<u8>, Option<Versioned>>;
 
-/// The changes at each revision. The first element is revision 1, the empty store.
+/// The changes at each revision. The first element belongs to revision 1, at which the store is
+/// empty.
 pub(crate) type History = Vec<Changes>;
 
-/// A call of a client.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Record {
+    pub(crate) calls: Vec<Call>,
+    pub(crate) leases: Vec<Lease>,
+    pub(crate) watched: Vec<Watched>,
+    pub(crate) history: History,
+    /// The oldest revision that the store contains at the end of the run.
+    pub(crate) oldest: u64,
+}
+
+/// A call with its outcome. All times are measured from the start of the run.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) caller: usize,
     /// The encoded transaction. A read is a transaction with one operation.
     pub(crate) command: Vec<u8>,
     pub(crate) source: Source,
-    /// The lowest revision that the caller accepts.
+    /// The lowest revision that the answer may have.
     pub(crate) min_revision: u64,
-    /// The time since the start of the run.
     pub(crate) began: Duration,
     pub(crate) ended: Duration,
     pub(crate) outcome: Outcome,
 }
 
-/// Who answers a call.
+/// The part of the cluster that answers a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
-    /// The cluster. The call is linearizable.
+    /// The whole cluster. The call is linearizable.
     Cluster,
-    /// One process of a node, from its own state. The call is a serializable read.
+    /// One process of a node, which answers from its own state. The call is a serializable read.
     Process { node: usize, start: u64 },
 }
 
@@ -47,12 +58,52 @@ pub(crate) enum Source {
 pub(crate) enum Outcome {
     Answered {
         revision: u64,
+        /// The term of the node that has answered.
+        term: u64,
         result: TransactionResult,
     },
-    /// The store has not applied the call, and never will. The text is the error.
+    /// The store has not applied the call, and will never apply it. The text is the error.
     NotApplied(String),
-    /// The store applies the call at most once, now or later.
+    /// The store applies the call at most once, possibly after the call has ended. The text is the
+    /// error.
     Unknown(String),
+}
+
+/// A lease, with the times that its owner has recorded.
+#[derive(Clone, Debug)]
+pub(crate) struct Lease {
+    pub(crate) owner: usize,
+    pub(crate) id: u64,
+    pub(crate) ttl: Duration,
+    /// The time at which the owner requested the lease, or began the last successful renewal.
+    pub(crate) renewed: Duration,
+    /// The time at which the owner began to revoke the lease, if it did so.
+    pub(crate) revoked: Option<Duration>,
+    /// The time at which the store answered that the lease does not exist, if it did so.
+    pub(crate) missing: Option<Duration>,
+    /// The time at which the owner stopped using the lease.
+    pub(crate) left: Duration,
+}
+
+/// All updates and errors that a watcher has received.
+#[derive(Clone, Debug)]
+pub(crate) struct Watched {
+    /// The node to which the watcher connects first.
+    pub(crate) home: usize,
+    pub(crate) prefix: &'static str,
+    pub(crate) received: Vec<(Duration, Received)>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Received {
+    Update(Update),
+    /// The watch has failed, because its next revision was compacted. The watcher continued at the
+    /// revision `first`.
+    Compacted {
+        first: u64,
+    },
+    /// The watch has ended with this error.
+    Error(String),
 }
 
 impl Call {
@@ -63,7 +114,6 @@ impl Call {
         }
     }
 
-    /// The revision of the answer.
     pub(crate) fn revision(&self) -> Option<u64> {
         match self.outcome {
             Outcome::Answered { revision, .. } => Some(revision),
@@ -71,14 +121,14 @@ impl Call {
         }
     }
 
-    /// Whether the answer says that the call has changed the store.
+    /// Whether the answer shows that the call has changed the store.
     pub(crate) fn has_changed(&self) -> bool {
         let Outcome::Answered { result, .. } = &self.outcome else { return false };
         let is_change = |operation: &Operation<'_>| !matches!(operation, Operation::Read(_));
         self.transaction().branch(result.succeeded).iter().any(is_change)
     }
 
-    /// The revision that a read asks for, or 0 for the newest one.
+    /// Returns the revision that a read requests, or 0 if the read requests the newest revision.
     pub(crate) fn wanted_revision(&self) -> u64 {
         match &self.transaction().then[..] {
             [Operation::Read(query)] => query.revision(),
@@ -87,19 +137,17 @@ impl Call {
     }
 }
 
-/// The current keys of a model.
 pub(crate) fn pairs(model: &Model) -> Pairs {
     model.pairs(model.revision).map(|(key, version)| (key.to_vec(), version.clone())).collect()
 }
 
-/// What must change in `before` to get `after`.
 pub(crate) fn difference(before: &Pairs, after: &Pairs) -> Changes {
     let deleted = before.keys().filter(|key| !after.contains_key(*key)).map(|key| (key.clone(), None));
     let written = after.iter().filter(|(key, version)| before.get(*key) != Some(version));
     deleted.chain(written.map(|(key, version)| (key.clone(), Some(version.clone())))).collect()
 }
 
-/// Makes the changes of one revision.
+/// Applies the changes of one revision to `pairs`.
 pub(crate) fn patch(pairs: &mut Pairs, changes: &Changes) {
     for (key, version) in changes {
         match version {
@@ -109,7 +157,7 @@ pub(crate) fn patch(pairs: &mut Pairs, changes: &Changes) {
     }
 }
 
-/// Changes as text, for example `r1 = 17, l2 deleted`.
+/// Describes changes as text, for example `r1 = 17, l2 deleted`.
 pub(crate) fn describe(changes: &Changes) -> String {
     let change = |(key, version): (&Vec<u8>, &Option<Versioned>)| match version {
         Some((_, value)) => format!("{} = {}", text(key), text(value)),
@@ -136,9 +184,24 @@ impl Display for Call {
             write!(f, "; otherwise: {}", operations(&transaction.or_else))?;
         }
         match outcome {
-            Outcome::Answered { revision, result } => write!(f, " → revision {revision}, {result:?}"),
+            Outcome::Answered { revision, result, .. } => {
+                write!(f, " → revision {revision}, {result:?}")
+            }
             Outcome::NotApplied(error) | Outcome::Unknown(error) => write!(f, " → {error}"),
         }
+    }
+}
+
+impl Display for Lease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { owner, id, ttl, renewed, revoked, missing, left } = self;
+        write!(f, "lease {id:x} of client {owner}, time to live {ttl:?}, last renewed at {renewed:.4?}")?;
+        for (what, time) in [("revoked", revoked), ("missing", missing)] {
+            if let Some(time) = time {
+                write!(f, ", {what} at {time:.4?}")?;
+            }
+        }
+        write!(f, ", not used after {left:.4?}")
     }
 }
 
@@ -172,6 +235,6 @@ fn condition(comparison: &Comparison<'_>) -> String {
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }

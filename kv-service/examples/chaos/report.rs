@@ -1,4 +1,4 @@
-//! The result of a run: a page for people, and a summary on stdout.
+//! Writes the result of a run as an HTML page, and prints a summary.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use crate::clients::GUARDED;
 use crate::nemesis::Injected;
-use crate::record::{Call, Outcome};
+use crate::record::{Call, Outcome, Record};
 
 const STYLE: &str = "\
 :root{color-scheme:light dark;--line:light-dark(#d0d7de,#3d444d);--good:light-dark(#1a7f37,#3fb950);\
@@ -20,28 +21,29 @@ h1{border-left:.4rem solid var(--good);padding-left:.8rem} h1.bad{border-color:v
 table{border-collapse:collapse} td,th{border-bottom:1px solid var(--line);padding:.2rem .8rem .2rem 0;text-align:left;\
 vertical-align:top} td.n{text-align:right} pre,code{white-space:pre-wrap;overflow-wrap:anywhere;font-size:13px}";
 
-/// Width and height of the chart.
+/// The width and the height of the chart, in units of its SVG image.
 const CHART: (f64, f64) = (900.0, 160.0);
 const SHOWN_OUTAGES: usize = 10;
 
 pub(crate) struct Report {
     /// The command that repeats the run.
     pub(crate) command: String,
-    /// The time until the clients stopped.
+    /// The time from the start of the run until the clients stopped.
     pub(crate) length: Duration,
-    pub(crate) calls: Vec<Call>,
+    pub(crate) record: Record,
     pub(crate) faults: Vec<Injected>,
     pub(crate) events: Vec<(Duration, String)>,
     pub(crate) violations: Vec<String>,
 }
 
 impl Report {
-    /// Writes `report.html`, and after a violation also `calls.txt`. Prints a summary.
+    /// Writes `report.html`, and prints a summary. If there are violations, also writes all calls
+    /// to `calls.txt`.
     pub(crate) fn write(&self, dir: &Path) -> Result<()> {
         let path = dir.join("report.html");
         fs::write(&path, self.page()).with_context(|| path.display().to_string())?;
         if !self.violations.is_empty() {
-            let calls: String = self.calls.iter().map(|call| format!("{call}\n")).collect();
+            let calls: String = self.record.calls.iter().map(|call| format!("{call}\n")).collect();
             fs::write(dir.join("calls.txt"), calls).context("calls.txt")?;
         }
         println!("{}\n{}", self.verdict(), self.figures());
@@ -63,15 +65,22 @@ impl Report {
 
     fn figures(&self) -> String {
         let (answered, seconds) = (self.answered().count(), self.length.as_secs_f64());
-        let (faults, calls) = (self.faults.len(), self.calls.len());
+        let Record { calls, leases, watched, history, .. } = &self.record;
+        let received: usize = watched.iter().map(|watched| watched.received.len()).sum();
+        let guarded = history.iter().filter(|changes| changes.contains_key(GUARDED)).count();
         format!(
-            "{faults} faults in {seconds:.0} s; {calls} calls, {answered} of them successful, {:.0} a second",
-            answered as f64 / seconds
+            "{} faults in {seconds:.0} s; {} calls, {answered} of them successful, {:.0} a second; \
+             {received} updates on {} watches; {} leases; {guarded} writes by holders of a lock",
+            self.faults.len(),
+            calls.len(),
+            answered as f64 / seconds,
+            watched.len(),
+            leases.len()
         )
     }
 
     fn answered(&self) -> impl Iterator<Item = &Call> {
-        self.calls.iter().filter(|call| call.revision().is_some())
+        self.record.calls.iter().filter(|call| call.revision().is_some())
     }
 
     fn page(&self) -> String {
@@ -105,7 +114,7 @@ impl Report {
         page
     }
 
-    /// A bar for each second, above the faults.
+    /// Draws the number of successful calls in each second, and the times of the faults.
     fn chart(&self) -> String {
         let mut seconds = vec![0_u32; self.length.as_secs() as usize + 1];
         for call in self.answered() {
@@ -148,7 +157,8 @@ impl Report {
         chart + "</svg>"
     }
 
-    /// The longest time without a successful write during and after each fault. The longest one comes first.
+    /// For each fault, returns the longest time without a successful write between the start of
+    /// this fault and the start of the next one. The longest times come first.
     fn outages(&self) -> Vec<(Duration, &Injected)> {
         let writes = self.answered().filter(|call| call.has_changed());
         let mut writes: Vec<_> = writes.map(|call| call.ended).collect();
@@ -166,10 +176,11 @@ impl Report {
         outages
     }
 
-    /// Errors that differ only in numbers: how often they occurred, and the first one with its time.
+    /// Groups the errors whose texts differ only in numbers. For each group, returns the number of
+    /// errors, and the time and the text of the first error.
     fn errors(&self) -> Vec<[String; 3]> {
         let mut kinds: BTreeMap<String, (u64, &Call, &str)> = BTreeMap::new();
-        for call in &self.calls {
+        for call in &self.record.calls {
             if let Outcome::NotApplied(error) | Outcome::Unknown(error) = &call.outcome {
                 let kind = error.chars().filter(|letter| !letter.is_ascii_digit()).collect();
                 kinds.entry(kind).or_insert((0, call, error)).0 += 1;

@@ -1,7 +1,8 @@
-//! Networks and disks of the nodes, which faults can damage. They need root.
+//! Creates a network and a disk for each node, so that faults can affect them. This module requires
+//! root.
 //!
-//! The program runs in a network namespace and a mount namespace of its own. When it ends for any reason, the kernel
-//! removes both, with everything that this module has created in them.
+//! The program runs in its own network namespace and its own mount namespace. When the program ends
+//! for any reason, the kernel removes both namespaces, with all networks and mounts in them.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -16,14 +17,15 @@ use crate::cluster::NODES;
 
 /// The first part of all addresses. Node 1 has the address 10.77.0.1.
 pub(crate) const NETWORK: &str = "10.77.0";
-/// The last part of the address of the clients.
+/// The last part of the address from which the clients connect.
 pub(crate) const CLIENTS: usize = 100;
 
-/// Each node drops packets from the addresses in `cut`, and the packets that the rules in `loss` choose.
+/// Each node drops packets from the addresses in `cut`, and the packets that the rules in `loss`
+/// choose.
 const RULES: &str = "table inet chaos { set cut { type ipv4_addr; }; chain loss { }; \
     chain in { type filter hook input priority 0; policy accept; ip saddr @cut drop; jump loss; }; }";
 
-/// Starts this program again in new namespaces. Returns only if that fails.
+/// Starts this program again in new namespaces. Returns only if the start fails.
 pub(crate) fn enter(with_network: bool) -> io::Error {
     let program = std::env::current_exe().unwrap_or_default();
     let mut command = Command::new("unshare");
@@ -31,7 +33,8 @@ pub(crate) fn enter(with_network: bool) -> io::Error {
     command.args(std::env::args_os().skip(1)).arg("--isolated").exec()
 }
 
-/// Creates a network namespace for each node. A bridge connects them with each other and with the clients.
+/// Creates a network namespace for each node. A bridge connects these namespaces with each other
+/// and with the clients.
 pub(crate) fn connect() -> Result<()> {
     fs::create_dir_all("/run/netns").context("/run/netns")?;
     run("mount", ["-t", "tmpfs", "tmpfs", "/run/netns"])?;
@@ -51,12 +54,11 @@ pub(crate) fn connect() -> Result<()> {
     Ok(())
 }
 
-/// The option of `nsenter` for the network of a node.
+/// Returns the option with which `nsenter` enters the network namespace of a node.
 pub(crate) fn network_of(node: usize) -> String {
     format!("--net=/run/netns/n{}", node + 1)
 }
 
-/// Changes the packet filter of a node.
 pub(crate) fn filter(node: usize, rule: &str) -> Result<()> {
     run("nsenter", [&network_of(node), "--", "nft", rule])
 }
@@ -75,7 +77,7 @@ pub(crate) fn mount(folder: &Path) -> Result<()> {
     run("mount", ["-o".as_ref(), "loop".as_ref(), image(folder).as_os_str(), folder.as_os_str()])
 }
 
-/// The file that contains the disk of a node.
+/// Returns the path of the file that contains the disk of a node.
 pub(crate) fn image(folder: &Path) -> PathBuf {
     folder.with_extension("img")
 }
@@ -84,7 +86,7 @@ fn ip(arguments: &str) -> Result<()> {
     run("ip", arguments.split(' '))
 }
 
-/// Runs a program, which must succeed.
+/// Runs a program until it ends. Returns an error if the program fails.
 pub(crate) fn run(program: &str, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Result<()> {
     let mut command = Command::new(program);
     let output = command.args(arguments).output().with_context(|| format!("cannot start {program}"))?;

@@ -1,36 +1,59 @@
 //! `kvd`: a node of the replicated key-value store.
 
+use std::env;
 use std::error::Error;
-use std::io::{self, Write};
+use std::io::{self, BufWriter, ErrorKind, Write};
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
-use kv_service::config::{Cli, Command, Config, RecoverArgs, RunArgs};
+use clap::CommandFactory;
+use kv_client::manual;
+use kv_service::backup::{self, Backup, BackupError, NewNode};
+use kv_service::config::{
+    Cli, Command, Config, InspectCommand, Invocation, RecoverArgs, Settings, SnapshotCommand,
+};
+use kv_service::inspect::{self, InspectError};
 use kv_service::recover::{Outlook, Prospect, Survivor};
 use kv_service::{daemon, logging};
 use tracing::Level;
+
+/// The program uses mimalloc because each put allocates and frees several small blocks, often on
+/// different threads.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The exit code after a panic. The state in memory may be wrong, so the process must not continue.
 const EXIT_BUG: i32 = 101;
 /// The exit code if the operator does not confirm the recovery.
 const EXIT_NOT_CONFIRMED: u8 = 4;
+/// The exit code of an inspection that finds damaged files. `kvctl` uses the same exit code for
+/// damaged data.
+const EXIT_DAMAGED: u8 = 8;
 
 fn main() -> ExitCode {
     end_on_panic();
-    match Cli::parse().command {
-        Command::Run(args) => run(*args),
-        Command::Recover(args) => recover(&args).unwrap_or_else(|error| {
-            eprintln!("kvd: {error}");
-            ExitCode::FAILURE
-        }),
-    }
+    let invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
+    let done = match &invocation.command {
+        Command::Run(args) => return run(args.settings.clone()),
+        Command::Config(args) => config(&invocation, args.settings.clone()),
+        Command::Inspect(command) => inspect(command),
+        Command::Snapshot(command) => snapshot(command),
+        Command::Recover(args) => recover(args),
+        Command::Manual { dir } => {
+            manual::write(&Cli::command(), dir).map(|()| ExitCode::SUCCESS).map_err(Into::into)
+        }
+    };
+    done.unwrap_or_else(|error| {
+        eprintln!("kvd: {error}");
+        ExitCode::FAILURE
+    })
 }
 
-fn run(args: RunArgs) -> ExitCode {
-    if let Err(error) = logging::start(&args.log, args.log_format) {
+fn run(settings: Settings) -> ExitCode {
+    if let Err(error) = logging::start(&settings.log, settings.log_format) {
         usage(&format!("--log: {error}"));
     }
-    let config = Config::try_from(args).unwrap_or_else(|error| usage(&error.to_string()));
+    let config = Config::try_from(settings)
+        .unwrap_or_else(|error| usage(&format!("{error}; kvd config shows where each setting comes from")));
     match daemon::run(config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -43,11 +66,82 @@ fn run(args: RunArgs) -> ExitCode {
     }
 }
 
+/// Prints the settings, even if they are invalid. So the operator sees where an invalid setting
+/// comes from.
+fn config(invocation: &Invocation, settings: Settings) -> Result<ExitCode, Box<dyn Error>> {
+    let config = Config::try_from(settings);
+    io::stdout().write_all(invocation.effective(config.as_ref().ok()).as_bytes())?;
+    match config {
+        Ok(_) => Ok(ExitCode::SUCCESS),
+        Err(error) => usage(&error.to_string()),
+    }
+}
+
+fn inspect(command: &InspectCommand) -> Result<ExitCode, Box<dyn Error>> {
+    let (InspectCommand::Log { args, .. }
+    | InspectCommand::Meta { args }
+    | InspectCommand::Snapshot { args, .. }) = command;
+    let (dir, output) = (args.dir.as_path(), args.output);
+    if inspect::is_in_use(dir)? {
+        eprintln!(
+            "note: a node is using {} now. It changes the files, so the newest data may be missing in this output",
+            dir.display()
+        );
+    }
+    let mut out = BufWriter::new(io::stdout().lock());
+    let inspected = match command {
+        InspectCommand::Log { entries: true, .. } => inspect::entries(dir, output, &mut out),
+        InspectCommand::Log { .. } => inspect::segments(dir, output, &mut out),
+        InspectCommand::Meta { .. } => inspect::meta(dir, output, &mut out),
+        InspectCommand::Snapshot { keys: true, .. } => inspect::keys(dir, output, &mut out),
+        InspectCommand::Snapshot { .. } => inspect::snapshots(dir, output, &mut out),
+    };
+    match inspected.and_then(|is_intact| Ok(out.flush().map(|()| is_intact)?)) {
+        Ok(true) => Ok(ExitCode::SUCCESS),
+        Ok(false) => Ok(EXIT_DAMAGED.into()),
+        // The program that reads the output has ended, so this is no error.
+        Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn snapshot(command: &SnapshotCommand) -> Result<ExitCode, Box<dyn Error>> {
+    let (SnapshotCommand::Verify { file } | SnapshotCommand::Restore { file, .. }) = command;
+    // The settings are checked first, because reading a large backup takes long.
+    let config = match command {
+        SnapshotCommand::Verify { .. } => None,
+        SnapshotCommand::Restore { args, .. } => {
+            let config = Config::try_from(args.settings.clone());
+            Some(config.unwrap_or_else(|error| usage(&error.to_string())))
+        }
+    };
+    let backup = match Backup::read(file) {
+        Err(error @ (BackupError::Damaged { .. } | BackupError::Length { .. })) => {
+            eprintln!("kvd: {error}");
+            return Ok(EXIT_DAMAGED.into());
+        }
+        backup => backup?,
+    };
+    match config {
+        None => println!("{backup}"),
+        Some(config) => {
+            let node = NewNode {
+                peer_address: config.peer_address.to_string(),
+                client_address: config.client_address.to_string(),
+                name: config.name,
+                dir: config.dir,
+            };
+            println!("{}", backup::restore(backup, &node)?);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
 fn recover(args: &RecoverArgs) -> Result<ExitCode, Box<dyn Error>> {
-    let survivor = Survivor::examine(&args.dir)?;
+    let survivor = Survivor::examine(&args.folder.dir)?;
     println!("{}", Prospect(&survivor));
     if !args.others_are_lost {
-        survivor.ask_others()?;
+        survivor.ask_others(args.tls.encryption()?.as_ref())?;
     }
     if !args.yes && !is_confirmed()? {
         println!("Not confirmed: nothing was changed.");
@@ -70,7 +164,8 @@ fn usage(message: &str) -> ! {
     Cli::command().error(clap::error::ErrorKind::ValueValidation, message).exit()
 }
 
-/// Ends the process when a task or thread panics. Otherwise the node would continue without it.
+/// Ends the process when a task or thread panics. Without this hook, the node would continue
+/// without this task or thread.
 fn end_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -1,15 +1,18 @@
-//! Decides whether a new node creates a cluster. The decision depends only on what the node knows.
+//! Decides whether a new node creates a cluster. The decision depends only on the data that is
+//! passed to it.
 //!
-//! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first configuration. It is
-//! the node whose listed address is the first in sorted order, the founder. It waits until all listed nodes are
-//! connected. Each of them must have reported an id, the same list, and that it belongs to no cluster. If a listed
-//! node belongs to a cluster, no node creates one.
+//! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first
+//! configuration. This founder is the node whose listed address is the first in sorted order. The
+//! founder waits until all listed nodes are connected. Each listed node must have reported its id,
+//! the same list, and that it belongs to no cluster. If a listed node belongs to a cluster, no node
+//! creates a new cluster.
 //!
-//! Two nodes with different lists cannot create two clusters. Each founder waits for a node that has the other
-//! list, so it writes nothing.
+//! Nodes with different lists cannot create two clusters that have a node in common, because a
+//! founder waits until all listed nodes report the same list.
 //!
-//! A node that is to join an existing cluster does not list itself. A node that lists it therefore has another
-//! list. So it creates no cluster, and no other node creates one with it.
+//! A node with `--join-existing` is not in its own list, so it creates no cluster. A node that
+//! lists a node with `--join-existing` has a different list, so it cannot create a cluster with
+//! this node either.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,15 +23,15 @@ use raft_core::types::{ClusterId, NodeId};
 use crate::CLUSTER_VERSION;
 use crate::advice::{PUT_BACK, REPLACE};
 
-/// How a node describes itself.
+/// The description of itself that a node sends to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Introduction {
     pub(crate) id: NodeId,
     pub(crate) name: String,
     pub(crate) peer_address: String,
     pub(crate) client_address: String,
-    /// The peer addresses of the `--join` list. They include the node's own address only if it is to create a
-    /// cluster.
+    /// The peer addresses of the `--join` list. The list contains the node's own address only if
+    /// the node can create a cluster.
     pub(crate) join: Vec<String>,
     pub(crate) cluster_id: Option<ClusterId>,
 }
@@ -40,14 +43,15 @@ pub(crate) enum Contact {
     Dialing,
     /// The node does not answer.
     Silent {
-        /// The reason, if it is known.
+        /// The error of the last attempt to contact the node.
         why: String,
     },
     /// The node has answered and is connected.
     Met {
         /// The node's description of itself.
         introduction: Introduction,
-        /// The reason why that node would refuse this one as a member.
+        /// The reason why the listed node does not accept this node as a member, or `None` if it
+        /// does.
         objection: Option<String>,
     },
 }
@@ -55,61 +59,52 @@ pub(crate) enum Contact {
 /// The decision of a new node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Write this first configuration.
+    /// The node must write this first configuration.
     Found(Configuration),
-    /// Write nothing yet.
+    /// The node must not write a configuration yet.
     Wait(Reason),
 }
 
 /// Why a new node does not create a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Reason {
-    /// A listed node belongs to a cluster in which this node is not a member.
     #[error(
         "node {peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it. It serves no \
          requests until it is added. If it is new, run kvctl member add. If it is a member that has lost its data folder, \
          {PUT_BACK} {REPLACE}. The reason from that node: {objection}"
     )]
     Stranger { peer: Label, address: String, cluster_id: ClusterId, objection: String },
-    /// A listed node belongs to a cluster in which this node is a member.
     #[error(
         "node {peer} at {address} belongs to cluster {cluster_id}, which lists this node: waiting for the leader to \
          connect"
     )]
     Expected { peer: Label, address: String, cluster_id: ClusterId },
-    /// A listed node has not answered yet.
     #[error("the node listed as {address} has not answered yet")]
     Asking { address: String },
-    /// A listed node does not answer.
     #[error(
         "the node listed as {address} does not answer ({why}): start it, or correct --join on every node"
     )]
     Silent { address: String, why: String },
-    /// The node was started with `--join-existing`.
     #[error(
         "this node was started with --join-existing, but none of the listed nodes that answer belongs to a cluster: it \
          serves no requests until it is added with kvctl member add"
     )]
     JoinsExisting,
-    /// A listed node has another list.
     #[error(
         "node {peer} at {address} has another --join list: {} (this node: {}): use the same list on every node",
         .found.join(", "), .expected.join(", ")
     )]
     OtherList { peer: Label, address: String, found: Vec<String>, expected: Vec<String> },
-    /// The node at a listed address reports another address.
     #[error(
         "node {peer} answers at {address}, but reports {found} as its address: correct its --peer or --advertise-peer, \
          or --join on every node"
     )]
     OtherAddress { peer: Label, address: String, found: String },
-    /// Two listed addresses belong to the same node.
     #[error("{first} and {second} are addresses of the same node, {id}: correct --join on every node")]
     SameNode { id: NodeId, first: String, second: String },
-    /// The nodes do not form a valid configuration. For example, two of them have the same name.
+    /// The nodes do not form a valid configuration. For example, two nodes have the same name.
     #[error("the listed nodes cannot form a cluster: {source}; correct their --name")]
     Members { source: ConfigurationError },
-    /// Another node creates the cluster.
     #[error(
         "waiting for the node at {founder} to create the cluster, because its address is the first in sorted order"
     )]
@@ -117,7 +112,7 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    /// Whether the wait ends only when the operator does something.
+    /// Whether the wait ends only after an action of the operator.
     pub(crate) const fn wants_an_operator(&self) -> bool {
         !matches!(
             self,
@@ -156,7 +151,8 @@ impl Introduction {
     }
 }
 
-/// Decides for the node `own`, whose list is sorted. `contacts` contains the other listed addresses.
+/// Decides whether the node `own` creates a cluster. The list of this node must be sorted.
+/// `contacts` contains the state of the contact with each other listed address.
 pub(crate) fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
     match why_not(own, contacts) {
         Some(reason) => Decision::Wait(reason),
@@ -190,8 +186,8 @@ fn met(
     })
 }
 
-/// Finds a cluster to which a listed node belongs. A cluster without this node has priority, because its operator
-/// must act.
+/// Returns a reason to wait if a listed node already belongs to a cluster. A cluster that does not
+/// contain this node has priority, because an operator must act.
 fn cluster_there(contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
     let mut expected = None;
     for (address, peer, objection) in met(contacts) {
@@ -230,8 +226,8 @@ fn same_node(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option
     })
 }
 
-/// Finds a listed node that must answer before a cluster can be created, and does not. The founder needs all
-/// nodes, and the others need only the founder.
+/// Returns a listed node that must answer before a cluster can be created, but has not answered.
+/// The founder needs the answers of all nodes. The other nodes need only the answer of the founder.
 fn out_of_reach(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
     let founder = founder(own);
     let founds = *founder == own.peer_address;
@@ -279,7 +275,8 @@ mod tests {
         Contact::Silent { why: "connection refused".to_owned() }
     }
 
-    /// The decision of node `own`, if `others` are the contacts at the other two addresses of the list.
+    /// Returns the decision of node `own`, if `others` are the contacts at the other two addresses
+    /// of the list.
     fn decision(own: u64, others: [Contact; 2]) -> Decision {
         let own = node(own);
         let addresses = LIST.iter().filter(|address| **address != own.peer_address);

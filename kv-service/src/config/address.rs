@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// An address in the form `host:port`. Addresses are compared as texts.
+/// An address in the form `host:port`. Two addresses are equal only if their texts are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address(String);
 
@@ -12,24 +12,37 @@ pub struct Address(String);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not an address (expected HOST:PORT, as in 127.0.0.1:7101 or [::1]:7101)")]
 pub struct AddressError {
-    /// The text.
+    /// The invalid text.
     pub found: String,
 }
 
 impl Address {
-    /// The text.
+    /// Returns the address as text, in the form `host:port`.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether the address means all addresses of this machine, or a port that the system chooses. A node can
-    /// listen on such an address, but others cannot connect to it.
+    /// Whether the host means all addresses of this machine, or the port is 0, so that the
+    /// operating system chooses one. A node can listen on such an address, but other machines
+    /// cannot connect to it.
     #[must_use]
     pub fn is_unspecified(&self) -> bool {
+        let (host, port) = self.parts();
+        host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) || port == "0"
+    }
+
+    /// Whether only programs on the same machine can connect to the address.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        let (host, _port) = self.parts();
+        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    }
+
+    /// Returns the host without brackets, and the port.
+    fn parts(&self) -> (&str, &str) {
         let (host, port) = self.0.rsplit_once(':').unwrap_or_default();
-        let any = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
-        any || port == "0"
+        (host.trim_matches(['[', ']']), port)
     }
 }
 

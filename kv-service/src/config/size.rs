@@ -11,7 +11,7 @@ pub struct ByteSize(u64);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not a size (expected a whole number of B, kB, MB, GB, KiB, MiB or GiB, as in 64MiB)")]
 pub struct ByteSizeError {
-    /// The text.
+    /// The invalid text.
     pub found: String,
 }
 

@@ -1,12 +1,15 @@
+use std::path::Path;
+
 use clap::CommandFactory;
 
+use super::file::SettingsFile;
 use super::*;
 
 fn parse(flags: &[&str]) -> Result<Config, String> {
-    let base = ["kvd", "run", "--name", "n1", "--dir", "d"];
-    let cli = Cli::try_parse_from(base.iter().chain(flags)).map_err(|error| error.to_string())?;
-    let Command::Run(args) = cli.command else { panic!("another command") };
-    Config::try_from(*args).map_err(|error| error.to_string())
+    let words = ["kvd", "run"].iter().chain(flags).map(Into::into);
+    let invocation = Invocation::parse(words).map_err(|error| error.to_string())?;
+    let Command::Run(args) = invocation.command else { panic!("another command") };
+    Config::try_from(args.settings).map_err(|error| error.to_string())
 }
 
 fn refused(flags: &[&str]) -> String {
@@ -32,7 +35,69 @@ fn a_join_list_is_sorted_and_the_advertised_addresses_default_to_the_ports() {
     assert_eq!(config.client_address, config.client_listen);
     assert_eq!(config.peer_address, config.peer_listen);
     assert_eq!(config.raft.election_timeout, Duration::from_millis(500));
-    assert_eq!(config.snapshots.every_bytes, 64 << 20);
+    assert_eq!(config.snapshots.every_bytes, 256 << 20);
+}
+
+#[test]
+fn without_flags_a_node_forms_a_cluster_alone_on_this_machine() {
+    let config = parse(&[]).unwrap();
+    assert_eq!((&*config.name, config.client_listen.as_str()), ("n1", "127.0.0.1:7101"));
+    assert_eq!(config.join, [config.peer_address]);
+    assert!(config.dir.is_absolute() && config.dir.ends_with("kvd"), "{}", config.dir.display());
+    let text = refused(&["--peer", "10.0.0.1:7201"]);
+    assert!(text.contains("--join 10.0.0.1:7201"), "other machines may reach the node: {text}");
+}
+
+#[test]
+fn every_command_for_a_data_folder_finds_it_in_the_settings_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kvd.toml");
+    std::fs::write(&file, "dir = \"data of n1\"\nquota = \"1GiB\"\n").unwrap();
+    let words = ["kvd".as_ref(), "recover".as_ref(), "--config".as_ref(), file.as_os_str()];
+    let invocation = Invocation::parse(words.map(Into::into)).unwrap();
+    let Command::Recover(args) = invocation.command else { panic!("another command") };
+    assert_eq!(args.folder.dir, Path::new("data of n1"));
+}
+
+#[test]
+fn a_setting_that_does_not_exist_is_refused_with_its_line_and_a_suggestion() {
+    for (text, words) in [
+        ("name = \"n1\"\n\nelection_timeout = \"1s\"", &["kvd.toml:3", "did you mean election-timeout?"][..]),
+        ("hartbeat = \"1s\"", &["kvd.toml:1", "hartbeat", "did you mean heartbeat?"]),
+        ("config = \"other.toml\"", &["kvd.toml:1", "no setting config"]),
+        ("zzz = 1", &["no setting zzz: kvd config prints all settings"]),
+        ("name = \"n1\"\n[raft]\nheartbeat = \"1s\"", &["kvd.toml:2", "raft"]),
+    ] {
+        file_refused(text, words);
+    }
+}
+
+#[test]
+fn a_wrong_type_or_value_in_the_file_is_refused_with_its_line() {
+    for (text, words) in [
+        ("\nmax-clients = \"many\"", &["kvd.toml:2", "max-clients", "string", "expected integer"][..]),
+        ("name = 1", &["kvd.toml:1", "name is of type integer", "expected string"]),
+        ("join-existing = \"yes\"", &["kvd.toml:1", "expected boolean"]),
+        ("join = \"a:1\"", &["expected array"]),
+        ("join = [\"a:1\", 2]", &["expected array"]),
+        ("join = [\"a:1\", \"b\"]", &["kvd.toml:1", "\"b\" is not an address"]),
+        ("heartbeat = \"soon\"", &["kvd.toml:1", "heartbeat is \"soon\""]),
+        ("quota = \"64 parsecs\"", &["kvd.toml:1", "64 parsecs", "64MiB"]),
+        ("lease-drift = -1", &["kvd.toml:1", "lease-drift is \"-1\""]),
+        ("log-format = \"xml\"", &["kvd.toml:1", "expected one of human, json"]),
+        ("name = \"a\"\nname = \"b\"", &["kvd.toml:2", "duplicate"]),
+        ("name = \"a\"\n= 3", &["kvd.toml:2"]),
+    ] {
+        file_refused(text, words);
+    }
+}
+
+#[track_caller]
+fn file_refused(text: &str, words: &[&str]) {
+    let error = SettingsFile::parse(Path::new("kvd.toml"), text).expect_err(text).to_string();
+    for word in words {
+        assert!(error.contains(word), "{word:?} is missing in: {error}");
+    }
 }
 
 #[test]
@@ -97,6 +162,15 @@ fn addresses_are_host_and_port() {
         ("n1:1", false),
     ] {
         assert_eq!(address.parse::<Address>().unwrap().is_unspecified(), unspecified, "{address}");
+    }
+    for (address, loopback) in [
+        ("localhost:1", true),
+        ("127.1.2.3:1", true),
+        ("[::1]:1", true),
+        ("0.0.0.0:1", false),
+        ("n1:1", false),
+    ] {
+        assert_eq!(address.parse::<Address>().unwrap().is_loopback(), loopback, "{address}");
     }
 }
 

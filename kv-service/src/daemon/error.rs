@@ -5,14 +5,15 @@ use tokio::task::JoinError;
 
 use crate::replica::StartError;
 
-/// Why a node stopped without a request to do so.
+/// The reason why a node stopped although no operator or program requested this.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
     /// The node could not start.
     #[error("cannot start: {0}")]
     Start(#[source] Box<StartError>),
-    /// The node stopped because it could otherwise contradict its earlier messages or those of other nodes.
+    /// The node stopped because it could otherwise contradict its own earlier messages or the
+    /// messages of other nodes.
     #[error("stopped: {0}")]
     Halted(#[from] Halt),
     /// A task has panicked, which is a bug.
@@ -30,7 +31,8 @@ impl From<StartError> for RunError {
 }
 
 impl RunError {
-    /// Converts the result of a node that ended by itself.
+    /// Returns the error for a node that has stopped although no operator or program requested
+    /// this.
     pub(super) fn of(ended: Result<Result<(), Halt>, JoinError>) -> Self {
         match ended {
             Ok(Ok(())) => Self::Ended,

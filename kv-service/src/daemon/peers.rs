@@ -1,4 +1,5 @@
-//! Compares the cluster of the data folder with the cluster of the listed nodes, before the node starts.
+//! Compares the cluster of the data folder with the cluster of the listed nodes, before the node
+//! starts.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,12 +13,14 @@ use tokio::task::JoinSet;
 use super::StartError;
 use crate::advice::LEFT_BEHIND;
 
-/// The time limit for each listed node. A node that does not answer must not delay the start for long.
+/// The time limit for the answer of each listed node. A node that does not answer must not delay
+/// the start for long.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Refuses the start if the data folder belongs to another cluster than the listed nodes. If at least one listed
-/// node belongs to the same cluster, this node starts, because the folder is then the right one. Nodes of an
-/// ancestor cluster do not count either: they belong to the cluster as it was before `kvd recover`.
+/// Refuses the start if the data folder belongs to another cluster than the listed nodes. If one of
+/// the listed nodes belongs to the same cluster as the folder, the node starts. Listed nodes
+/// without a cluster are ignored. Nodes of an ancestor cluster, to which this node belonged before
+/// `kvd recover`, are also ignored.
 pub(super) async fn refuse_other_cluster(
     dir: &Path,
     local: &Local,
@@ -35,7 +38,7 @@ pub(super) async fn refuse_other_cluster(
     }
     let mut other = None;
     while let Some(joined) = greetings.join_next().await {
-        // A node that did not answer is ignored. A panic has already ended the process.
+        // A listed node that did not answer is ignored.
         let Ok((address, Ok(greeting))) = joined else { continue };
         match greeting.hello.body.cluster_id {
             Some(cluster_id) if cluster_id == own => return Ok(()),

@@ -1,4 +1,5 @@
-//! The signals that stop the process. The first one stops the node, and the second one ends the process at once.
+//! The signals that stop the process. The first signal stops the node, and the second signal ends
+//! the process immediately.
 
 use std::io;
 use std::process;
@@ -17,7 +18,7 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Starts to receive signals. This requires a runtime.
+    /// Starts to receive signals. The caller must run in a Tokio runtime.
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
@@ -31,11 +32,11 @@ impl Signals {
     }
 }
 
-/// Starts a thread that ends the process at the next signal. The other threads may be waiting for a disk that
-/// hangs.
+/// Starts a thread that ends the process at the next signal. The wait for the signal needs its own
+/// thread, because the other threads may wait for a disk that does not respond.
 ///
 /// # Errors
-/// The operating system cannot create the thread or its runtime.
+/// Fails if the operating system cannot create the thread or its runtime.
 pub(super) fn end_at_the_next() -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let mut signals = {

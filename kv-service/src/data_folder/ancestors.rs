@@ -1,8 +1,9 @@
-//! The earlier clusters of this node. The command `kvd recover` creates a new cluster from one node of an old one,
-//! and adds an empty file that is named after the old one.
+//! The earlier clusters of this node. The command `kvd recover` creates a new cluster from one node
+//! of an old cluster. The command also adds an empty file to the data folder, whose name contains
+//! the id of the old cluster.
 //!
-//! Nodes that still belong to an old cluster were not recovered. They do not mean that this node has the wrong
-//! data folder.
+//! A peer that still belongs to such an old cluster was not recovered. Such a peer does not prove
+//! that this node has the wrong data folder.
 
 use std::io;
 
@@ -15,14 +16,13 @@ const PREFIX: &str = "ancestor-";
 const ADVICE: &str = "allow this user to read and write the folder";
 
 impl DataFolder {
-    /// The ids of all earlier clusters.
     pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, FolderError> {
         let names = StdFs.read_dir(&self.path).map_err(failed("list the folder", &self.path, ADVICE))?;
         let id = |name: &String| u128::from_str_radix(name.strip_prefix(PREFIX)?, 16).ok().map(ClusterId);
         Ok(names.iter().filter_map(id).collect())
     }
 
-    /// Adds an earlier cluster, durably.
+    /// Durably records that this node belonged to an earlier cluster.
     pub(crate) fn add_ancestor(&self, cluster_id: ClusterId) -> Result<(), FolderError> {
         let path = self.path.join(format!("{PREFIX}{cluster_id}"));
         match StdFs.create_new(&path) {

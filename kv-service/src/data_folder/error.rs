@@ -9,19 +9,19 @@ use raft_snapshot::FileError;
 
 use crate::advice::{PUT_BACK, REPLACE};
 
-/// Why a data folder cannot be used. Nothing was changed, except that the folder and its lock file may have been
-/// created.
+/// The reason why a data folder cannot be used. The program may have created the folder and its
+/// lock file, but has changed nothing else.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FolderError {
     /// The operating system has refused an operation.
     #[error("data folder: cannot {doing} {}: {source}; {advice}", path.display())]
     Io {
-        /// The operation.
+        /// The operation that failed.
         doing: &'static str,
-        /// The file or folder.
+        /// The path of the file or folder.
         path: PathBuf,
-        /// The operating system's reason.
+        /// The error of the operating system.
         source: io::Error,
         /// Advice for the operator.
         advice: &'static str,
@@ -29,7 +29,7 @@ pub enum FolderError {
     /// Another process uses the folder.
     #[error("data folder {}: in use by another process; stop that process, or choose another --dir", path.display())]
     InUse {
-        /// The folder.
+        /// The path of the data folder.
         path: PathBuf,
     },
     /// The snapshots cannot be opened.
@@ -38,9 +38,9 @@ pub enum FolderError {
     /// The log cannot be opened, or begins after the newest valid snapshot.
     #[error("log: {source}{}{}", Besides(.damaged), Advice(is_loss(.source)))]
     Log {
-        /// The reason.
+        /// The reason why the log cannot be opened.
         source: Box<raft_log::OpenError>,
-        /// The damaged snapshots, which cannot be used instead.
+        /// The damaged snapshots, which cannot replace the missing part of the log.
         damaged: Vec<FileError>,
     },
     /// There are snapshots, but no log.
@@ -50,7 +50,7 @@ pub enum FolderError {
         path.display(), Snapshots(.whole.as_ref()), Besides(.damaged)
     )]
     LogMissing {
-        /// The folder.
+        /// The path of the data folder.
         path: PathBuf,
         /// The last entry of the newest valid snapshot.
         whole: Option<EntryId>,
@@ -68,17 +68,17 @@ impl From<raft_log::OpenError> for FolderError {
     }
 }
 
-/// Whether durable data is lost. Otherwise it may only be unavailable for some time.
+/// Whether the error means that durable data is lost. Other errors may be temporary.
 const fn is_loss(error: &raft_log::OpenError) -> bool {
     use raft_log::OpenError::{
-        Damaged, FileLength, Hole, LostMetadata, MetadataDamaged, MetadataMissing, MissingSegment, NoSegment,
-        SegmentHeader,
+        Damaged, EntriesLost, FileLength, LostMetadata, MetadataDamaged, MetadataMissing, MissingSegment,
+        NoSegment, SegmentHeader,
     };
     matches!(
         error,
         Damaged(_)
             | FileLength { .. }
-            | Hole { .. }
+            | EntriesLost { .. }
             | LostMetadata { .. }
             | MetadataDamaged { .. }
             | MetadataMissing { .. }
@@ -88,7 +88,7 @@ const fn is_loss(error: &raft_log::OpenError) -> bool {
     )
 }
 
-/// Lists damaged snapshots.
+/// The part of an error message that lists the damaged snapshots.
 struct Besides<'a>(&'a [FileError]);
 
 impl fmt::Display for Besides<'_> {
@@ -97,7 +97,7 @@ impl fmt::Display for Besides<'_> {
     }
 }
 
-/// Describes the existing snapshot.
+/// The part of an error message that describes the existing snapshot.
 struct Snapshots<'a>(Option<&'a EntryId>);
 
 impl fmt::Display for Snapshots<'_> {
@@ -109,7 +109,7 @@ impl fmt::Display for Snapshots<'_> {
     }
 }
 
-/// Adds advice to the log's own message if data is lost.
+/// The advice after the error message of the log, which is empty unless data is lost.
 struct Advice(bool);
 
 impl fmt::Display for Advice {

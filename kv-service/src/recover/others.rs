@@ -1,12 +1,20 @@
-//! Asks the other members whether the cluster still works, before a recovery makes this node a new cluster.
+//! Checks the status of the other members before a recovery, to find out whether the cluster still
+//! works.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
 use kv_client::protocol::NodeStatus;
+use kv_client::{Client, NodeError, Options, Problem};
 use raft_core::lone_survivor::Report;
+use raft_net::connector::Connector;
 use tokio::task::JoinSet;
 
-use crate::standing::ask;
+/// The time limit for each member's answer.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The answer of another member that speaks against the recovery.
+/// Why the answer of another member prevents the recovery.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Alive {
@@ -31,6 +39,18 @@ pub enum Alive {
         /// The member that answered.
         by: String,
     },
+    /// A program answers at the address of a member, but does not send its status.
+    #[error(
+        "a program answers at {address}, but does not send its status ({problem}). If the nodes use TLS, add the options \
+         for it. If they require users, check the cluster with kvctl status. (If a majority of the members is permanently \
+         lost, add --others-are-lost)"
+    )]
+    Unclear {
+        /// The client address of the member.
+        address: String,
+        /// Why the status is unknown.
+        problem: String,
+    },
     /// Another node was already recovered.
     #[error(
         "{by} answers and was already recovered, as cluster {cluster_id}: empty this folder, and add this node to that \
@@ -39,17 +59,24 @@ pub enum Alive {
     WentOn {
         /// The member that answered.
         by: String,
-        /// The new cluster of that node.
+        /// The id of the new cluster of that node.
         cluster_id: String,
     },
 }
 
-/// Asks all members that the recovery would remove, in parallel, for one second.
-pub(super) async fn ask_others(report: &Report) -> Option<Alive> {
-    let mut asking: JoinSet<_> =
-        report.dropped.iter().map(|member| ask(member.client_address.clone())).collect();
+/// Requests the status of all members that the recovery would remove, in parallel, with a time
+/// limit of one second.
+pub(super) async fn ask_others(report: &Report, connector: &Arc<dyn Connector>) -> Option<Alive> {
+    let addresses = report.dropped.iter().map(|member| member.client_address.clone());
+    let mut asking: JoinSet<_> = addresses.map(|address| ask(Arc::clone(connector), address)).collect();
     while let Some(answered) = asking.join_next().await {
-        let alive = answered.ok().flatten().and_then(|status| judge(&status, report));
+        let alive = match answered.ok()? {
+            Ok(status) => judge(&status, report),
+            Err(NodeError { problem, .. }) if is_silence(&problem) => None,
+            Err(NodeError { address, problem }) => {
+                Some(Alive::Unclear { address, problem: problem.to_string() })
+            }
+        };
         if alive.is_some() {
             return alive;
         }
@@ -57,8 +84,28 @@ pub(super) async fn ask_others(report: &Report) -> Option<Alive> {
     None
 }
 
-/// Returns a reason against the recovery if the status `told` contains one. A node of another cluster, or of none,
-/// gives no reason. Neither does a node that still regards this node as the leader, nor one that knows no members yet.
+async fn ask(connector: Arc<dyn Connector>, address: String) -> Result<NodeStatus, NodeError> {
+    let options = Options { connect_timeout: TIMEOUT, ..Options::default() };
+    let client = Client::with_connector([&address], options, connector).expect("there is an endpoint");
+    client.with_deadline(TIMEOUT).status(&address).await
+}
+
+/// Whether no program answers at the address of a node.
+fn is_silence(problem: &Problem) -> bool {
+    match problem {
+        // An error of the TLS handshake means that a program has answered.
+        Problem::Unreachable(error) => {
+            !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
+        }
+        Problem::ConnectTimeout(_) | Problem::Silent(_) | Problem::NoReply(_) => true,
+        _ => false,
+    }
+}
+
+/// Returns the reason why the status `told` of another node prevents the recovery, or `None` if it
+/// does not. A node of another cluster, or without a cluster, does not prevent the recovery. A node
+/// that still reports this node as the leader, or that has no list of members yet, does not prevent
+/// it either.
 fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
     let by = format!("node {} ({}) at {}", told.name, told.node_id, told.client_address);
     let (own, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());
@@ -69,7 +116,8 @@ fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
     if cluster_id != old {
         return None;
     }
-    // A node that lacks entries may list the members of a time before this node joined.
+    // A node that lacks entries may still have an old list of members, from before this node
+    // joined.
     let is_current = told.log.commit_index >= report.last.index.0;
     if is_current && !told.members.iter().any(|member| member.node_id == own) {
         return Some(Alive::Unlisted { by });
@@ -88,7 +136,7 @@ mod tests {
 
     const OWN: &str = "0000000000000001";
 
-    /// The survivor's last entry is 7.
+    /// Creates the report of a survivor whose last entry has the index 7.
     fn report() -> Report {
         let survivor = Member {
             id: NodeId::new(1).expect("ids are not 0"),

@@ -1,4 +1,4 @@
-//! The simple form of a state machine.
+//! A simple interface for the state machine of an application.
 
 use std::io::{self, Read, Write};
 
@@ -8,23 +8,25 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A state that commands change, one at a time. It must be deterministic: replies and changes depend only on the state and
-/// the command, and not on clocks or random numbers.
+/// The state of an application. Commands change the state one at a time. The state must be
+/// deterministic: replies and changes depend only on the state and the command, and not on clocks
+/// or random numbers.
 ///
-/// Each snapshot clones the state while the replica waits. For a large state, implement
-/// [`StateMachine`] with a persistent data structure instead.
+/// Each snapshot clones the state while the replica waits. An application with a large state should
+/// implement [`StateMachine`] with a persistent data structure.
 pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
-    /// A command.
+    /// The type of the commands that change the state.
     type Command: Serialize + DeserializeOwned;
 
-    /// The reply to a command.
+    /// The type of the replies to commands.
     type Reply: Send + 'static;
 
-    /// Applies a command. To refuse it, return a reply that says so.
+    /// Applies a command. To refuse a command, return a reply that contains the refusal.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 }
 
-/// Runs an [`Application`] as a [`StateMachine`]. The reply is `None` for entries that are no commands.
+/// Runs an [`Application`] as a [`StateMachine`]. The reply is `None` for entries that contain no
+/// command.
 #[derive(Clone, Debug, Default)]
 pub struct Simple<A>(pub A);
 

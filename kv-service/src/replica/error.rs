@@ -1,15 +1,17 @@
-//! The errors that prevent a start.
+//! The errors that prevent the start of a node.
 
 use std::io;
 use std::path::PathBuf;
 
 use raft_core::types::{ClusterId, NodeId};
+use raft_net::tls::TlsError;
 
 use crate::advice::LEFT_BEHIND;
 use crate::config::Address;
 use crate::data_folder::FolderError;
 
-/// Why a node cannot start. The data folder has not changed.
+/// The reason why a node cannot start. A failed start can create or repair the data folder, but
+/// changes nothing else in it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -18,13 +20,16 @@ pub enum StartError {
         "cannot listen on {address} ({port} port): {source}; {}", listen_advice(.source.kind(), port)
     )]
     Listen {
-        /// The kind of port.
+        /// The kind of the port: "client" or "peer".
         port: &'static str,
-        /// The address.
+        /// The address on which the node cannot listen.
         address: Address,
-        /// The operating system's reason.
+        /// The error of the operating system.
         source: io::Error,
     },
+    /// The certificates cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// The data folder cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
@@ -35,14 +40,28 @@ pub enum StartError {
         dir.display()
     )]
     OtherMember {
-        /// The folder.
+        /// The path of the data folder.
         dir: PathBuf,
         /// The id of the node in the folder.
         id: NodeId,
-        /// The name of that node in the configuration.
+        /// The name that the configuration contains for the node in the folder.
         found: String,
         /// The name on the command line.
         expected: String,
+    },
+    /// The program is older than the cluster version.
+    #[error(
+        "data folder {}: its cluster has version {needed}, but this program supports only versions up to {found}: start the newer \
+         program again, as on the other nodes",
+        dir.display()
+    )]
+    TooOld {
+        /// The path of the data folder.
+        dir: PathBuf,
+        /// The newest version that this program supports.
+        found: u32,
+        /// The version of the cluster.
+        needed: u32,
     },
     /// The data folder belongs to another cluster.
     #[error(
@@ -51,15 +70,15 @@ pub enum StartError {
         dir.display()
     )]
     OtherCluster {
-        /// The folder.
+        /// The path of the data folder.
         dir: PathBuf,
-        /// The cluster of the folder.
+        /// The id of the cluster to which the folder belongs.
         found: ClusterId,
         /// The listed node that belongs to the other cluster.
         peer: String,
-        /// The address of that node.
+        /// The address of the listed node.
         address: String,
-        /// The cluster of that node.
+        /// The id of the cluster to which the listed node belongs.
         expected: ClusterId,
     },
     /// The consensus module cannot start.

@@ -1,30 +1,34 @@
-//! The connection of one client. Its task reads requests, passes them to the node, and writes the answers.
+//! The connection of one client. The task of the connection reads requests, passes them to the
+//! node, and writes the answers.
 //!
-//! All requests from one read are submitted together, and all answers that are ready are written together. The
-//! task stops reading in three cases: too many requests wait, too many bytes wait for a client that does not read,
-//! or there is no memory for the next request. Only this client then has to wait.
+//! The task submits all requests from one read together, and writes all available answers together.
+//! The task stops reading in three cases: too many requests wait, too many bytes wait for a client
+//! that does not read, or there is no memory for the next request. In these cases, only this client
+//! has to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use kv_client::protocol::SIGN_OF_LIFE;
-use raft_net::connector::BoxStream;
+use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, WriteBuffer};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::budget::Admission;
+use super::Front;
+use super::admission::Admission;
 use super::error::ConnectionError;
-use super::hello::{Caller, Introduced};
+use super::hello::Introduced;
 use super::limits::{FRAME_TIMEOUT, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT};
 use super::outbox::{Outbox, View};
-use super::service::Service;
+use super::requests;
+use crate::service::{Caller, Service};
 
-/// A write buffer above this size is released after use.
+/// The maximum size of a write buffer that a connection keeps after use, in bytes.
 const KEPT_BYTES: usize = 64 << 10;
-/// The timeout when no event is scheduled.
+/// The duration of the timer if no timeout is scheduled.
 const LONG: Duration = Duration::from_secs(3600);
 
 /// The connection of a client after its handshake.
@@ -40,6 +44,8 @@ pub(crate) struct Connection {
     /// The bytes that are being written.
     outgoing: WriteBuffer,
     outgoing_bytes: usize,
+    /// Whether bytes wait for the client, here or in the buffer of the stream.
+    is_writing: bool,
     /// The times of the last successful read and write.
     read_at: Instant,
     written_at: Instant,
@@ -47,29 +53,29 @@ pub(crate) struct Connection {
     silent_since: Option<Instant>,
     /// Whether the previous iteration of the loop has read from the client.
     reading: bool,
-    /// Whether no more requests are read, because the client has closed its side or the node stops.
+    /// True if the node reads no more requests from this client, because the client has closed its
+    /// side or the node stops.
     closing: bool,
 }
 
 /// The events that a connection waits for.
 enum Event {
     Due,
-    Written(usize),
+    Written,
     Answers,
-    Applied,
     Admitted,
     Read(usize),
     Stop,
 }
 
 impl Connection {
-    pub(crate) fn new(introduced: Introduced, service: Arc<Service>) -> Self {
+    pub(crate) fn new(introduced: Introduced, front: &Front) -> Self {
         let Introduced { stream, inbox, decoder, caller } = introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
-        let admission = Admission::new(service.budget.clone());
+        let admission = Admission::new(front.budget.clone());
         Self {
-            service,
+            service: Arc::clone(&front.service),
             caller,
             reader,
             writer,
@@ -79,6 +85,7 @@ impl Connection {
             outbox: Arc::new(Outbox::new()),
             outgoing: WriteBuffer::new(REPLY_LIMITS),
             outgoing_bytes: 0,
+            is_writing: false,
             read_at: now,
             written_at: now,
             silent_since: None,
@@ -87,7 +94,8 @@ impl Connection {
         }
     }
 
-    /// Serves the client until it closes the connection. If `stop` changes, ends after all requests were answered.
+    /// Serves the client until it closes the connection. If `stop` changes, ends after all requests
+    /// were answered.
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<(), ConnectionError> {
         let timer = sleep_until(Instant::now() + LONG);
         tokio::pin!(timer);
@@ -95,7 +103,7 @@ impl Connection {
             self.take_requests().await?;
             self.take_answers()?;
             let view = self.outbox.view();
-            let (reads, writes) = (self.may_read(&view), self.outgoing.has_remaining());
+            let (reads, writes) = (self.may_read(&view), self.is_writing);
             if self.closing && view.waiting == 0 && !writes && !self.admission.is_waiting() {
                 return Ok(());
             }
@@ -108,13 +116,16 @@ impl Connection {
             if timer.deadline() > due || timer.is_elapsed() {
                 timer.as_mut().reset(due);
             }
-            let Self { reader, writer, inbox, admission, outgoing, outbox, service, closing, .. } = &mut self;
+            let Self { reader, writer, inbox, admission, outgoing, is_writing, outbox, closing, .. } =
+                &mut self;
             let event = tokio::select! {
                 biased;
                 () = timer.as_mut() => Event::Due,
-                written = writer.write_buf(outgoing), if writes => Event::Written(written?),
+                written = write_some(writer, outgoing), if writes => {
+                    *is_writing = written?;
+                    Event::Written
+                }
                 () = outbox.filled() => Event::Answers,
-                () = service.more_applied(view.lagging) => Event::Applied,
                 () = admission.granted() => Event::Admitted,
                 read = reader.read_buf(inbox), if reads => Event::Read(read?),
                 _ = stop.changed(), if !*closing => Event::Stop,
@@ -127,9 +138,7 @@ impl Connection {
         match event {
             Event::Answers | Event::Admitted => {}
             Event::Due => return self.on_due(Instant::now()),
-            Event::Written(0) => return Err(std::io::Error::from(std::io::ErrorKind::WriteZero).into()),
-            Event::Written(_) => self.on_written(),
-            Event::Applied => self.service.look_again(&self.outbox).await,
+            Event::Written => self.on_written(),
             Event::Read(0) => {
                 self.decoder.finish(&self.inbox)?;
                 self.closing = true;
@@ -140,11 +149,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Submits the requests that have arrived, within the limit of waiting requests.
+    /// Submits the requests that have arrived, up to the maximum number of waiting requests.
     async fn take_requests(&mut self) -> Result<(), ConnectionError> {
         while !self.inbox.is_empty() && self.outbox.view().has_room() && self.admission.admits(&self.inbox) {
             let Some(frame) = self.decoder.decode(&mut self.inbox)? else { break };
-            self.service.take(self.caller, frame, self.admission.take(), &self.outbox).await?;
+            requests::take(&self.service, self.caller, frame, self.admission.take(), &self.outbox).await?;
         }
         if self.inbox.is_empty() {
             // The empty buffer may still hold a large allocation, so it is replaced.
@@ -153,7 +162,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Starts to write the answers that are ready, if all earlier ones were written.
+    /// Starts to write the answers that are ready, if all earlier answers were written.
     fn take_answers(&mut self) -> Result<(), ConnectionError> {
         if self.outgoing.has_remaining() {
             return Ok(());
@@ -163,7 +172,7 @@ impl Connection {
         }
         self.outgoing_bytes = self.outgoing.remaining();
         if self.outgoing_bytes > 0 {
-            self.written_at = Instant::now();
+            (self.written_at, self.is_writing) = (Instant::now(), true);
         }
         Ok(())
     }
@@ -171,7 +180,8 @@ impl Connection {
     fn prepare_to_read(&mut self) {
         self.inbox.reserve(READ_BYTES);
         if !self.reading {
-            // The node has not read from the client in the meantime, so the client's time limits start again.
+            // The node has not read from the client in the meantime, so the client's time limits
+            // start again.
             self.read_at = Instant::now();
             self.admission.begin_again();
         }
@@ -194,10 +204,11 @@ impl Connection {
         [view.wake_at, self.stalls_at(reads), self.frame_ends_at(reads), sign_at].into_iter().flatten().min()
     }
 
-    /// Notes since when the client receives nothing, although it waits for an answer or for its request to be
-    /// read. Bytes that are about to be written count as an answer.
+    /// Records since when the client receives nothing, although the client waits for an answer, or
+    /// the node has not read its request yet. Bytes that are about to be written count as an
+    /// answer.
     fn note_silence(&mut self, view: &View) {
-        let is_silent = (view.waiting > 0 || !self.inbox.is_empty()) && !self.outgoing.has_remaining();
+        let is_silent = (view.waiting > 0 || !self.inbox.is_empty()) && !self.is_writing;
         if is_silent != self.silent_since.is_some() {
             self.silent_since = is_silent.then(Instant::now);
         }
@@ -207,7 +218,7 @@ impl Connection {
     fn stalls_at(&self, reads: bool) -> Option<Instant> {
         let half_read = reads && !self.inbox.is_empty();
         let read_stalls = half_read.then(|| self.read_at + STALL_TIMEOUT);
-        let write_stalls = self.outgoing.has_remaining().then(|| self.written_at + STALL_TIMEOUT);
+        let write_stalls = self.is_writing.then(|| self.written_at + STALL_TIMEOUT);
         [read_stalls, write_stalls].into_iter().flatten().min()
     }
 
@@ -218,11 +229,9 @@ impl Connection {
 
     fn on_due(&mut self, now: Instant) -> Result<(), ConnectionError> {
         self.outbox.expire(now, |refusal| self.service.refused(refusal));
-        if self.silent_since.is_some_and(|since| since + SIGN_OF_LIFE <= now)
-            && !self.outgoing.has_remaining()
-        {
+        if self.silent_since.is_some_and(|since| since + SIGN_OF_LIFE <= now) && !self.is_writing {
             self.outgoing.push(&[], []).expect("an empty frame is within every limit");
-            (self.written_at, self.silent_since) = (now, None);
+            (self.written_at, self.is_writing, self.silent_since) = (now, true, None);
         }
         let reads = self.may_read(&self.outbox.view());
         if self.stalls_at(reads).is_some_and(|at| at <= now) {

@@ -6,20 +6,17 @@ use std::time::Duration;
 use kv_client::protocol::{HeadError, HelloRefusal, PREAMBLE};
 use raft_net::frame::{FrameError, TooLong};
 
-/// Why the connection of a client ended. No other connection is affected.
+/// Why the connection of a client ended. Other connections are not affected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ConnectionError {
-    /// The first bytes do not belong to a supported protocol.
     #[error(
-        "the stream starts with \"{}\" (expected \"{}\", the client protocol): check the port in the address",
+        "the stream starts with \"{}\" (expected \"{}\", the client protocol, or HTTP): check the port in the address",
         .found.escape_ascii(), PREAMBLE.escape_ascii()
     )]
     OtherProtocol { found: [u8; PREAMBLE.len()] },
-    /// The client did not send its hello message in time.
     #[error("the client sent no hello within {0:?}")]
     NoHello(Duration),
-    /// The client closed the connection before its hello message was complete.
     #[error("the client left before its hello was complete")]
     Left,
     /// The client was refused, and has received the reason.
@@ -45,18 +42,25 @@ pub(crate) enum ConnectionError {
     /// An answer was too long for a frame, so the client would never receive it.
     #[error("a reply exceeded the limits of the protocol")]
     Unanswerable,
-    /// The connection has failed.
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl ConnectionError {
-    /// Whether the operator should know about this error, because the client is unknown or has a bug.
+    /// Whether the error is logged as a warning for the operator, because the client is unknown or
+    /// has a bug.
     pub(crate) const fn is_strange(&self) -> bool {
         match self {
             // A client that crashes leaves an incomplete frame.
             Self::Frame(FrameError::Truncated { .. }) => false,
-            Self::NoHello(_) | Self::Left | Self::Stalled(_) | Self::TooSlow(_) | Self::Io(_) => false,
+            Self::NoHello(_)
+            | Self::Left
+            | Self::Stalled(_)
+            | Self::TooSlow(_)
+            | Self::Http(_)
+            | Self::Io(_) => false,
             Self::OtherProtocol { .. }
             | Self::Refused(_)
             | Self::Head(_)

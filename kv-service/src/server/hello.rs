@@ -1,10 +1,12 @@
 //! The start of a connection: detects the protocol and performs the handshake.
 
 use bytes::{Buf, BytesMut};
+use kv_client::command::UserId;
 use kv_client::protocol::{
-    ClientHello, HelloRefusal, PREAMBLE, ProtocolRange, ServerHello, Welcome, decode_head, encode_head,
+    ClientHello, HelloRefusal, PREAMBLE, ProtocolRange, Refusal, ServerHello, Welcome, decode_head,
+    encode_head,
 };
-use raft_net::connector::BoxStream;
+use raft_net::connector::{Access, BoxStream};
 use raft_net::frame::{Frame, FrameDecoder, WriteBuffer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -13,57 +15,76 @@ use super::error::ConnectionError;
 use super::limits::{
     FAREWELL_TIMEOUT, HELLO_LIMITS, HELLO_TIMEOUT, READ_BYTES, REPLY_LIMITS, REQUEST_LIMITS,
 };
-use super::service::Service;
+use crate::etcd::Version;
+use crate::service::{self, Service};
 
 /// A protocol that this port supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Protocol {
     /// The protocol of `kv_client::protocol`.
     Native,
+    /// The protocol of `crate::etcd`.
+    Http(Version),
 }
 
-/// Detects the protocol by its first bytes. Add new protocols here.
+/// Detects the protocol of a connection by its first bytes. New protocols must be added to this
+/// function.
 fn recognise(first: [u8; PREAMBLE.len()]) -> Option<Protocol> {
-    (first == PREAMBLE).then_some(Protocol::Native)
+    match &first {
+        &PREAMBLE => Some(Protocol::Native),
+        b"PRI " => Some(Protocol::Http(Version::Http2)),
+        b"GET " | b"POST" | b"PUT " | b"HEAD" | b"DELE" | b"OPTI" | b"PATC" => {
+            Some(Protocol::Http(Version::Http1))
+        }
+        _ => None,
+    }
 }
 
-/// Whether the limit of connections allows another one.
+/// A client whose protocol is known.
+pub(crate) enum Caller {
+    /// A client of the native protocol, after the handshake.
+    Native(Introduced),
+    /// An HTTP client. The stream starts with the bytes in `first`, which were already read.
+    Http { version: Version, stream: BoxStream, first: BytesMut },
+}
+
+/// Whether the maximum number of connections allows another connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Room {
     /// The connection is accepted.
     Free,
-    /// The client is refused, and receives the reason.
-    None,
+    /// The connection is refused. An HTTP client can still check the health of the node.
+    None { most: u32 },
 }
 
-/// A stream with the bytes that were already read from it.
+/// A connection, and the bytes that were already read from it.
 pub(crate) struct Introduced {
     pub(crate) stream: BoxStream,
     pub(crate) inbox: BytesMut,
     pub(crate) decoder: FrameDecoder,
-    pub(crate) caller: Caller,
+    pub(crate) caller: service::Caller,
 }
 
-/// A client, as it has introduced itself.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Caller {
-    /// Whether a follower forwards the client's writes to the leader.
-    pub(crate) forwards: bool,
-}
-
-/// Receives the hello message of the client and answers it.
+/// Detects the protocol of a client. In the native protocol, also receives the client's hello
+/// message and answers it.
 ///
 /// # Errors
-/// The reason why the connection is closed. A client with a supported protocol has received it.
+/// The reason why the connection is closed. If a hello message was refused, the client has received
+/// the reason.
 pub(crate) async fn introduce(
     stream: BoxStream,
+    access: &Access,
     service: &Service,
     room: Room,
-) -> Result<Introduced, ConnectionError> {
+) -> Result<Caller, ConnectionError> {
     let decoder = FrameDecoder::new(HELLO_LIMITS);
-    let mut caller = Introduced { stream, inbox: BytesMut::new(), decoder, caller: Caller::default() };
-    match timeout(HELLO_TIMEOUT, caller.exchange(service, room)).await {
-        Ok(Ok(())) => Ok(caller),
+    let mut caller =
+        Introduced { stream, inbox: BytesMut::new(), decoder, caller: service::Caller::default() };
+    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, room)).await {
+        Ok(Ok(Protocol::Native)) => Ok(Caller::Native(caller)),
+        Ok(Ok(Protocol::Http(version))) => {
+            Ok(Caller::Http { version, stream: caller.stream, first: caller.inbox })
+        }
         Ok(Err(error)) => {
             if let Err(farewell) = timeout(FAREWELL_TIMEOUT, take_leave(caller.stream)).await {
                 tracing::debug!(%farewell, "the client did not close the refused connection");
@@ -75,16 +96,23 @@ pub(crate) async fn introduce(
 }
 
 impl Introduced {
-    async fn exchange(&mut self, service: &Service, room: Room) -> Result<(), ConnectionError> {
+    async fn exchange(
+        &mut self,
+        access: &Access,
+        service: &Service,
+        room: Room,
+    ) -> Result<Protocol, ConnectionError> {
         let first = self.first_bytes().await?;
-        match recognise(first) {
-            Some(Protocol::Native) => {}
-            None => return Err(ConnectionError::OtherProtocol { found: first }),
+        match (recognise(first), room) {
+            (Some(Protocol::Native), _) => self.inbox.advance(PREAMBLE.len()),
+            // The node still reports its health to clients above the maximum number.
+            (Some(http), _) => return Ok(http),
+            (None, _) => return Err(ConnectionError::OtherProtocol { found: first }),
         }
         let hello: ClientHello = decode_head(&self.frame().await?.head)?;
-        let judged = judge(&hello, service, room);
+        let judged = judge(&hello, access, service, room).await;
         let answer = match &judged {
-            Ok(welcome) => ServerHello::Welcome(welcome.clone()),
+            Ok((welcome, _)) => ServerHello::Welcome(welcome.clone()),
             Err(refusal) => ServerHello::Refused(refusal.clone()),
         };
         let mut out = WriteBuffer::new(REPLY_LIMITS);
@@ -92,16 +120,15 @@ impl Introduced {
         out.push(&encode_head(&answer), [])?;
         self.stream.write_all_buf(&mut out).await?;
         self.stream.flush().await?;
-        judged?;
-        self.caller = Caller { forwards: hello.forward };
+        let (_, user) = judged?;
+        self.caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
         self.decoder.set_limits(REQUEST_LIMITS);
-        Ok(())
+        Ok(Protocol::Native)
     }
 
     async fn first_bytes(&mut self) -> Result<[u8; PREAMBLE.len()], ConnectionError> {
         loop {
             if let Some(&first) = self.inbox.first_chunk() {
-                self.inbox.advance(PREAMBLE.len());
                 return Ok(first);
             }
             self.read().await?;
@@ -126,20 +153,45 @@ impl Introduced {
     }
 }
 
-fn judge(hello: &ClientHello, service: &Service, room: Room) -> Result<Welcome, HelloRefusal> {
-    let name = service.name().to_owned();
-    if room == Room::None {
-        return Err(HelloRefusal::TooManyConnections { name, most: service.max_clients });
+/// Decides whether a client may use the node, and finds its user.
+async fn judge(
+    hello: &ClientHello,
+    access: &Access,
+    service: &Service,
+    room: Room,
+) -> Result<(Welcome, UserId), HelloRefusal> {
+    let local = service.local();
+    let name = local.name.clone();
+    if !access.is_granted() {
+        let reason = "the client needs a certificate of the cluster's authority".to_owned();
+        return Err(HelloRefusal::Credentials { name, reason });
+    }
+    if let Room::None { most } = room {
+        return Err(HelloRefusal::TooManyConnections { name, most });
     }
     let (client, node) = (hello.protocol, ProtocolRange::OURS);
     match node.common(client) {
-        Some(protocol) => Ok(service.welcome(protocol)),
+        Some(protocol) => {
+            let user = match &hello.credentials {
+                None => UserId::NONE,
+                Some(credentials) => match service.log_in(credentials).await {
+                    Ok(user) => user,
+                    Err(refusal @ Refusal::Access(_)) => {
+                        return Err(HelloRefusal::Credentials { name, reason: refusal.to_string() });
+                    }
+                    Err(refusal) => return Err(HelloRefusal::NotReady { name, reason: refusal.to_string() }),
+                },
+            };
+            let cluster_id = service.cluster_id().map(|cluster_id| cluster_id.0);
+            Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, user))
+        }
         None => Err(HelloRefusal::Protocol { name, client, node }),
     }
 }
 
-/// Closes the node's side of the stream, and waits for the client to close its own. Otherwise the system would
-/// reset the connection if there are unread bytes, and the client might not receive the reason.
+/// Closes the node's side of the stream, and waits until the client closes the other side. Without
+/// this wait, the system would reset a connection with unread bytes, and the client might not
+/// receive the reason for the refusal.
 async fn take_leave(mut stream: BoxStream) {
     let mut ignored = vec![0; 4096];
     if stream.shutdown().await.is_ok() {

@@ -3,26 +3,33 @@
 use std::time::Duration;
 
 use kv_client::FRAME_LIMITS;
-use raft_net::frame::FrameLimits;
+use raft_net::frame::{FrameLimits, HEADER_BYTES};
 
-/// The maximum number of clients that are being refused because of too many connections. Further connections are
-/// closed without an answer.
+/// The maximum number of clients that are being refused because of too many connections. Further
+/// connections are closed without an answer.
 pub(crate) const MAX_TURNED_AWAY: usize = 64;
 
-/// The maximum number of requests that wait on one connection. After that, the node reads nothing more until it
-/// has answered one.
+/// The maximum number of requests that wait on one connection. When a connection has this number of
+/// waiting requests, the node reads no more requests from the connection until it has answered one
+/// of them.
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 
-/// The size of one read. An idle connection keeps about this much memory.
+/// The size of the buffer for one read, in bytes. An idle connection keeps a buffer of about this
+/// size.
 pub(crate) const READ_BYTES: usize = 64 << 10;
 
 /// The limits for the client's hello message.
 pub(crate) const HELLO_LIMITS: FrameLimits = FrameLimits { head_bytes: 4 << 10, tail_bytes: 0 };
 
-/// The limits for requests. The tail can be twice as long as the protocol allows, so that a command that is too
-/// long gets an error as its answer. If the tail is even longer, the connection is closed.
+/// The limits for requests. The tail can be twice as long as the protocol allows, so that a command
+/// that is too long gets an error as its answer. If the tail is even longer, the connection is
+/// closed.
 pub(crate) const REQUEST_LIMITS: FrameLimits =
     FrameLimits { head_bytes: FRAME_LIMITS.head_bytes, tail_bytes: 2 * FRAME_LIMITS.tail_bytes };
+
+/// The maximum length of a client's frame. The memory for requests is never smaller.
+pub(crate) const LARGEST_FRAME: usize =
+    HEADER_BYTES + REQUEST_LIMITS.head_bytes as usize + REQUEST_LIMITS.tail_bytes as usize;
 
 /// The limits for answers, which clients enforce too.
 pub(crate) const REPLY_LIMITS: FrameLimits = FRAME_LIMITS;
@@ -30,10 +37,11 @@ pub(crate) const REPLY_LIMITS: FrameLimits = FRAME_LIMITS;
 /// The time limit for the client's hello message.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The connection is closed if no byte is read or written for this long, while a frame or a write is incomplete.
+/// The time without a read or written byte after which the node closes a connection, if a frame or
+/// a write is incomplete.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time limit for a complete frame, from the moment when it has its share of the memory.
+/// The time limit for a complete frame, from the moment when the frame has its share of the memory.
 pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for a refused client to close its connection.

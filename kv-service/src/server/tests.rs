@@ -1,14 +1,16 @@
-//! Tests the server with streams in memory. The clock of the runtime is simulated, and advances while all tasks
-//! wait.
+//! Tests the server with streams in memory. The clock of the runtime is simulated, and advances
+//! while all tasks wait.
 
 mod removed_leader;
 
+use std::collections::BTreeMap;
 use std::io::Read;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use kv_client::command::{MAX_KEY_BYTES, Query, RangeQuery};
+use kv_client::command::{Command, MAX_KEY_BYTES, Query, RangeQuery};
 use kv_client::protocol::{
     Body, ClientHello, Consistency, PREAMBLE, ProtocolRange, Refusal, Reply, Request, SIGN_OF_LIFE,
     decode_head, encode_head,
@@ -24,6 +26,7 @@ use raft_core::transport::{SendError, TransferId, Transport};
 use raft_core::{ClusterId, LogIndex, NodeId, Options};
 use raft_log::LogStats;
 use raft_net::Local;
+use raft_net::connector::{Access, TcpConnector};
 use raft_net::frame::{FrameDecoder, HEADER_BYTES, WriteBuffer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, copy, duplex, sink, split};
 use tokio::sync::watch;
@@ -34,10 +37,9 @@ use super::limits::{
     FRAME_TIMEOUT, HELLO_TIMEOUT, MAX_IN_FLIGHT, REPLY_LIMITS, REQUEST_LIMITS, STALL_TIMEOUT,
 };
 use super::*;
-use crate::clock::ClusterClock;
-use crate::leases::LeaseTimes;
-use crate::retention::Quota;
+use crate::service::{Parts, Shared};
 use crate::store::Store;
+use crate::upgrade::report;
 
 /// The size of a stream's buffer.
 const STREAM_BYTES: usize = 4096;
@@ -104,7 +106,7 @@ impl Transport for Nothing {
 
 /// The only node of a cluster.
 struct Node {
-    service: Arc<Service>,
+    front: Front,
     stopping: watch::Sender<bool>,
 }
 
@@ -132,7 +134,7 @@ impl Node {
     async fn start() -> Self {
         let id = NodeId::new(1).expect("1 is not 0");
         let node = consensus(id, Nothing, node::channels());
-        found(&node, id).await;
+        found(&node, id, 1).await;
         Self::serve(id, node)
     }
 
@@ -150,28 +152,29 @@ impl Node {
         let service = Service::new(Parts {
             node,
             local,
+            connector: Arc::new(TcpConnector),
             log: Arc::new(LogStats::default()),
+            traffic: Arc::default(),
+            dir: PathBuf::new(),
             ancestors: Vec::new(),
             note,
-            clock: ClusterClock::default(),
+            shared: Shared::default(),
             request_timeout: Duration::from_secs(10),
-            max_clients: 1,
-            budget: Budget::new(0),
-            quota: Quota::default(),
-            watches: Watches::default(),
-            lease_times: LeaseTimes::default(),
+            quota: 1 << 30,
+            shared_settings: BTreeMap::new(),
             election_timeout: Duration::from_millis(500),
-            stopping: stop,
+            stopping: stop.clone(),
+            tls: None,
         });
-        Self { service: Arc::new(service), stopping }
+        let (service, budget) = (Arc::new(service), Budget::new(LARGEST_FRAME));
+        let open = budget.clone();
+        Self { front: Front { service, budget, open, max_clients: 1, stopping: stop }, stopping }
     }
 
     /// Opens a connection. Returns the client's side, and the task that serves it.
     fn dial(&self) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
         let (client, server) = duplex(STREAM_BYTES);
-        let serving =
-            serve(Box::new(server), Room::Free, Arc::clone(&self.service), self.stopping.subscribe());
-        (client, tokio::spawn(serving))
+        (client, tokio::spawn(serve(Box::new(server), Access::default(), Room::Free, self.front.clone())))
     }
 
     /// Opens a connection and performs the handshake.
@@ -195,13 +198,13 @@ fn voter(id: NodeId) -> Member {
         role: MemberRole::Voter,
         newest_version: 1,
         name: format!("n{}", id.get()),
-        peer_address: String::new(),
-        client_address: String::new(),
+        peer_address: "peer:1".to_owned(),
+        client_address: "client:1".to_owned(),
     }
 }
 
-async fn found(node: &NodeHandle<Store>, id: NodeId) {
-    let configuration = Configuration::new(1, vec![voter(id)]).expect("one voter");
+async fn found(node: &NodeHandle<Store>, id: NodeId, cluster_version: u32) {
+    let configuration = Configuration::new(cluster_version, vec![voter(id)]).expect("one voter");
     node.initialize(configuration).await.expect("nothing is there yet");
 }
 
@@ -216,7 +219,7 @@ async fn next_frame(client: &mut (impl AsyncRead + Unpin)) -> Bytes {
     let mut decoder = FrameDecoder::new(REPLY_LIMITS);
     let mut frame = BytesMut::zeroed(HEADER_BYTES);
     client.read_exact(&mut frame).await.expect("the node writes");
-    // This must not read any byte of the next frame.
+    // This function must not read any byte of the next frame.
     let length = |at: usize| u32::from_le_bytes(frame[at..at + 4].try_into().expect("4 bytes")) as usize;
     let rest = length(0) + length(4);
     frame.resize(HEADER_BYTES + rest, 0);
@@ -224,18 +227,19 @@ async fn next_frame(client: &mut (impl AsyncRead + Unpin)) -> Bytes {
     decoder.decode(&mut frame).expect("a frame").expect("all of it").head
 }
 
-/// A read that requires a minimum revision. The revision 99 is never reached.
+/// Creates a read that requires a minimum revision. The revision 99 is never reached.
 fn read(id: u64, min_revision: u64, deadline_ms: u32) -> Vec<u8> {
     let query = Query::Get { key: b"key".to_vec(), revision: 0 };
     let body = Body::Read { consistency: Consistency::Serializable, min_revision, query };
-    frame(&encode_head(&Request { id, deadline_ms, body }))
+    frame(&encode_head(&Request { id, deadline_ms, user: None, body }))
 }
 
 async fn reply(client: &mut (impl AsyncRead + Unpin)) -> Reply {
     reply_after_signs(client).await.0
 }
 
-/// The next reply, and the number of empty frames before it. The node sends them as signs of life.
+/// Returns the next reply, and the number of empty frames before it. The node sends empty frames as
+/// signs of life.
 async fn reply_after_signs(client: &mut (impl AsyncRead + Unpin)) -> (Reply, usize) {
     let mut signs = 0;
     loop {
@@ -263,7 +267,7 @@ async fn a_client_without_a_hello_message_is_disconnected() {
     about(began.elapsed(), HELLO_TIMEOUT);
 }
 
-/// This also holds if the node reads no further requests because too many wait.
+/// In the second iteration, the node stops reading because too many requests wait.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_waits_receives_signs_of_life() {
     for requests in [1, MAX_IN_FLIGHT as u64 + 1] {
@@ -317,12 +321,12 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
     let node = Node::start().await;
     let (client, served) = node.connect().await;
     let (mut reader, mut writer) = split(client);
-    // The client reads the signs of life.
+    // The client reads the empty frames that the node sends as signs of life.
     tokio::spawn(async move { copy(&mut reader, &mut sink()).await });
     let began = Instant::now();
     for byte in read(1, 0, 0) {
-        // The pause is too short for a stall. Errors are ignored here, because the result of the connection is
-        // checked below.
+        // The pause is shorter than [`STALL_TIMEOUT`]. Errors are ignored here, because the result
+        // of the connection is checked below.
         drop(writer.write_all(&[byte]).await);
         sleep(STALL_TIMEOUT / 4).await;
     }
@@ -332,20 +336,21 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
     assert!(began.elapsed() >= FRAME_TIMEOUT + header - STALL_TIMEOUT / 4);
 }
 
-/// A write of `bytes` zero bytes, which is not a valid command.
+/// Creates a write of `bytes` zero bytes, which is not a valid command.
 fn long_write(id: u64, bytes: usize) -> Vec<u8> {
     let mut out = WriteBuffer::new(REQUEST_LIMITS);
-    let head = encode_head(&Request { id, deadline_ms: 0, body: Body::Write { tag: None } });
+    let head = encode_head(&Request { id, deadline_ms: 0, user: None, body: Body::Write { tag: None } });
     out.push(&head, [&Bytes::from(vec![0; bytes])]).expect("within the limits");
     out.copy_to_bytes(out.remaining()).to_vec()
 }
 
-/// A read with the longest keys. It waits for a revision that is never reached.
+/// Creates a read with the longest keys. This read waits for a revision that is never reached.
 fn long_read(id: u64, deadline_ms: u32) -> Vec<u8> {
     let key = || vec![b'k'; MAX_KEY_BYTES];
     let range = RangeQuery { start: key(), end: key(), after: key(), ..RangeQuery::default() };
     let (consistency, query) = (Consistency::Serializable, Query::Range(range));
     frame(&encode_head(&Request {
+        user: None,
         id,
         deadline_ms,
         body: Body::Read { consistency, min_revision: 99, query },
@@ -416,4 +421,28 @@ async fn a_stopping_node_answers_waiting_requests_before_it_disconnects() {
     assert_eq!(answer.id, 1);
     assert!(served.await.unwrap().is_ok());
     assert_eq!(client.read(&mut [0; 16]).await.unwrap(), 0, "closed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() {
+    let id = NodeId::new(1).expect("1 is not 0");
+    let consensus = consensus(id, Nothing, node::channels());
+    found(&consensus, id, 0).await;
+    let node = Node::serve(id, consensus);
+    let (mut client, _served) = node.connect().await;
+    let mut command = Vec::new();
+    Command::OpenSession.encode(&mut command).unwrap();
+    let mut write = async || {
+        let head =
+            encode_head(&Request { id: 1, deadline_ms: 0, user: None, body: Body::Write { tag: None } });
+        let mut out = WriteBuffer::new(REQUEST_LIMITS);
+        out.push(&head, [&Bytes::from(command.clone())]).expect("within the limits");
+        client.write_all_buf(&mut out).await.unwrap();
+        reply(&mut client).await.result
+    };
+    assert_eq!(write().await, Err(Refusal::NotSupportedYet { needed: 1, found: 0 }));
+    report(Arc::clone(&node.front.service), id, 2).await;
+    let configuration = node.front.service.observe().borrow().configuration.clone().expect("it was founded");
+    assert_eq!(configuration.cluster_version(), 2);
+    assert!(write().await.is_ok());
 }

@@ -1,25 +1,20 @@
 //! The requests of one connection that wait for an answer, with their time limits.
 //!
-//! All requests share one timer, [`Waiting::wake_at`]. It never expires after the earliest time limit. It can
-//! expire too early, because an answered request does not change it. An answer therefore needs only one lookup.
-//! The list of requests is searched only when the timer expires.
+//! All requests share one timer, [`Waiting::wake_at`]. The timer never expires after the earliest
+//! time limit. The timer can expire too early, because an answered request does not change it. So
+//! an answer needs only one lookup, and the list of requests is searched only when the timer
+//! expires.
 
 use std::collections::HashMap;
 
-use kv_client::command::Query;
 use kv_client::protocol::Refusal;
-use raft_core::types::LogIndex;
 use tokio::time::Instant;
 
-use super::budget::Share;
-
-/// Identifies a request of a connection. Unlike the ids of the client, a ticket is never used again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Ticket(u64);
+use crate::service::CallId;
 
 /// A waiting request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct Waiter {
     /// The id that the client has chosen.
     pub(crate) id: u64,
     /// The time at which the request expires.
@@ -28,50 +23,31 @@ pub(crate) struct Request {
     pub(crate) then: Refusal,
 }
 
-/// A read that waits for the store to reach a revision.
-#[derive(Debug)]
-pub(crate) struct Lagging {
-    /// The memory of the request.
-    pub(crate) share: Share,
-    /// The request.
-    pub(crate) ticket: Ticket,
-    /// The required revision.
-    pub(crate) min_revision: u64,
-    /// The query.
-    pub(crate) query: Query,
-    /// The last applied entry at the previous attempt.
-    pub(crate) seen: LogIndex,
-}
-
 /// The waiting requests of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
-    requests: HashMap<Ticket, Request>,
-    last_ticket: u64,
+    requests: HashMap<CallId, Waiter>,
+    last_call: u64,
     wake_at: Option<Instant>,
 }
 
 impl Waiting {
-    pub(crate) fn add(&mut self, request: Request) -> Ticket {
-        self.last_ticket += 1;
-        let ticket = Ticket(self.last_ticket);
+    pub(crate) fn add(&mut self, request: Waiter) -> CallId {
+        self.last_call += 1;
+        let call = CallId(self.last_call);
         self.wake_at = Some(self.wake_at.map_or(request.deadline, |wake_at| wake_at.min(request.deadline)));
-        self.requests.insert(ticket, request);
-        ticket
+        self.requests.insert(call, request);
+        call
     }
 
     /// Removes a request that is being answered. Returns `None` if it was already answered.
-    pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<Request> {
-        self.requests.remove(&ticket)
-    }
-
-    pub(crate) fn contains(&self, ticket: Ticket) -> bool {
-        self.requests.contains_key(&ticket)
+    pub(crate) fn remove(&mut self, call: CallId) -> Option<Waiter> {
+        self.requests.remove(&call)
     }
 
     /// Returns the request if it still waits.
-    pub(crate) fn get_mut(&mut self, ticket: Ticket) -> Option<&mut Request> {
-        self.requests.get_mut(&ticket)
+    pub(crate) fn get_mut(&mut self, call: CallId) -> Option<&mut Waiter> {
+        self.requests.get_mut(&call)
     }
 
     /// The number of waiting requests.
@@ -79,13 +55,14 @@ impl Waiting {
         self.requests.len()
     }
 
-    /// The time for the next call of [`expire`](Self::expire), or `None` if no request waits.
+    /// The time for the next call of [`expire`](Self::expire). If this time is `None`, no request
+    /// waits.
     pub(crate) const fn wake_at(&self) -> Option<Instant> {
         self.wake_at
     }
 
     /// Removes and returns the requests whose time limit has passed.
-    pub(crate) fn expire(&mut self, now: Instant) -> Vec<Request> {
+    pub(crate) fn expire(&mut self, now: Instant) -> Vec<Waiter> {
         if self.wake_at.is_none_or(|wake_at| now < wake_at) {
             return Vec::new();
         }
@@ -108,11 +85,11 @@ mod tests {
 
     use super::*;
 
-    fn request(id: u64, deadline: Instant) -> Request {
-        Request { id, deadline, then: Refusal::Busy }
+    fn request(id: u64, deadline: Instant) -> Waiter {
+        Waiter { id, deadline, then: Refusal::Busy }
     }
 
-    fn ids(requests: Vec<Request>) -> Vec<u64> {
+    fn ids(requests: Vec<Waiter>) -> Vec<u64> {
         let mut ids: Vec<_> = requests.into_iter().map(|request| request.id).collect();
         ids.sort_unstable();
         ids

@@ -4,11 +4,11 @@ use std::ops::Add;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The hash of a set of records: the sum of their XXH3-128 hashes, modulo 2¹²⁸. It does not depend on the order of
-/// the records.
+/// The hash of a set of records: the sum of their XXH3-128 hashes, modulo 2¹²⁸. This sum does not
+/// depend on the order of the records.
 ///
-/// Adding or removing a record requires only the hash of that record. This detects bugs and damaged data, but not
-/// deliberate collisions.
+/// Adding or removing a record requires only the hash of that record. The hash detects bugs and
+/// damaged data, but not data that was constructed to have the same hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HashSum(u128);
 
@@ -18,7 +18,6 @@ impl HashSum {
         Self(xxh3_128(record))
     }
 
-    /// Adds a record to the set.
     pub(super) fn add(&mut self, record: &[u8]) {
         self.add_hash(xxh3_128(record));
     }
@@ -38,7 +37,6 @@ impl HashSum {
         self.0 = self.0.wrapping_sub(hash);
     }
 
-    /// The hash as a number.
     pub(super) const fn get(self) -> u128 {
         self.0
     }

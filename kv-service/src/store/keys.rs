@@ -1,4 +1,5 @@
-//! All keys: their current versions, sorted by the bytes of the keys, and the history since the last compaction.
+//! All keys: their current versions, sorted by the bytes of the keys, and the history since the
+//! last compaction.
 
 mod changes;
 mod key;
@@ -16,28 +17,32 @@ use super::hash::HashSum;
 pub(super) use changes::{Change, Draft};
 use changes::{Changes, PART};
 pub(super) use key::Key;
-pub use leases::Lease;
 pub(super) use leases::Leases;
+pub use leases::{Lease, LeaseList};
 pub(super) use version::Version;
 
-/// The revision of an empty store. It is not 0, because a `mod_revision` of 0 means that a key does not exist.
+/// The revision of an empty store. This revision is not 0, because a `mod_revision` of 0 means that
+/// a key does not exist.
 const FIRST_REVISION: u64 = 1;
 
-/// The number of keys from which on a deletion takes long.
+/// The minimum number of keys that a slow command visits.
 const QUICK_DELETE: usize = 1000;
 
-/// One call of [`Keys::release`] removes up to this many parts of compacted revisions from memory.
+/// The minimum number of parts of the history that one call of [`Keys::release`] removes from
+/// memory.
 const RELEASED_AT_ONCE: usize = 32;
 
-/// All keys. A clone takes constant time: both copies share their memory until one of them changes.
+/// All keys with their versions, history and leases. A clone takes constant time: both copies share
+/// their memory until one of them changes.
 ///
 /// Invariant (sums): `sum` and `bytes` are calculated from exactly the versions in `live`.
 ///
-/// Invariant (gone): `gone` contains the keys that do not exist, but were deleted after the oldest readable revision.
+/// Invariant (gone): `gone` contains all keys that do not exist now, but were deleted after the
+/// oldest readable revision.
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
     live: OrdMap<Key, Version>,
-    /// The revisions at which keys were deleted.
+    /// The keys that were deleted, with the revisions of their deletions.
     gone: OrdMap<Key, u64>,
     changes: Changes,
     pub(super) leases: Leases,
@@ -52,7 +57,7 @@ impl Default for Keys {
 }
 
 impl Keys {
-    /// No keys, and a history that starts at this revision.
+    /// Creates an empty set of keys, whose history starts at `revision`.
     pub(super) fn starting_at(revision: u64) -> Self {
         Self {
             live: OrdMap::new(),
@@ -64,12 +69,12 @@ impl Keys {
         }
     }
 
-    /// Returns the current version of `key`.
     pub(super) fn get(&self, key: &[u8]) -> Option<&Version> {
         self.live.get(key)
     }
 
-    /// Returns the version of `key` at a readable revision. The value 0 means the newest one.
+    /// Returns the version of `key` at a readable revision. The revision 0 means the newest
+    /// revision.
     pub(super) fn get_at(&self, key: &[u8], revision: u64) -> Option<&Version> {
         let live = self.live.get(key);
         if revision == 0 {
@@ -82,9 +87,10 @@ impl Keys {
         if changed_at <= revision { live } else { self.changes.version_at(key, changed_at, revision) }
     }
 
-    /// Returns the keys in `range` that are greater than `after`, in ascending order, with their versions at a
-    /// readable revision. With an empty `after`, returns all keys in the range. The revision 0 means the newest one.
-    /// If the range ends before it starts, the result is empty.
+    /// Returns the keys in `range` that are greater than `after`, in ascending order, with their
+    /// versions at a readable revision. If `after` is empty, returns all keys in the range. The
+    /// revision 0 means the newest revision. If the range ends before it starts, the result is
+    /// empty.
     pub(super) fn range<'a>(
         &'a self,
         range: KeyRange<'_>,
@@ -94,7 +100,8 @@ impl Keys {
         self.visited(range, after, revision).flatten()
     }
 
-    /// Like [`range`](Self::range). Also contains `None` for each visited key that does not exist at this revision.
+    /// Like [`range`](Self::range), but the result also contains `None` for each visited key that
+    /// did not exist at `revision`.
     pub(super) fn visited<'a>(
         &'a self,
         range: KeyRange<'_>,
@@ -108,7 +115,7 @@ impl Keys {
         let newest = if revision == 0 { u64::MAX } else { revision };
         let live = self.live.range::<_, [u8]>((start, end));
         let live = live.map(|(key, version)| (key.as_bytes(), version.meta().mod_revision, Some(version)));
-        // A key that does not exist now is needed only for earlier revisions.
+        // Reads of the newest revision do not need the deleted keys.
         let gone = (newest < self.revision()).then(|| self.gone.range::<_, [u8]>((start, end)));
         let gone = gone.into_iter().flatten().map(|(key, &revision)| (key.as_bytes(), revision, None));
         merged(live, gone).map(move |(key, changed_at, version)| {
@@ -118,7 +125,7 @@ impl Keys {
         })
     }
 
-    /// Returns the current versions of one key or a range.
+    /// Returns the selected keys that exist now, with their current versions.
     pub(super) fn select<'a>(
         &'a self,
         selection: &Selection<'a>,
@@ -142,36 +149,39 @@ impl Keys {
         self.commit(draft);
     }
 
-    /// Whether the leases have so many keys that their deletion takes long.
+    /// Returns whether the leases have so many keys that the deletion of these keys takes long.
     pub(super) fn have_many(&self, leases: impl IntoIterator<Item = u64>) -> bool {
         let keys = leases.into_iter().flat_map(|lease| self.leases.keys_of(lease));
         keys.take(QUICK_DELETE).count() == QUICK_DELETE
     }
 
-    /// Whether the ranges contain so many keys that their deletion takes longer than a few milliseconds.
+    /// Returns whether the ranges contain so many keys that a command needs more than a few
+    /// milliseconds to visit them.
     pub(super) fn are_many(&self, ranges: &[KeyRange<'_>]) -> bool {
-        // A read of an early revision also visits keys that were deleted since.
+        // A read of an earlier revision also visits the keys that were deleted after that revision.
         let oldest = self.oldest_revision();
         let visited = ranges.iter().flat_map(|range| self.visited(*range, &[], oldest));
         visited.take(QUICK_DELETE).count() == QUICK_DELETE
     }
 
-    /// Returns a copy of all keys in `range`.
     pub(super) fn list(&self, range: KeyRange<'_>) -> Vec<Key> {
         self.range(range, &[], 0).map(|(key, _)| Key::new(key)).collect()
     }
 
-    /// Starts the next revision. Its changes are visible at once, and [`commit`](Self::commit) ends it.
+    /// Starts the next revision. Reads see the changes of this revision immediately.
+    /// [`commit`](Self::commit) ends the revision.
     pub(super) fn draft(&self) -> Draft {
         self.changes.draft()
     }
 
-    /// Ends a revision. If it has no changes, the revision of the store does not change.
+    /// Ends the revision of `draft`. If the draft contains no changes, the revision of the store
+    /// stays the same.
     pub(super) fn commit(&mut self, draft: Draft) {
         self.changes.commit(draft);
     }
 
-    /// Sets a key. Without a value or a lease, keeps the current one. Returns the previous version.
+    /// Sets a key, and returns its previous version. If `value` or `lease` is `None`, the key keeps
+    /// its current value or lease.
     pub(super) fn put(
         &mut self,
         draft: &mut Draft,
@@ -196,7 +206,7 @@ impl Keys {
         self.set(draft, key, new)
     }
 
-    /// Sets a key to a complete version. Returns the previous one.
+    /// Sets the value and the metadata of a key to the version `new`. Returns the previous version.
     pub(super) fn set(&mut self, draft: &mut Draft, key: &[u8], new: Version) -> Option<Version> {
         self.count(key, &new);
         let old = match self.live.get_mut(key) {
@@ -226,7 +236,8 @@ impl Keys {
         Some(old)
     }
 
-    /// Adds a key that is greater than all others, without history. Returns `None` if it is not.
+    /// Adds a key of a snapshot, without history. Returns `None` if the key is not greater than all
+    /// keys that were added before.
     pub(super) fn load(&mut self, key: &[u8], version: Version) -> Option<()> {
         if self.live.get_max().is_some_and(|(last, _)| last.as_bytes() >= key) {
             return None;
@@ -237,13 +248,21 @@ impl Keys {
         Some(())
     }
 
-    /// Makes `revision` the oldest readable one.
+    /// Makes `revision` the oldest readable revision.
     pub(super) const fn compact(&mut self, revision: u64) {
         self.changes.compact(revision);
     }
 
-    /// Removes some compacted revisions from memory: more changes than the last entry has added, so that history never grows
-    /// faster than it is removed.
+    /// Removes the whole history. The store continues after `revision`, which is not lower than the
+    /// current one.
+    pub(super) fn skip_to(&mut self, revision: u64) {
+        self.gone = OrdMap::new();
+        self.changes = Changes::new(revision);
+    }
+
+    /// Removes a part of the compacted revisions from memory. `added` is the number of changes of
+    /// the last entry. Each call removes more parts than the last entry has added, so that the
+    /// memory for compacted revisions does not grow.
     pub(super) fn release(&mut self, added: usize) {
         for _ in 0..RELEASED_AT_ONCE + 2 * added / PART {
             let Some((revision, deleted)) = self.changes.release() else { return };
@@ -255,12 +274,13 @@ impl Keys {
         }
     }
 
-    /// The changes after the oldest readable revision, with their revisions.
+    /// Returns all changes after the oldest readable revision, each with its revision.
     pub(super) fn history(&self) -> impl Iterator<Item = (u64, &Change)> {
         self.changes_from(self.oldest_revision() + 1, &[])
     }
 
-    /// The changes from `revision` on, with their revisions. At `revision` itself, starts after the key `after`.
+    /// Returns the changes at `revision` and at later revisions, each with its revision. Of the
+    /// changes at `revision`, returns only those whose keys are greater than `after`.
     pub(super) fn changes_from<'a>(
         &'a self,
         revision: u64,
@@ -269,12 +289,12 @@ impl Keys {
         self.changes.from(revision, after)
     }
 
-    /// The number of changes at the newest revision, if that is greater than `revision`.
+    /// Returns the number of changes at the newest revision, or 0 if the newest revision is not
+    /// greater than `revision`.
     pub(super) fn changed_since(&self, revision: u64) -> usize {
         if self.revision() > revision { self.changes.last_len() } else { 0 }
     }
 
-    /// The newest revision.
     pub(super) fn revision(&self) -> u64 {
         self.changes.newest()
     }
@@ -284,7 +304,6 @@ impl Keys {
         self.changes.oldest()
     }
 
-    /// The number of keys.
     pub(super) fn len(&self) -> u64 {
         self.live.len() as u64
     }
@@ -294,12 +313,13 @@ impl Keys {
         self.bytes
     }
 
-    /// About the memory of the history, in bytes.
+    /// The estimated memory that the history uses, in bytes.
     pub(super) const fn history_bytes(&self) -> u64 {
         self.changes.bytes()
     }
 
-    /// The bytes that were ever added to the history.
+    /// The number of bytes that were added to the history since the start of the node or the last
+    /// restored snapshot.
     pub(super) const fn history_written(&self) -> u64 {
         self.changes.written()
     }
@@ -307,6 +327,18 @@ impl Keys {
     /// The hash of all current versions.
     pub(super) const fn sum(&self) -> HashSum {
         self.sum
+    }
+
+    /// The hash of all keys and their versions at a readable revision. The revision 0 means the
+    /// newest revision.
+    pub(super) fn sum_at(&self, revision: u64) -> HashSum {
+        if revision == 0 {
+            return self.sum;
+        }
+        let mut sum = HashSum::default();
+        let keys = self.range(KeyRange::default(), &[], revision);
+        keys.for_each(|(key, version)| sum.add_hash(version.hash(key)));
+        sum
     }
 
     fn count(&mut self, key: &[u8], version: &Version) {

@@ -8,7 +8,7 @@ use kv_client::command::{KeyMeta, KeyRange, MAX_PAGE_BYTES, MAX_PAGE_KEYS, Order
 use super::Store;
 use super::keys::{Keys, Version};
 
-/// [`Store::quick_range`] visits at most this many keys.
+/// The number of visited keys at which [`Store::quick_range`] stops and returns `None`.
 const QUICK_KEYS: usize = 1000;
 
 /// The value and metadata of a key.
@@ -16,20 +16,23 @@ const QUICK_KEYS: usize = 1000;
 pub struct Found {
     /// The metadata of the key.
     pub meta: KeyMeta,
-    /// The value. It shares the memory of the store.
+    /// The value, which shares the memory of the store.
     pub value: Bytes,
 }
 
-/// A page of a range.
+/// One page of the keys in a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// The records in the format of [`KeyValue`](kv_client::command::KeyValue), in the requested order.
+    /// The records in the format of [`KeyValue`](kv_client::command::KeyValue), in the requested
+    /// order.
     pub records: Vec<u8>,
-    /// The number of records.
+    /// The number of records in the page.
     pub count: u32,
     /// Whether the range contains more keys after this page.
     pub more: bool,
-    /// The number of all keys from the start of the page to the end of the range, or 0 if it was not requested.
+    /// The number of all keys from the start of the page to the end of the range, or 0 if the query
+    /// does not request this number. If the page is not in ascending order of the keys, the number
+    /// of all keys in the range.
     pub total: u64,
 }
 
@@ -40,23 +43,38 @@ impl Store {
         self.get_at(key, 0)
     }
 
-    /// Returns the value of `key` at a readable revision, without copying it. The revision 0 means the newest one.
+    /// Returns the value of `key` at a readable revision, without copying it. The revision 0 means
+    /// the newest revision.
     #[must_use]
     pub fn get_at(&self, key: &[u8], revision: u64) -> Option<Found> {
         let version = self.state.keys.get_at(key, revision)?;
         Some(Found { meta: version.meta(), value: version.shared_value() })
     }
 
-    /// Returns one page of a range at a readable revision. It contains as many keys as `query`, [`MAX_PAGE_KEYS`]
-    /// and [`MAX_PAGE_BYTES`] allow, but at least one if the range is not empty. The time is O(log n) plus the size
-    /// of the page, unless the query requests the total number or another order.
+    /// Returns one page of a range at a readable revision. The page contains as many keys as
+    /// `query`, [`MAX_PAGE_KEYS`] and [`MAX_PAGE_BYTES`] allow, but at least one if the range is
+    /// not empty. The time is O(log n) plus the size of the page for a simple query. A query takes
+    /// longer if it requests the total number or another order, or limits the revisions of the
+    /// keys.
     #[must_use]
     pub fn range(&self, query: &RangeQuery) -> Page {
         self.state.keys.page(query)
     }
 
-    /// Like [`range`](Self::range), but returns `None` if the query needs more than a thousand keys. The caller then
-    /// reads a clone of the store on another thread, so that writes continue meanwhile.
+    /// Returns the keys of a query in the requested order. Ignores the limit, and the limits of a
+    /// page.
+    #[must_use]
+    pub fn keys_in_order(&self, query: &RangeQuery) -> Vec<Bytes> {
+        let range = KeyRange { start: &query.start, end: &query.end };
+        let keys = self.state.keys.range(range, &[], query.revision);
+        let mut matching: Vec<_> = keys.filter(|(_, version)| query.bounds.admit(&version.meta())).collect();
+        sort(&mut matching, query.order);
+        matching.into_iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect()
+    }
+
+    /// Like [`range`](Self::range), but returns `None` if the query must visit a thousand keys or
+    /// more. The caller then reads a clone of the store on another thread, so that writes can
+    /// continue during the read.
     #[must_use]
     pub fn quick_range(&self, query: &RangeQuery) -> Option<Page> {
         self.state.keys.page_within(query, QUICK_KEYS)
@@ -64,17 +82,18 @@ impl Store {
 }
 
 impl Keys {
-    /// Reads one page.
     pub(super) fn page(&self, query: &RangeQuery) -> Page {
         self.page_within(query, usize::MAX).expect("the number of keys is less than the limit")
     }
 
-    /// Reads one page. Returns `None` after `most` visited keys.
+    /// Reads one page. Returns `None` if the query must visit `most` keys or more.
     fn page_within(&self, query: &RangeQuery, most: usize) -> Option<Page> {
         let left = Cell::new(most);
         let range = KeyRange { start: &query.start, end: &query.end };
+        let is_sorted = query.order == Order::default();
         let visited = || {
-            let visited = self.visited(range, &query.after, query.revision).take_while(|_| {
+            let after = if is_sorted { &query.after[..] } else { &[] };
+            let visited = self.visited(range, after, query.revision).take_while(|_| {
                 left.set(left.get().saturating_sub(1));
                 left.get() > 0
             });
@@ -82,18 +101,21 @@ impl Keys {
         };
         let total = if query.total { visited().count() as u64 } else { 0 };
         let mut matching = visited().filter(|(_, version)| query.bounds.admit(&version.meta()));
-        let page = if query.order == Order::default() {
+        let page = if is_sorted {
             fill(&mut matching, query)
         } else {
             let mut all: Vec<_> = matching.collect();
             sort(&mut all, query.order);
-            fill(&mut all.into_iter(), query)
+            let last = all.iter().position(|(key, _)| *key == &query.after[..]);
+            let first = if query.after.is_empty() { 0 } else { last.map_or(all.len(), |last| last + 1) };
+            fill(&mut all.into_iter().skip(first), query)
         };
         (left.get() > 0).then_some(Page { total, ..page })
     }
 }
 
-/// Creates a page of the next keys.
+/// Creates a page from the next keys, up to the limits for the number of keys and the size of a
+/// page.
 fn fill<'a>(keys: &mut impl Iterator<Item = (&'a [u8], &'a Version)>, query: &RangeQuery) -> Page {
     let mut page = Page::default();
     let limit = if query.limit == 0 { MAX_PAGE_KEYS } else { query.limit.min(MAX_PAGE_KEYS) };
@@ -113,7 +135,8 @@ fn fill<'a>(keys: &mut impl Iterator<Item = (&'a [u8], &'a Version)>, query: &Ra
     page
 }
 
-/// Sorts keys that are in ascending order. Keys with equal properties stay in this order.
+/// Sorts keys by the property in `order`. The keys must be in ascending order before. Keys with
+/// equal properties stay in ascending order.
 fn sort(keys: &mut [(&[u8], &Version)], order: Order) {
     let property = |of: fn(KeyMeta) -> u64| {
         move |left: &Version, right: &Version| of(left.meta()).cmp(&of(right.meta()))

@@ -1,23 +1,29 @@
-//! The records of the state. Snapshots and the state hash consist of them.
+//! The encoded records of the state. A snapshot is a sequence of these records. The state hash is
+//! calculated from the records of the current state, without the history.
 //!
 //! ```text
 //! record       kind u8 | version u8 = 1 | body length u32 | body
 //!   1 header   applied index u64 | revision u64 | oldest revision u64 | cluster time u64 (µs)
 //!   2 key      a key with its value (kv_client::command::KeyValue)
-//!   3 session  id u64 | lowest unacknowledged u64 | last active u64 (cluster time, µs)
-//!   4 reply    session u64 | sequence u64 | revision u64 | outcome (kv_client::command::Outcome) | results
+//!   3 session  id u64 | user u64 | lowest unacknowledged u64 | last active u64 (cluster time, µs)
+//!   4 reply    session u64 | sequence u64 | revision u64
+//!            | outcome (kv_client::command::Outcome) | results
 //!   5 put      a key with its value, at its `mod_revision`
 //!   6 delete   revision u64 | key
 //!   7 lease    id u64 | time to live u64 (ms) | index of the entry that granted it u64
+//!            | deadline u64 (cluster time, µs, or 0)
+//!   8 access   the users and roles, encoded by postcard
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
-//! All numbers are little-endian. The meaning of a kind or version never changes, and new versions only add kinds.
+//! All numbers are little-endian. The meaning of a kind or version never changes. Newer programs
+//! can only add kinds and versions.
 
 use std::io::{self, Write};
 
-use kv_client::command::KeyValue;
+use kv_client::command::{KeyValue, UserId};
 use smallvec::SmallVec;
 
+use super::access::Access;
 use super::{Applied, Lease};
 
 pub(super) const HEADER: u8 = 1;
@@ -27,15 +33,17 @@ pub(super) const REPLY: u8 = 4;
 pub(super) const PUT: u8 = 5;
 pub(super) const DELETE: u8 = 6;
 pub(super) const LEASE: u8 = 7;
+pub(super) const ACCESS: u8 = 8;
 pub(super) const END: u8 = 255;
 
-/// The current version of all kinds.
+/// The current version of all kinds of records.
 pub(super) const VERSION: u8 = 1;
 
-/// The length of the kind, the version and the body length.
+/// The length of the head of a record, in bytes. The head consists of the kind, the version and the
+/// length of the body.
 pub(super) const HEAD_BYTES: usize = 6;
 
-/// A record that contains only a few numbers.
+/// A short record, which contains only numbers or a key.
 pub(super) type SmallRecord = SmallVec<[u8; 64]>;
 
 fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
@@ -49,19 +57,16 @@ fn small(kind: u8, body: &[&[u8]]) -> SmallRecord {
     record
 }
 
-/// Creates the header record.
 pub(super) fn header(numbers: [u64; 4]) -> SmallRecord {
     let [applied, revision, oldest, cluster_time] = numbers.map(u64::to_le_bytes);
     small(HEADER, &[&applied, &revision, &oldest, &cluster_time])
 }
 
-/// Creates the record of a session without its replies.
-pub(super) fn session(id: u64, lowest: u64, last_active: u64) -> SmallRecord {
-    let [id, lowest, last_active] = [id, lowest, last_active].map(u64::to_le_bytes);
-    small(SESSION, &[&id, &lowest, &last_active])
+pub(super) fn session(id: u64, UserId(user): UserId, lowest: u64, last_active: u64) -> SmallRecord {
+    let [id, user, lowest, last_active] = [id, user, lowest, last_active].map(u64::to_le_bytes);
+    small(SESSION, &[&id, &user, &lowest, &last_active])
 }
 
-/// Creates the record of a stored reply.
 pub(super) fn reply(session: u64, sequence: u64, applied: &Applied) -> SmallRecord {
     let [session, sequence, revision] = [session, sequence, applied.revision].map(u64::to_le_bytes);
     small(REPLY, &[&session, &sequence, &revision, &applied.outcome.to_bytes(), &applied.results])
@@ -72,12 +77,15 @@ pub(super) fn delete(revision: u64, key: &[u8]) -> SmallRecord {
     small(DELETE, &[&revision.to_le_bytes(), key])
 }
 
-/// Creates the record of a lease.
-pub(super) fn lease(Lease { id, ttl_ms, granted }: Lease) -> SmallRecord {
-    small(LEASE, &[&id.to_le_bytes(), &ttl_ms.to_le_bytes(), &granted.to_le_bytes()])
+pub(super) fn lease(Lease { id, ttl_ms, granted, deadline }: Lease) -> SmallRecord {
+    let [id, ttl_ms, granted, deadline] = [id, ttl_ms, granted, deadline].map(u64::to_le_bytes);
+    small(LEASE, &[&id, &ttl_ms, &granted, &deadline])
 }
 
-/// Creates the end record.
+pub(super) fn access(access: &Access) -> SmallRecord {
+    small(ACCESS, &[&postcard::to_stdvec(access).expect("plain data written to memory cannot fail")])
+}
+
 pub(super) fn end(counts: [u64; 5], hash: u128) -> SmallRecord {
     let [keys, changes, leases, sessions, replies] = counts.map(u64::to_le_bytes);
     small(END, &[&keys, &changes, &leases, &sessions, &replies, &hash.to_le_bytes()])

@@ -1,23 +1,28 @@
-//! The client sessions. They ensure that a command is applied only once, even if the log contains several copies
-//! of it. `[Ongaro §6.3]`
+//! The client sessions, which ensure that the store applies a command only once, even if the log
+//! contains several copies of it. `[Ongaro §6.3]`
 //!
-//! A client can have up to [`SESSION_WINDOW`] requests in flight. Each request contains its session and its
-//! sequence number. It also contains the lowest sequence number that the client still waits for. The store keeps
-//! the replies from that number on.
+//! A client can have up to [`SESSION_WINDOW`] requests in flight. Each request contains its session
+//! and its sequence number. Each request also contains the lowest sequence number whose reply the
+//! client still waits for. The store keeps the replies from that sequence number on.
 //!
-//! Invariant (apply once): a request with a sequence number below `lowest` is never applied. A request with a
-//! stored reply is not applied again. A reply is removed only when `lowest` is greater than its sequence number.
+//! Invariant (apply once): a request with a sequence number below `lowest` is never applied. A
+//! request with a stored reply is not applied again. A reply is removed only when `lowest` is
+//! greater than its sequence number.
 //!
-//! Invariant (bounded): the sequence numbers of all stored replies are in the range `lowest..lowest +
-//! SESSION_WINDOW`. This holds because [`SessionTag::check`] checks each tag, and `lowest` never decreases. There
-//! are at most [`MAX_SESSIONS`] sessions. When another one is opened, it replaces the one that was idle for the
-//! longest cluster time. So sessions that were never closed do not prevent new ones. The client of a removed
-//! session gets an error, and its request is not treated as a new one.
+//! Invariant (bounded): the sequence numbers of all stored replies are in the range `lowest..lowest
+//! + SESSION_WINDOW`. The range has this length because [`SessionTag::check`] checks each tag, and
+//! because `lowest` never decreases.
+//!
+//! There are at most [`MAX_SESSIONS`] sessions, and idle sessions end after some time. If the
+//! maximum number of sessions is reached, a new session replaces the session that was idle for the
+//! longest cluster time. So sessions that were never closed do not prevent new sessions. If a
+//! client uses a removed session, the store refuses the request with an error, because the request
+//! may already be applied.
 
 use imbl::OrdMap;
 #[cfg(doc)]
 use kv_client::command::SESSION_WINDOW;
-use kv_client::command::{Outcome, SessionTag};
+use kv_client::command::{KEPT_RESULT_BYTES, KEPT_SESSION_BYTES, Outcome, SessionTag, UserId};
 
 use bytes::Bytes;
 
@@ -25,34 +30,39 @@ use super::Applied;
 use super::hash::HashSum;
 use super::record;
 
-/// The store keeps longer results only for the first reply, and not for a repeated request.
-const KEPT_RESULT_BYTES: usize = 1024;
-
-/// A session keeps results up to this total length.
-const KEPT_SESSION_BYTES: usize = 64 << 10;
-
-/// The maximum number of open sessions. With 10,000 sessions that all have the maximum number of stored replies,
-/// the store uses about 1.3 GB for them.
+/// The maximum number of open sessions. With 10,000 sessions that all have the maximum number of
+/// stored replies, the store uses about 1.3 GB for them.
 pub const MAX_SESSIONS: u64 = 10_000;
 
-/// An open session.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    /// The lowest sequence number that the client still waits for.
+    /// The user who has opened the session. Other users cannot use it.
+    pub(super) user: UserId,
+    /// The lowest sequence number whose reply the client still waits for.
     pub(super) lowest: u64,
     /// The cluster time of the last request or of the opening, in microseconds.
     pub(super) last_active: u64,
     /// The stored replies from `lowest` on, by their sequence number.
     pub(super) replies: OrdMap<u64, Applied>,
-    /// The length of all stored results.
+    /// The total length of all stored results, in bytes.
     result_bytes: usize,
 }
 
-/// How to handle a request.
+impl Session {
+    fn belongs_to(&self, user: Option<UserId>) -> bool {
+        user.is_none_or(|user| user == self.user)
+    }
+
+    pub(super) fn record(&self, id: u64) -> record::SmallRecord {
+        record::session(id, self.user, self.lowest, self.last_active)
+    }
+}
+
+/// The decision how the store handles a request with a session tag.
 pub(super) enum Admission {
     /// Apply the request, and store its reply with [`Sessions::remember`].
     New,
-    /// The request was already applied, with this reply.
+    /// The request was already applied. Return the stored reply again.
     Applied(Applied),
     /// Refuse the request.
     Refused(Outcome),
@@ -68,49 +78,73 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Opens the session `id`, which is the index of the entry. Takes constant time, or O(sessions) if the maximum
-    /// number is reached.
-    pub(super) fn open(&mut self, id: u64, now: u64) -> Outcome {
+    /// Opens the session `id`, which is the index of the entry. Takes constant time, or O(sessions)
+    /// if the maximum number of sessions is reached.
+    pub(super) fn open(&mut self, id: u64, user: UserId, now: u64) -> Outcome {
         if self.len() >= MAX_SESSIONS
             && let Some(idlest) = self.idlest()
         {
-            self.close(idlest);
+            self.remove(idlest);
         }
-        self.insert(id, 0, now);
+        self.insert(id, user, 0, now);
         Outcome::SessionOpened { session: id }
     }
 
-    /// The session whose last request is the oldest. If there are several, the one with the lowest id.
+    /// Returns the id of the session that was idle for the longest time. Of several such sessions,
+    /// returns the lowest id.
     fn idlest(&self) -> Option<u64> {
         let idlest = self.map.iter().min_by_key(|(id, session)| (session.last_active, **id));
         idlest.map(|(&id, _)| id)
     }
 
-    /// Closes the session `id` and removes its replies.
-    pub(super) fn close(&mut self, id: u64) -> Outcome {
-        let Some(session) = self.map.remove(&id) else {
-            return Outcome::SessionUnknown { session: id };
-        };
-        self.sum.remove(&record::session(id, session.lowest, session.last_active));
+    /// Closes a session. `user` must be its user, or `None` if all users may use all sessions.
+    pub(super) fn close(&mut self, id: u64, user: Option<UserId>) -> Outcome {
+        match self.map.get(&id) {
+            Some(session) if session.belongs_to(user) => {
+                self.remove(id);
+                Outcome::Done
+            }
+            _ => Outcome::SessionUnknown { session: id },
+        }
+    }
+
+    fn remove(&mut self, id: u64) {
+        let Some(session) = self.map.remove(&id) else { return };
+        self.sum.remove(&session.record(id));
         for (&sequence, applied) in &session.replies {
             self.sum.remove(&record::reply(id, sequence, applied));
         }
-        Outcome::Done
     }
 
-    /// Decides how to handle the request of `tag`. Also removes the replies that the client no longer needs.
-    pub(super) fn admit(&mut self, tag: SessionTag, now: u64) -> Admission {
+    /// Returns whether at least one session has had no request since the cluster time `since`.
+    /// Takes O(sessions).
+    pub(super) fn has_idle(&self, since: u64) -> bool {
+        self.map.values().any(|session| session.last_active < since)
+    }
+
+    /// Closes the sessions that have had no request since the cluster time `since`.
+    pub(super) fn close_idle(&mut self, since: u64) {
+        let idle = self.map.iter().filter(|(_, session)| session.last_active < since);
+        let idle: Vec<_> = idle.map(|(&id, _)| id).collect();
+        for id in idle {
+            self.remove(id);
+        }
+    }
+
+    /// Decides how the store handles the request with the tag `tag`. Also removes the replies that
+    /// the client no longer needs. See [`close`](Self::close) for `user`.
+    pub(super) fn admit(&mut self, tag: SessionTag, user: Option<UserId>, now: u64) -> Admission {
         let id = tag.session;
-        let Some(session) = self.map.get_mut(&id) else {
+        let Some(session) = self.map.get_mut(&id).filter(|session| session.belongs_to(user)) else {
             return Admission::Refused(Outcome::SessionUnknown { session: id });
         };
         if tag.sequence < session.lowest {
             return Admission::Refused(Outcome::SequenceStale { lowest: session.lowest });
         }
-        self.sum.remove(&record::session(id, session.lowest, session.last_active));
+        self.sum.remove(&session.record(id));
         session.lowest = session.lowest.max(tag.lowest_unacknowledged);
         session.last_active = now;
-        self.sum.add(&record::session(id, session.lowest, session.last_active));
+        self.sum.add(&session.record(id));
         while let Some(&(sequence, ref applied)) = session.replies.get_min()
             && sequence < session.lowest
         {
@@ -137,17 +171,19 @@ impl Sessions {
         }
     }
 
-    /// Adds a session whose id is greater than all others. Returns `None` if it is not.
-    pub(super) fn push(&mut self, id: u64, lowest: u64, last_active: u64) -> Option<()> {
+    /// Adds a session from a snapshot. Returns `None` if its id is not greater than the ids of all
+    /// other sessions.
+    pub(super) fn push(&mut self, id: u64, user: UserId, lowest: u64, last_active: u64) -> Option<()> {
         if self.map.get_max().is_some_and(|&(last, _)| last >= id) {
             return None;
         }
-        self.insert(id, lowest, last_active);
+        self.insert(id, user, lowest, last_active);
         Some(())
     }
 
-    /// Adds a reply to the last session. Returns `None` if its sequence number is not greater than all others, or
-    /// `id` is another session.
+    /// Adds a reply from a snapshot to the session with the greatest id. Returns `None` if `id` is
+    /// another session, or if the session already has a reply with the same or a greater sequence
+    /// number.
     pub(super) fn push_reply(&mut self, id: u64, sequence: u64, applied: Applied) -> Option<()> {
         let last = self.map.get_max()?.0;
         let session = self.map.get_mut(&id).filter(|_| last == id)?;
@@ -160,9 +196,10 @@ impl Sessions {
         Some(())
     }
 
-    fn insert(&mut self, id: u64, lowest: u64, last_active: u64) {
-        self.sum.add(&record::session(id, lowest, last_active));
-        self.map.insert(id, Session { lowest, last_active, replies: OrdMap::new(), result_bytes: 0 });
+    fn insert(&mut self, id: u64, user: UserId, lowest: u64, last_active: u64) {
+        let session = Session { user, lowest, last_active, replies: OrdMap::new(), result_bytes: 0 };
+        self.sum.add(&session.record(id));
+        self.map.insert(id, session);
     }
 
     /// All sessions, in ascending order of their ids.
@@ -170,12 +207,10 @@ impl Sessions {
         self.map.iter().map(|(&id, session)| (id, session))
     }
 
-    /// The number of open sessions.
     pub(super) fn len(&self) -> u64 {
         self.map.len() as u64
     }
 
-    /// The hash of all sessions and replies.
     pub(super) const fn sum(&self) -> HashSum {
         self.sum
     }

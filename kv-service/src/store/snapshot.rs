@@ -1,17 +1,19 @@
 //! The format of snapshots: a stream of records with a version, in the same order on every node.
 //!
 //! ```text
-//! header | keys at the oldest readable revision, ascending | changes since then, ascending by revision and key
-//!        | leases, ascending | sessions, ascending, each followed by its replies, ascending | end
+//! header | users and roles, if there are any | keys at the oldest readable revision, ascending
+//!        | changes since then, ascending by revision and key | leases, ascending
+//!        | sessions, ascending, each followed by its replies, ascending | end
 //! ```
-//! The end record contains the number of the other records, and the state hash. A restore checks both. So it
-//! either restores exactly the saved state, or fails.
+//! The end record contains the numbers of the other records, and the state hash. A restore compares
+//! both with the data that it has read. So a restore either results in exactly the saved state, or
+//! fails.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::mem;
 
 use bytes::Bytes;
-use kv_client::command::{KeyRange, KeyValue, Outcome};
+use kv_client::command::{KeyRange, KeyValue, Outcome, UserId};
 use kv_client::layout::Reader;
 use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
@@ -21,10 +23,11 @@ use super::record;
 use super::state::State;
 use super::{Applied, Lease};
 
-/// The buffer size. It reduces the number of system calls for small records.
+/// The size of the buffers for reading and writing, in bytes. The buffers reduce the number of
+/// system calls for small records.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// A saved state.
+/// A copy of the state that does not change, and can be written as a snapshot.
 pub(super) struct View(pub(super) State);
 
 impl SnapshotView for View {
@@ -32,6 +35,9 @@ impl SnapshotView for View {
         let (state, keys) = (&self.0, &self.0.keys);
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
         out.write_all(&state.header())?;
+        if state.access.revision() > 0 {
+            out.write_all(&record::access(&state.access))?;
+        }
         let (mut base, mut changes) = (0, 0);
         for (key, version) in keys.range(KeyRange::default(), &[], keys.oldest_revision()) {
             record::write_pair(&mut out, record::KEY, &version.with(key))?;
@@ -50,7 +56,7 @@ impl SnapshotView for View {
         }
         let mut replies = 0;
         for (id, session) in state.sessions.iter() {
-            out.write_all(&record::session(id, session.lowest, session.last_active))?;
+            out.write_all(&session.record(id))?;
             for (&sequence, applied) in &session.replies {
                 out.write_all(&record::reply(id, sequence, applied))?;
             }
@@ -62,7 +68,7 @@ impl SnapshotView for View {
     }
 }
 
-/// Why a snapshot cannot be restored. The store has not changed.
+/// The reason why a snapshot cannot be restored. The store is empty after such an error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
@@ -99,32 +105,34 @@ pub enum RestoreError {
         /// The allowed records at this position.
         expected: &'static str,
     },
-    /// The numbers of keys, changes, leases, sessions and replies differ from those in the end record.
+    /// The numbers of keys, changes, leases, sessions and replies differ from those in the end
+    /// record.
     #[error(
         "snapshot contains {found:?} keys, changes, leases, sessions and replies (expected {expected:?}, from its end record)"
     )]
     Counts {
-        /// The numbers that were read.
+        /// The numbers of the records that were read.
         found: [u64; 5],
         /// The numbers in the end record.
         expected: [u64; 5],
     },
-    /// The state hash differs from the one in the end record.
+    /// The hash of the restored state differs from the state hash in the end record.
     #[error(
         "snapshot of entry {index}: state hash is {found:032x} (expected {expected:032x}, from its end record)"
     )]
     Hash {
-        /// The last entry in the snapshot.
+        /// The index of the last entry in the snapshot.
         index: LogIndex,
         /// The hash of the data that was read.
         found: u128,
         /// The hash in the end record.
         expected: u128,
     },
-    /// There is more data after the end record.
-    #[error("snapshot of entry {index}: found bytes after its end record (expected none)")]
+    /// The data after the end record contains bytes other than 0. Only zeros are allowed after the
+    /// end record.
+    #[error("snapshot of entry {index}: found bytes after its end record (expected nothing, or zeros)")]
     TrailingBytes {
-        /// The last entry in the snapshot.
+        /// The index of the last entry in the snapshot.
         index: LogIndex,
     },
 }
@@ -142,8 +150,9 @@ pub(super) fn read(reader: &mut dyn Read) -> Result<State, RestoreError> {
         let record = records.next()?;
         if record.kind != record::END {
             restored.add(&record).ok_or_else(|| {
-                record
-                    .unfit("keys, changes, leases, then sessions with their replies, ascending, then the end")
+                record.unfit(
+                    "users, keys, changes, leases, then sessions with their replies, ascending, then the end",
+                )
             })?;
             continue;
         }
@@ -162,12 +171,13 @@ pub(super) fn read(reader: &mut dyn Read) -> Result<State, RestoreError> {
     }
 }
 
-/// The part of a state that has been read.
+/// The part of the state that was already read.
 struct Restored {
     state: State,
-    /// The last revision of the history. More changes can follow.
+    /// The changes of the last revision that was read. The next records can contain more changes of
+    /// this revision.
     draft: Draft,
-    /// The numbers of keys, changes, leases, sessions and replies.
+    /// The numbers of keys, changes, leases, sessions and replies that were read.
     counts: [u64; 5],
 }
 
@@ -175,6 +185,11 @@ impl Restored {
     /// Adds one record. Returns `None` if it is invalid or in the wrong order.
     fn add(&mut self, record: &Record) -> Option<()> {
         let position = match record.kind {
+            record::ACCESS => {
+                let is_second = record.number == 1;
+                self.state.set_access(postcard::from_bytes(&record.body).ok()?);
+                return is_second.then_some(());
+            }
             record::KEY => 0,
             record::PUT | record::DELETE => 1,
             record::LEASE => 2,
@@ -182,7 +197,7 @@ impl Restored {
             record::REPLY => 4,
             _ => return None,
         };
-        // Replies follow their own session.
+        // Sessions can follow replies, because each session is followed by its own replies.
         let is_late = self.counts[(position + 1).min(4)..].iter().any(|later| *later > 0);
         if position < 3 && is_late {
             return None;
@@ -206,13 +221,13 @@ impl Restored {
                 self.state.keys.delete(&mut self.draft, reader.rest()).map(drop)
             }
             record::LEASE => {
-                let [id, ttl_ms, granted] = numbers(&record.body)?;
+                let [id, ttl_ms, granted, deadline] = numbers(&record.body)?;
                 let follows = self.state.keys.leases.last().is_none_or(|last| last < id);
-                self.state.keys.leases.add(Lease { id, ttl_ms, granted }).filter(|()| follows)
+                self.state.keys.leases.add(Lease { id, ttl_ms, granted, deadline }).filter(|()| follows)
             }
             record::SESSION => {
-                let [id, lowest, last_active] = numbers(&record.body)?;
-                self.state.sessions.push(id, lowest, last_active)
+                let [id, user, lowest, last_active] = numbers(&record.body)?;
+                self.state.sessions.push(id, UserId(user), lowest, last_active)
             }
             _reply => {
                 let (session, sequence, revision) = (reader.u64()?, reader.u64()?, reader.u64()?);
@@ -223,7 +238,8 @@ impl Restored {
         }
     }
 
-    /// Prepares a change of `key` at `revision`. Returns `None` if it does not follow the last change.
+    /// Prepares the draft for a change of `key` at `revision`. Returns `None` if the change does
+    /// not follow the last change in the order of revisions and keys.
     fn begin(&mut self, revision: u64, key: &[u8]) -> Option<()> {
         if revision == self.draft.revision + 1 && !self.draft.is_empty() {
             let next = Draft::after(&self.draft);
@@ -240,7 +256,7 @@ fn pair(body: &[u8]) -> Option<KeyValue<'_>> {
     KeyValue::read(&mut reader).filter(|_| reader.rest().is_empty())
 }
 
-/// Decodes a body that consists of exactly these numbers.
+/// Decodes a body that consists of exactly `N` numbers.
 fn numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
     let mut reader = Reader::new(body);
     let mut numbers = [0; N];
@@ -283,11 +299,12 @@ impl Records<'_> {
         let mut head = [0; record::HEAD_BYTES];
         self.reader.read_exact(&mut head).map_err(read)?;
         let [kind, version, length @ ..] = head;
-        let known = matches!(kind, record::HEADER..=record::LEASE | record::END);
+        let known = matches!(kind, record::HEADER..=record::ACCESS | record::END);
         if !known || version != record::VERSION {
             return Err(RestoreError::Newer { number, kind, version });
         }
-        // The buffer grows only with the data that is really there, so an invalid length does not waste memory.
+        // The buffer grows only with the data that was read, so an invalid length does not waste
+        // memory.
         let length = u64::from(u32::from_le_bytes(length));
         let mut body = Vec::new();
         self.reader.by_ref().take(length).read_to_end(&mut body).map_err(read)?;
@@ -299,10 +316,16 @@ impl Records<'_> {
     }
 
     fn check_no_more(&mut self, index: LogIndex) -> Result<(), RestoreError> {
-        match self.reader.fill_buf() {
-            Ok([]) => Ok(()),
-            Ok(_) => Err(RestoreError::TrailingBytes { index }),
-            Err(source) => Err(RestoreError::Read { number: self.number, source }),
+        loop {
+            match self.reader.fill_buf() {
+                Ok([]) => return Ok(()),
+                Ok(padding) if padding.iter().all(|byte| *byte == 0) => {
+                    let length = padding.len();
+                    self.reader.consume(length);
+                }
+                Ok(_) => return Err(RestoreError::TrailingBytes { index }),
+                Err(source) => return Err(RestoreError::Read { number: self.number, source }),
+            }
         }
     }
 }

@@ -1,30 +1,38 @@
-//! The replicated state. Snapshots contain all of it. The state hash leaves out the history.
+//! The replicated state. A snapshot contains the whole state. The state hash covers the whole state
+//! except the history.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Envelope, Outcome};
+use kv_client::command::{Command, CommandError, Deadline, Envelope, Outcome, UserId};
 use raft_core::types::{EntryId, LogIndex};
 
+use super::access::Access;
 use super::hash::HashSum;
-use super::keys::Keys;
+use super::keys::{Key, Keys};
 use super::sessions::{Admission, Sessions};
 use super::{Applied, Lease, Stats, record, transaction};
 
-/// The state after one entry. A clone takes constant time.
+/// The state after the entry `applied`. A clone takes constant time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
-    /// The last applied entry.
+    /// The index of the last applied entry.
     pub(super) applied: LogIndex,
     /// The greatest time of all applied entries, in microseconds.
     pub(super) cluster_time: u64,
     pub(super) keys: Keys,
     pub(super) sessions: Sessions,
+    pub(super) access: Arc<Access>,
+    /// The hash of the record of `access`, or 0 if there was never a user.
+    pub(super) access_sum: HashSum,
 }
 
 impl State {
     /// Applies the entry `id`, which consists of an envelope and a command.
     ///
     /// # Errors
-    /// The entry contains something that only a newer program may know. The state has not changed.
+    /// Fails if the entry contains a version, kind or flag that this program does not know. The
+    /// state is unchanged after such an error.
     pub(super) fn apply_command(&mut self, id: EntryId, payload: &[u8]) -> Result<Applied, CommandError> {
         let parsed =
             Envelope::split(payload).and_then(|(envelope, command)| Ok((envelope, Command::parse(command)?)));
@@ -34,30 +42,34 @@ impl State {
             Err(_) => return Ok(self.reply(Outcome::Malformed)),
         };
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
+        let user = envelope.user;
+        let leased = |lease| self.keys.leases.keys_of(lease).map(Key::as_bytes);
+        if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(&command, leased)) {
+            return Ok(self.reply(Outcome::Access(error)));
+        }
         let Some(tag) = envelope.tag else {
-            return Ok(self.execute(id, &command));
+            return Ok(self.execute(id, user, &command));
         };
-        Ok(match self.sessions.admit(tag, self.cluster_time) {
+        Ok(match self.sessions.admit(tag, self.owner(user), self.cluster_time) {
             Admission::Applied(applied) => applied,
             Admission::Refused(outcome) => self.reply(outcome),
             Admission::New => {
-                let applied = self.execute(id, &command);
+                let applied = self.execute(id, user, &command);
                 self.sessions.remember(tag, &applied);
                 applied
             }
         })
     }
 
-    /// Executes the command of an entry.
-    fn execute(&mut self, EntryId { index, term }: EntryId, command: &Command<'_>) -> Applied {
+    fn execute(&mut self, EntryId { index, term }: EntryId, user: UserId, command: &Command<'_>) -> Applied {
         let outcome = match command {
             Command::Transaction(transaction) => {
                 let (outcome, results) = transaction::run(&mut self.keys, transaction);
                 return Applied { outcome, results: results.into(), revision: self.keys.revision() };
             }
             Command::Compact { revision } => self.compact(*revision),
-            Command::OpenSession => self.sessions.open(index.0, self.cluster_time),
-            Command::CloseSession { session } => self.sessions.close(*session),
+            Command::OpenSession => self.sessions.open(index.0, user, self.cluster_time),
+            Command::CloseSession { session } => self.sessions.close(*session, self.owner(user)),
             Command::GrantLease { lease, ttl_ms } => self.grant_lease(index, *lease, *ttl_ms),
             Command::RevokeLease { lease } if !self.keys.leases.contains(*lease) => {
                 Outcome::LeaseUnknown { lease: *lease }
@@ -75,14 +87,56 @@ impl State {
                 }
                 Outcome::Done
             }
+            Command::SetDeadlines { term: decided, deadlines } => {
+                if *decided == term.0 {
+                    self.set_deadlines(deadlines);
+                }
+                Outcome::Done
+            }
+            Command::EndSessions { idle_since } => {
+                self.sessions.close_idle(*idle_since);
+                Outcome::Done
+            }
+            Command::SkipRevisions { to } => {
+                if *to > self.keys.revision() {
+                    self.keys.skip_to(*to);
+                }
+                Outcome::Done
+            }
+            Command::ChangeAccess { secret, change } => {
+                let mut access = Access::clone(&self.access);
+                match access.change(index.0, secret, change) {
+                    Ok(()) => {
+                        self.set_access(access);
+                        Outcome::Done
+                    }
+                    Err(error) => Outcome::Access(error),
+                }
+            }
         };
         self.reply(outcome)
     }
 
-    /// Creates a lease. If the store chooses its id, that is the index of the entry, or the next free number.
+    /// Returns the user whose sessions a request can use, or `None` if it can use all sessions. Without
+    /// access control, a client can be logged in at one node and not at another one.
+    fn owner(&self, user: UserId) -> Option<UserId> {
+        self.access.is_enabled().then_some(user)
+    }
+
+    fn set_deadlines(&mut self, deadlines: &[Deadline]) {
+        for &Deadline { lease, granted, at } in deadlines {
+            if let Some(lease) = self.keys.leases.get(lease).filter(|lease| lease.granted == granted) {
+                self.keys.leases.remove(lease.id);
+                self.keys.leases.add(Lease { deadline: at, ..lease });
+            }
+        }
+    }
+
+    /// Creates a lease. If the client chooses no id, the id is the index of the entry, or the next
+    /// free number after it.
     fn grant_lease(&mut self, index: LogIndex, wanted: u64, ttl_ms: u64) -> Outcome {
         let mut lease = if wanted == 0 { index.0 } else { wanted };
-        while self.keys.leases.add(Lease { id: lease, ttl_ms, granted: index.0 }).is_none() {
+        while self.keys.leases.add(Lease { id: lease, ttl_ms, granted: index.0, deadline: 0 }).is_none() {
             if wanted != 0 {
                 return Outcome::LeaseExists { lease };
             }
@@ -103,17 +157,23 @@ impl State {
         Outcome::Done
     }
 
-    /// Creates a reply without results, with the current revision.
+    /// Creates a reply that contains the current revision and no results.
     pub(super) fn reply(&self, outcome: Outcome) -> Applied {
         Applied { outcome, results: Bytes::new(), revision: self.keys.revision() }
     }
 
-    /// The state hash. It covers the header, all current versions of keys, the leases, and the sessions with their replies.
-    pub(super) fn hash(&self) -> u128 {
-        (self.keys.sum() + self.keys.leases.sum() + self.sessions.sum() + HashSum::of(&self.header())).get()
+    pub(super) fn set_access(&mut self, access: Access) {
+        self.access_sum = HashSum::of(&record::access(&access));
+        self.access = Arc::new(access);
     }
 
-    /// The header of a snapshot.
+    /// The state hash, which covers the header, all current versions of keys, the leases, the users
+    /// and roles, and the sessions with their replies.
+    pub(super) fn hash(&self) -> u128 {
+        let (keys, leases, sessions) = (self.keys.sum(), self.keys.leases.sum(), self.sessions.sum());
+        (keys + leases + sessions + self.access_sum + HashSum::of(&self.header())).get()
+    }
+
     pub(super) fn header(&self) -> record::SmallRecord {
         let (revision, oldest) = (self.keys.revision(), self.keys.oldest_revision());
         record::header([self.applied.0, revision, oldest, self.cluster_time])
@@ -128,6 +188,7 @@ impl State {
             bytes: self.keys.bytes(),
             history_bytes: self.keys.history_bytes(),
             history_written: self.keys.history_written(),
+            leases: self.keys.leases.len(),
             sessions: self.sessions.len(),
             cluster_time_micros: self.cluster_time,
         }

@@ -3,16 +3,17 @@ mod conformance;
 mod random_logs;
 mod reading;
 mod sessions;
-mod simulated;
 mod snapshots;
 
 use bytes::Bytes;
-use kv_client::command::{Command, Envelope, Operation, Outcome, SessionTag, Transaction};
+use kv_client::command::{
+    AccessChange, Command, ENVELOPE_BYTES, Envelope, Operation, Outcome, SessionTag, Transaction, UserId,
+};
 use raft_core::block::{Block, BlockBuilder, EntryKind};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{LogIndex, Term};
 
-use super::{Applied, CHECKPOINT_INTERVAL, CHECKPOINTS_KEPT, Store, StoreError};
+use super::{Access, Applied, CHECKPOINT_INTERVAL, CHECKPOINTS_KEPT, Store, StoreError};
 
 /// An entry without an index.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +24,7 @@ struct Entry {
 
 impl Entry {
     fn command(tag: Option<SessionTag>, cluster_time_micros: u64, command: &Command<'_>) -> Self {
-        let mut payload = Envelope { tag, cluster_time_micros }.to_bytes().to_vec();
+        let mut payload = Envelope { tag, cluster_time_micros, ..Envelope::default() }.to_bytes().to_vec();
         command.encode(&mut payload).unwrap();
         Self { kind: EntryKind::Normal, payload }
     }
@@ -58,7 +59,22 @@ fn apply_entry(store: &mut Store, entry: Entry) -> Applied {
 
 /// Applies one command without a session.
 fn apply(store: &mut Store, command: &Command<'_>) -> Outcome {
-    apply_entry(store, Entry::command(None, 0, command)).outcome
+    apply_at(store, 0, command)
+}
+
+/// Applies one command without a session, at this cluster time in microseconds. The entry has the
+/// term 1.
+pub(crate) fn apply_at(store: &mut Store, time: u64, command: &Command<'_>) -> Outcome {
+    apply_entry(store, Entry::command(None, time, command)).outcome
+}
+
+/// Returns the users of a cluster with one user, and the id of the user.
+pub(crate) fn access_with_user(name: &str) -> (Access, UserId) {
+    let (mut access, mut secret) = (Access::default(), [0; 32]);
+    secret[..name.len()].copy_from_slice(name.as_bytes());
+    let user = AccessChange::AddUser { name: name.to_owned(), password: None };
+    access.change(5, &secret, &user).unwrap();
+    (access, UserId(5))
 }
 
 fn one(operation: Operation<'_>) -> Command<'_> {
@@ -100,7 +116,7 @@ fn an_entry_that_does_not_follow_the_last_one_stops_the_node() {
 #[test]
 fn an_unknown_command_stops_the_node_and_changes_nothing() {
     let mut newer_command = Entry::command(None, 9, &put(b"k", b"v"));
-    newer_command.payload[35] = 200;
+    newer_command.payload[ENVELOPE_BYTES + 1] = 200;
     let mut newer_envelope = Entry::command(None, 9, &put(b"k", b"v"));
     newer_envelope.payload[0] = 2;
     for entry in [newer_command, newer_envelope] {

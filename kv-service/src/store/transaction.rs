@@ -1,11 +1,13 @@
-//! Runs transactions.
+//! Runs transactions, each in three steps.
 //!
-//! 1. The plan: evaluates the comparisons of the transaction and of its nested ones, and lists the operations to run.
-//! 2. The check: finds an operation that cannot succeed.
-//! 3. The run: makes the changes and encodes the results.
+//! 1. The first step, the plan, evaluates the comparisons of the transaction and of its nested
+//!    transactions, and lists the operations to run.
+//! 2. The second step, the check, finds operations that cannot succeed.
+//! 3. The third step makes the changes and encodes the results.
 //!
-//! Invariant (all or nothing): only the third step changes the state, and it cannot fail. The second step sees the
-//! same versions of the changed keys, because a transaction changes each key at most once.
+//! Invariant (all or nothing): only the third step changes the state, and this step cannot fail.
+//! The second step sees the same versions of the changed keys, because a transaction changes each
+//! key at most once.
 
 use kv_client::command::{
     Comparison, Delete, Keys as Selection, MAX_COPIED_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation,
@@ -18,7 +20,7 @@ use super::keys::{Draft, Keys, Version};
 /// A part of the plan, in the order of the results.
 enum Step<'t> {
     Run(&'t Operation<'t>),
-    /// A nested transaction starts. The flag tells whether its comparisons hold.
+    /// A nested transaction starts. The flag is true if its comparisons hold.
     Enter(bool),
 }
 
@@ -36,14 +38,15 @@ pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>) -> (Outcome, V
             return (failure, Vec::new());
         }
     }
-    // Reads of earlier revisions do not see the changes of this transaction.
+    // Reads of earlier revisions must not see the changes of this transaction, so they use a copy
+    // of the keys.
     let reads_past =
         |step: &Step<'_>| matches!(step, Step::Run(Operation::Read(query)) if query.revision() != 0);
     let past = steps.iter().any(reads_past).then(|| keys.clone());
     let (mut draft, mut results) = (keys.draft(), ResultWriter::default());
     for step in &steps {
         match step {
-            // Longer results are dropped, so there is no reason to collect them.
+            // Results over the length limit are dropped, so the remaining reads are skipped.
             Step::Run(Operation::Read(_)) if results.is_too_long() => {}
             Step::Run(Operation::Read(query)) => {
                 let past = past.as_ref().filter(|_| query.revision() != 0);
@@ -84,7 +87,7 @@ fn holds(keys: &Keys, comparison: &Comparison<'_>) -> bool {
     versions.all(|version| comparison.holds(Some((version.meta(), version.value()))))
 }
 
-/// The reason why an operation cannot succeed.
+/// Returns the reason why an operation cannot succeed, or `None` if it can succeed.
 fn failure(keys: &Keys, operation: &Operation<'_>) -> Option<Outcome> {
     match operation {
         Operation::Put(Put { key, value, lease, .. }) => match lease {
@@ -105,16 +108,37 @@ fn failure(keys: &Keys, operation: &Operation<'_>) -> Option<Outcome> {
     }
 }
 
-/// Adds the bytes of existing values that an operation copies. Returns an error if they are too many.
-fn excess(keys: &Keys, operation: &Operation<'_>, copied: &mut u64) -> Option<Outcome> {
-    if let Operation::Put(Put { key, value: None, .. }) | Operation::Append { key, .. } = operation {
-        *copied += keys.get(key).map_or(0, |old| old.value().len() as u64);
-    }
-    let (length, most) = (*copied, MAX_COPIED_BYTES);
-    (length > most).then_some(Outcome::ValueTooLong { length, most })
+/// Returns the total length of the existing values that a transaction can copy, in bytes.
+pub(super) fn copied(keys: &Keys, transaction: &Transaction<'_>) -> u64 {
+    let operations = transaction.then.iter().chain(&transaction.or_else);
+    operations
+        .map(|operation| match operation {
+            Operation::Transaction(nested) => copied(keys, nested),
+            operation => copied_by(keys, operation),
+        })
+        .sum()
 }
 
-/// The reason why a revision cannot be read. The revision 0 means the newest one.
+/// Returns the length of the existing value that an operation copies, in bytes.
+fn copied_by(keys: &Keys, operation: &Operation<'_>) -> u64 {
+    match operation {
+        Operation::Put(Put { key, value: None, .. }) | Operation::Append { key, .. } => {
+            keys.get(key).map_or(0, |old| old.value().len() as u64)
+        }
+        _ => 0,
+    }
+}
+
+/// Adds the length of the existing value that an operation copies to `copied`. Returns an error if
+/// the sum is greater than [`MAX_COPIED_BYTES`].
+fn excess(keys: &Keys, operation: &Operation<'_>, copied: &mut u64) -> Option<Outcome> {
+    *copied += copied_by(keys, operation);
+    let (bytes, most) = (*copied, MAX_COPIED_BYTES);
+    (bytes > most).then_some(Outcome::CopiesTooMuch { bytes, most })
+}
+
+/// Returns the reason why a revision cannot be read, or `None` if it can be read. The revision 0
+/// means the newest revision.
 pub(super) fn unreadable(keys: &Keys, revision: u64) -> Option<Outcome> {
     let (oldest, newest) = (keys.oldest_revision(), keys.revision());
     match revision {
@@ -125,7 +149,7 @@ pub(super) fn unreadable(keys: &Keys, revision: u64) -> Option<Outcome> {
     }
 }
 
-/// Makes a change that can succeed, and encodes its result.
+/// Performs an operation that the check has accepted, and encodes its result.
 fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, results: &mut ResultWriter) {
     match operation {
         Operation::Put(Put { key, value, lease, previous }) => {
@@ -167,7 +191,7 @@ fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, resul
     let mut remove = |keys: &mut Keys, key: &[u8]| {
         let Some(old) = keys.delete(draft, key) else { return };
         count += 1;
-        // Longer results are dropped, so there is no reason to collect them.
+        // Results over the length limit are dropped, so the remaining records are not collected.
         if delete.previous && records.len() <= MAX_RESULT_BYTES {
             old.with(key).encode(&mut records);
         }
@@ -185,18 +209,20 @@ fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, resul
     }
 }
 
-/// The lease that a changed key has afterwards: the same as before, or none for a new key.
+/// Returns the lease argument for [`Keys::put`] that does not change the lease of an existing key.
+/// A new key gets no lease.
 fn keep_lease(keys: &Keys, key: &[u8]) -> Option<u64> {
     keys.get(key).is_none().then_some(0)
 }
 
-/// Adds `delta` to a value. A missing key counts as 0.
+/// Returns the sum of a value and `delta`. A missing key counts as 0.
 fn sum(old: Option<&Version>, delta: i64) -> Result<i64, Outcome> {
     let number = old.map_or(Some(0), |old| decimal(old.value())).ok_or(Outcome::NotANumber)?;
     number.checked_add(delta).ok_or(Outcome::Overflow)
 }
 
-/// Parses a number in exactly the format in which [`i64`] is printed, without a plus sign or leading zeros.
+/// Parses a number in exactly the format in which [`i64`] is printed, without a plus sign or
+/// leading zeros.
 fn decimal(text: &[u8]) -> Option<i64> {
     let text = str::from_utf8(text).ok()?;
     text.parse().ok().filter(|number: &i64| number.to_string() == text)

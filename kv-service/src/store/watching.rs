@@ -1,4 +1,4 @@
-//! Reads the changes for watches.
+//! Reads the changes of keys that watches return to clients.
 
 use std::ops::ControlFlow;
 
@@ -8,19 +8,21 @@ use kv_client::protocol::WatchQuery;
 use super::Store;
 use super::keys::Change;
 
-/// One call visits at most this many changes, so that it is quick.
+/// The maximum number of changes that one read visits, so that the read is quick.
 const QUICK_CHANGES: usize = 1000;
 
-/// Many watches can wait for a client that does not read, so each of them gets only this much at a time. One change
-/// can be longer.
+/// The maximum size of the records in an answer, in bytes. The limit is small, because the answers
+/// to many watches can wait in memory for a client that does not read. An answer with only one
+/// change can be longer.
 const MAX_RECORD_BYTES: usize = 64 << 10;
 
-/// A position in the history: before all changes of `revision`, or after the change of the key `after` at it.
+/// A position in the history. If `after` is empty, the position is before all changes of
+/// `revision`. Otherwise, the position is after the change of the key `after` at `revision`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// The revision.
+    /// The revision to which the position belongs.
     pub revision: u64,
-    /// The key, or an empty one.
+    /// The key of the last change before the position, or an empty key.
     pub after: Vec<u8>,
 }
 
@@ -29,17 +31,24 @@ pub struct Position {
 pub struct Changed {
     /// The records in the format of [`ChangeRecord`].
     pub records: Vec<u8>,
-    /// The number of records.
+    /// The number of records in `records`.
     pub count: u32,
     /// The position after the last visited change.
     pub next: Position,
 }
 
 impl Store {
-    /// Returns the next changes that match the query. They can be incomplete, or missing although later ones match. In
-    /// that case, the next position is not after the newest revision.
+    /// Returns the next changes that match the query. One call visits a limited number of changes,
+    /// so the result can be incomplete, or empty although later changes match. If [`Changed::next`]
+    /// is not after the newest revision, the next call must continue at this position.
+    ///
+    /// Returns `None` if the changes of the query's revision were removed from the history.
     #[must_use]
-    pub fn changes(&self, query: &WatchQuery) -> Changed {
+    pub fn changes(&self, query: &WatchQuery) -> Option<Changed> {
+        let oldest = self.state.keys.oldest_revision();
+        if query.revision <= oldest && oldest > 1 {
+            return None;
+        }
         let range = KeyRange { start: &query.start, end: &query.end };
         let (mut records, mut count) = (Vec::new(), 0);
         let from = Position { revision: query.revision, after: query.after.clone() };
@@ -63,10 +72,11 @@ impl Store {
             count += 1;
             ControlFlow::Continue(())
         });
-        Changed { records, count, next }
+        Some(Changed { records, count, next })
     }
 
-    /// Calls `visit` with the revision and the key of the next changes. Returns the position after the last one.
+    /// Calls `visit` with the revision and the key of each of the next changes, for at most a
+    /// thousand changes. Returns the position after the last visited change.
     pub fn visit_changes(&self, from: &Position, mut visit: impl FnMut(u64, &[u8])) -> Position {
         self.walk(from, |revision, change| {
             visit(revision, change.key.as_bytes());

@@ -1,4 +1,5 @@
-//! Starts that `kvd` must refuse. It names the reason and leaves the data folder unchanged.
+//! Tests cases in which `kvd` must refuse to start. `kvd` must print the reason, and must not
+//! change the data folder.
 
 use std::fs;
 use std::io::Write;
@@ -24,7 +25,8 @@ fn run(mut command: Command) -> (Option<i32>, String) {
     (status.code(), format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr)))
 }
 
-/// Starts a node that must refuse to start, and returns its output. The data folder must not change.
+/// Starts a node that must refuse to start, and returns its output. Fails if the start changes the
+/// data folder.
 #[track_caller]
 pub(crate) fn refused(node: &Node) -> String {
     let before = node.dir.is_dir().then(|| contents(&node.dir));
@@ -61,8 +63,8 @@ fn a_wrong_command_line_is_a_usage_error() {
 #[tokio::test]
 async fn a_port_in_use_prevents_the_start_and_creates_no_folder() {
     let cluster = Cluster::plan(1, &[]);
-    // kvd binds the client port first. The test tries it last, because a process that another test starts may
-    // still hold it for a moment.
+    // kvd binds the client port first. The test checks the client port last. A new process of
+    // another test can inherit the socket of this test, and keep the port in use for a short time.
     for (flag, address) in [("--peer", &cluster.nodes[0].peer), ("--client", &cluster.nodes[0].client)] {
         let holder = TcpListener::bind(address).unwrap();
         says(&refused(&cluster.nodes[0]), &[address, flag, "in use"]);
@@ -74,7 +76,7 @@ async fn a_port_in_use_prevents_the_start_and_creates_no_folder() {
 #[tokio::test]
 async fn an_address_of_another_machine_prevents_the_start_with_its_own_error() {
     let mut cluster = Cluster::plan(1, &[]);
-    // This address is reserved for documentation, so no machine has it.
+    // The address 192.0.2.1 is reserved for documentation, so no machine has this address.
     cluster.nodes[0].client = "192.0.2.1:7101".to_owned();
     says(
         &refused(&cluster.nodes[0]),
@@ -98,7 +100,8 @@ async fn a_folder_on_a_read_only_mount_prevents_the_start() {
     cluster.leader().await;
     assert!(cluster.nodes[0].terminate().await.success());
     let before = contents(&cluster.nodes[0].dir);
-    // Only this command and its children see the read-only mount, because they have their own mount namespace.
+    // Only this command and its children see the read-only mount, because they have their own mount
+    // namespace.
     let dir = &cluster.nodes[0].dir;
     let script = "mount --bind \"$1\" \"$1\" && mount -o remount,ro,bind \"$1\" && shift && exec \"$@\"";
     let in_namespace = |node: &Node| {
@@ -185,7 +188,8 @@ async fn a_truncated_or_damaged_segment_prevents_the_start_and_is_named() {
     fs::write(&segment, &whole[..whole.len() / 2]).unwrap();
     says(&refused(&cluster.nodes[broken]), &[name, "expected"]);
     let mut flipped = whole.clone();
-    // This byte is in the header of the first batch, which follows the header of the segment.
+    // The changed byte is in the header of the first batch, which follows the header of the
+    // segment.
     flipped[4096 + 20] ^= 1;
     fs::write(&segment, &flipped).unwrap();
     says(&refused(&cluster.nodes[broken]), &[name]);

@@ -1,4 +1,4 @@
-//! A cluster of real processes for one test. The processes end with the test.
+//! Runs a cluster of real processes for one test. The processes end when the test ends.
 //!
 //! If a test fails, it prints the last lines of each node's log.
 
@@ -14,13 +14,14 @@ use kv_client::{Client, Options, ReadOptions};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-/// The maximum time that a test waits for an event. It is long enough for a busy machine.
+/// The maximum time that a test waits for an event. This time is long enough even for a machine
+/// under high load.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(20);
 const LOG_LINES_SHOWN: usize = 60;
 
-/// The nodes of a cluster, which list each other.
+/// The nodes of a cluster, whose `--join` lists contain each other.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     dir: TempDir,
@@ -39,7 +40,6 @@ pub(crate) struct Node {
 }
 
 impl Cluster {
-    /// Starts `count` nodes.
     pub(crate) fn start(count: usize) -> Self {
         Self::start_with(count, &[])
     }
@@ -73,8 +73,8 @@ impl Cluster {
         Self { nodes: nodes.collect(), dir }
     }
 
-    /// Starts another node, which lists the first members and itself. It is not a member yet. Returns its position
-    /// in `nodes`.
+    /// Starts another node, whose `--join` list contains the first members and the new node. The
+    /// new node is not a member yet. Returns its position in `nodes`.
     pub(crate) fn add(&mut self) -> usize {
         let [client, peer] = <[String; 2]>::try_from(free_addresses(2)).expect("as many as asked for");
         let name = format!("n{}", self.nodes.len() + 1);
@@ -94,17 +94,18 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// The folder that contains the nodes' folders. The test removes it at its end.
+    /// Returns the folder that contains the nodes' folders. The folder is removed at the end of the
+    /// test.
     pub(crate) fn scratch(&self) -> &Path {
         self.dir.path()
     }
 
-    /// A client that knows all nodes.
     pub(crate) fn client(&self) -> Client {
         client(self.nodes.iter().map(|node| node.client.as_str()))
     }
 
-    /// A client that uses only these nodes, in this order. They forward its writes.
+    /// Creates a client that uses only these nodes, in this order. Followers forward the writes of
+    /// the client to the leader.
     pub(crate) fn client_through(&self, nodes: &[usize]) -> Client {
         let endpoints = nodes.iter().map(|at| self.nodes[*at].client.as_str());
         let options = Options { deadline: PATIENCE, endpoints_only: true, ..Options::default() };
@@ -128,13 +129,13 @@ impl Cluster {
         .await
     }
 
-    /// The position of a node that does not lead.
+    /// Returns the position of a node that is not the leader.
     pub(crate) async fn follower(&self) -> usize {
         (self.leader().await + 1) % self.nodes.len()
     }
 
-    /// Waits until all running nodes have applied the same entries. Their states must have the same hash, which is
-    /// returned.
+    /// Waits until all running nodes have applied the same entries. Fails if the hashes of their
+    /// states differ. Returns the common hash.
     pub(crate) async fn settle(&self) -> String {
         let running: Vec<_> = self.nodes.iter().filter(|node| node.child.is_some()).collect();
         eventually("equal states", async || {
@@ -167,7 +168,6 @@ impl Drop for Cluster {
 }
 
 impl Node {
-    /// The command that runs the node.
     pub(crate) fn command(&self) -> Command {
         let mut command = kvd();
         command.args(["run", "--name", &self.name, "--client", &self.client, "--peer", &self.peer]);
@@ -176,7 +176,8 @@ impl Node {
         command
     }
 
-    /// Replaces the flags of the node by those of this command line, except for the data folder.
+    /// Uses the flags of this command line for the next start of the node, except for the data
+    /// folder.
     pub(crate) fn run_instead(&mut self, command_line: &str) {
         let words: Vec<_> = command_line.split(' ').collect();
         let told = |flag: &str| words[words.iter().position(|word| *word == flag).expect("the flag") + 1];
@@ -189,13 +190,13 @@ impl Node {
             .extend(words.iter().filter(|word| **word == "--join-existing").map(|&flag| flag.to_owned()));
     }
 
-    /// Gives the node new addresses, which the `--join` list does not contain.
+    /// Changes the addresses of the node to new addresses, which the `--join` list does not
+    /// contain.
     pub(crate) fn move_away(&mut self) {
         [self.client, self.peer] = <[String; 2]>::try_from(free_addresses(2)).expect("as many as asked for");
         self.flags.push("--join-existing".to_owned());
     }
 
-    /// Gives the node another `--join` list.
     pub(crate) fn join_instead(&mut self, join: &str) {
         self.join = join.to_owned();
     }
@@ -219,7 +220,6 @@ impl Node {
         self.child = Some(command.spawn().expect("kvd starts"));
     }
 
-    /// Kills the node with SIGKILL.
     pub(crate) fn kill(&mut self) {
         let mut child = self.child.take().unwrap_or_else(|| panic!("{} does not run", self.name));
         child.kill().expect("a child can be killed");
@@ -240,19 +240,23 @@ impl Node {
         status
     }
 
-    /// Sends a signal to the node.
+    /// Returns the id of the node's process.
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name)).id()
+    }
+
     pub(crate) fn signal(&self, signal: Signal) {
         let child = self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name));
         let pid = Pid::from_raw(i32::try_from(child.id()).expect("pids are small")).expect("pids are not 0");
         kill_process(pid, signal).expect("a child can be signalled");
     }
 
-    /// A client whose only endpoint is this node.
+    /// Creates a client whose only endpoint is this node.
     pub(crate) fn own_client(&self) -> Client {
         client([self.client.as_str()])
     }
 
-    /// The status of the node, or `None` if it does not answer.
+    /// Returns the status of the node, or `None` if it does not answer.
     pub(crate) async fn status(&self) -> Option<NodeStatus> {
         self.own_client().status(&self.client).await.ok()
     }
@@ -262,7 +266,7 @@ impl Node {
         eventually("its status", async || self.status().await).await
     }
 
-    /// The value of `key` in the state that this node has applied.
+    /// Returns the value of `key` in the state that this node has applied.
     pub(crate) async fn applied(&self, key: &str) -> Option<Vec<u8>> {
         let read = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
         let found = self.own_client().with_reads(read).get(key).await.ok()?;
@@ -275,7 +279,6 @@ impl Node {
         eventually(&what, async || (self.applied(key).await? == value).then_some(())).await;
     }
 
-    /// The node's log so far.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log_file).unwrap_or_default()
     }
@@ -306,7 +309,7 @@ impl Node {
     }
 }
 
-/// The command `kvd`. Removes environment variables that would configure it.
+/// Creates the command `kvd`, without the environment variables that would configure it.
 pub(crate) fn kvd() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KV_")) {
@@ -315,7 +318,8 @@ pub(crate) fn kvd() -> Command {
     command
 }
 
-/// The program `kvctl`, which is in the same folder as `kvd` or at the path in `KVCTL`.
+/// Creates the command `kvctl`. The program is in the same folder as `kvd`, or at the path in
+/// `KVCTL`.
 pub(crate) fn kvctl() -> Command {
     let beside = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
     let kvctl = std::env::var_os("KVCTL").map_or_else(beside, PathBuf::from);
@@ -325,13 +329,14 @@ pub(crate) fn kvctl() -> Command {
     command
 }
 
-/// A client of these nodes with a time limit that suits tests.
+/// Creates a client of these nodes. The time limit of its calls is 10 seconds.
 pub(crate) fn client<'a>(endpoints: impl IntoIterator<Item = &'a str>) -> Client {
     let client = Client::new(endpoints, Options::default()).expect("there are endpoints");
     client.with_deadline(Duration::from_secs(10))
 }
 
-/// Repeats `attempt` until it returns a value. Fails after [`PATIENCE`].
+/// Calls `attempt` repeatedly until it returns a value. Panics after [`PATIENCE`]. `what` describes
+/// the expected event in the message.
 pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -343,8 +348,8 @@ pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> 
     }
 }
 
-/// Free addresses on a loopback address that only this process uses. The ports stay free while a node is down,
-/// because outgoing connections of other tests cannot take them.
+/// Returns free ports on a loopback address that only this process uses. While a node is stopped,
+/// its ports stay free, because outgoing connections of other tests use other addresses.
 fn free_addresses(count: usize) -> Vec<String> {
     static TAKEN: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();

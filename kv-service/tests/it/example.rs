@@ -1,4 +1,4 @@
-//! The example in the README works as described.
+//! Tests that the examples run and print the right results.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,12 +7,24 @@ use std::process::Command;
 fn the_example_of_a_replicated_state_machine_has_at_most_70_lines_and_works() {
     let source = include_str!("../../examples/replicated_counter.rs");
     assert!(source.lines().count() <= 70);
+    let output = ran("replicated_counter");
+    assert_eq!(output.matches("5050").count(), 4, "{output}");
+}
+
+#[test]
+fn the_example_of_an_embedded_node_works() {
+    let output = ran("embedded");
+    assert!(output.ends_with("after a restart: good morning\n"), "{output}");
+}
+
+/// Runs an example program. Returns the output of the program.
+fn ran(name: &str) -> String {
     // Cargo builds examples before it runs tests, unless a test target was selected.
     let kvd = Path::new(env!("CARGO_BIN_EXE_kvd"));
-    let example = kvd.parent().unwrap().join("examples/replicated_counter");
+    let example = kvd.parent().expect("a program is in a folder").join("examples").join(name);
     assert!(example.is_file(), "build it first: cargo test -p kv-service --no-run");
-    let ran = Command::new(example).output().unwrap();
-    let output = String::from_utf8_lossy(&ran.stdout);
+    let ran = Command::new(example).output().expect("the tests build the examples");
+    let output = String::from_utf8_lossy(&ran.stdout).into_owned();
     assert!(ran.status.success(), "{output}{}", String::from_utf8_lossy(&ran.stderr));
-    assert_eq!(output.matches("5050").count(), 4, "{output}");
+    output
 }

@@ -1,10 +1,10 @@
-//! Reads the contents of a folder, to compare them later.
+//! Reads the contents of a folder, so that tests can compare them with later contents.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// All files below `dir` with their contents, and all folders without.
+/// Returns all files below `dir` with their contents. Folders have the value `None`.
 pub(crate) fn contents(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
     let mut found = BTreeMap::new();
     let mut folders = vec![dir.to_owned()];

@@ -1,4 +1,4 @@
-//! Creates clusters by starting all nodes with the same list.
+//! Tests how nodes create a cluster when they start with the same `--join` list.
 
 use crate::cluster::{Cluster, eventually};
 
@@ -69,7 +69,8 @@ async fn no_cluster_is_created_before_every_listed_node_has_answered() {
 #[tokio::test]
 async fn nodes_with_different_lists_create_no_cluster_and_report_it() {
     let (mut first, mut second) = (Cluster::plan(2, &[]), Cluster::plan(1, &[]));
-    // Two nodes of the first cluster. One of them also lists a third node.
+    // The `--join` list of the second node also contains a node that the list of the first node
+    // lacks.
     let third = &second.nodes[0].peer;
     let longer = format!("{},{},{third}", first.nodes[0].peer, first.nodes[1].peer);
     first.nodes[0].start();

@@ -1,5 +1,5 @@
-//! Clusters whose disks fill up. Each node has a file system of its own, which needs root: without it, these tests report that they
-//! are skipped.
+//! Tests clusters whose disks become full. Each node has its own file system, which requires root.
+//! Without root, these tests print that they are skipped.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,14 +11,15 @@ use crate::cluster::Cluster;
 const FLAGS: [&str; 2] = ["--snapshot-bytes", "8MiB"];
 const VALUE_BYTES: usize = 60_000;
 
-/// The time within which the cluster accepts writes again after half of the keys are deleted.
+/// The time limit for writes to succeed again after half of the keys are deleted.
 const RECOVERY: Duration = Duration::from_secs(60);
 
-/// A file system in memory with a limited size. Dropping it unmounts it.
+/// A file system in memory with a limited size. Dropping this value unmounts the file system.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Returns `None` if this process may not mount file systems.
+    /// Mounts a file system with a size of `mebibytes` MiB at `path`. Returns `None` if this
+    /// process has no permission to mount file systems.
     fn mount(path: &Path, mebibytes: u32) -> Option<Self> {
         fs::create_dir_all(path).expect("a folder of the test");
         let size = format!("size={mebibytes}m");
@@ -29,14 +30,14 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily, because the node may still end.
+        // The unmount is lazy, because the node may still use the file system.
         let unmounted = Command::new("umount").arg("--lazy").arg(&self.0).status();
         assert!(unmounted.is_ok_and(|status| status.success()), "{} stays mounted", self.0.display());
     }
 }
 
-/// Fills the disks of three nodes until a put fails for lack of room. No node ends. Deletes and reads work, and puts work again after half
-/// of the keys are deleted.
+/// Fills the disks of three nodes until a put fails for lack of room. No node may stop. Deletes and
+/// reads must work, and puts must work again after half of the keys are deleted.
 async fn fill_and_recover(mebibytes: u32) {
     let mut cluster = Cluster::plan(3, &FLAGS);
     let disks: Vec<_> = cluster.nodes.iter().map(|node| SmallDisk::mount(&node.dir, mebibytes)).collect();
@@ -47,7 +48,7 @@ async fn fill_and_recover(mebibytes: u32) {
     let client = cluster.client();
     let value = |number: usize| vec![number as u8; VALUE_BYTES];
     let key = |number: usize| format!("key-{number}").into_bytes();
-    // Twice as much as a disk holds.
+    // With this number of puts, the values have twice the size of a disk.
     let most = (mebibytes as usize * 2 * (1 << 20)) / VALUE_BYTES;
     let mut written = 0;
     let error = loop {
@@ -82,14 +83,15 @@ async fn small_disks_fill_up_and_recover() {
     fill_and_recover(60).await;
 }
 
-/// The variable `FULL_DISK_MIB` sets another size.
+/// The environment variable `FULL_DISK_MIB` changes the size of the disks, in MiB.
 #[tokio::test]
 async fn larger_disks_fill_up_and_recover() {
     let size = std::env::var("FULL_DISK_MIB").ok().and_then(|size| size.parse().ok());
     fill_and_recover(size.unwrap_or(220)).await;
 }
 
-/// Only the leader's disk is full. A node with room takes over, and writes continue.
+/// Only the former leader has a small disk. When this disk is full, a node with enough space must
+/// lead, and all writes must succeed.
 #[tokio::test]
 async fn a_node_with_room_takes_over() {
     let mut cluster = Cluster::plan(3, &FLAGS);

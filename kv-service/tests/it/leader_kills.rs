@@ -1,6 +1,7 @@
-//! Kills leaders repeatedly while clients write. No acknowledged write may be lost or applied twice.
+//! Kills leaders repeatedly while clients write. No acknowledged write may be lost or applied
+//! twice.
 //!
-//! The variable `KV_KILLS` sets the number of kills (default 4).
+//! The environment variable `KV_KILLS` sets the number of kills (default 4).
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,7 @@ async fn no_acknowledged_write_is_lost_and_none_is_applied_twice_while_leaders_a
     report(&mut outages, written);
 }
 
-/// The highest index that the nodes other than `dead` have applied.
+/// Returns the highest index that the nodes other than `dead` have applied.
 async fn applied_elsewhere(cluster: &Cluster, dead: usize) -> u64 {
     let mut head = 0;
     for at in (0..cluster.nodes.len()).filter(|&at| at != dead) {

@@ -1,10 +1,10 @@
-//! Leases, locks and elections on real clusters.
+//! Tests leases, locks and elections on real clusters.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use kv_client::command::{Operation, Transaction};
-use kv_client::{Error, Rejection};
+use kv_client::command::{Operation, Put, Transaction};
+use kv_client::{Change, Error, Rejection};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -33,22 +33,17 @@ async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() 
     let listed: Vec<_> = listed.iter().map(|status| (status.lease, status.keys)).collect();
     assert_eq!(listed, [(lease.id(), 2), (other, 0)]);
 
-    // The owner dies: its runtime no longer renews the lease, and nothing ends it.
-    let id = lease.id();
-    std::mem::forget(lease);
-    drop(client);
-    let client = cluster.client();
+    lease.release().await.unwrap();
     let own = client.grant_lease(0, TTL).await.unwrap().value;
-    client.revoke_lease(id).await.unwrap();
-    let put = kv_client::command::Put { key: b"short", value: Some(b"v"), lease: Some(own), previous: false };
-    client.transaction(Transaction::of(Operation::Put(put))).await.unwrap();
+    let put = |key| Operation::Put(Put { key, value: Some(b"v"), lease: Some(own), previous: false });
+    client.transaction(Transaction::of(put(b"short/1")).then(put(b"short/2"))).await.unwrap();
+    let granted = Instant::now();
     let mut deletes = client.watch_range("", "").since(first).only_deletes();
-    let ended = timeout(SOON, deletes.next()).await.unwrap().unwrap();
-    assert_eq!(ended.changes.len(), 2, "both keys at one revision: {ended:?}");
-    let began = Instant::now();
-    let expired = timeout(SOON, deletes.next()).await.unwrap().unwrap();
-    assert_eq!(expired.changes[0].key, "short");
-    assert!(began.elapsed() < 3 * TTL);
+    let mut ended = async || timeout(SOON, deletes.next()).await.unwrap().unwrap().changes;
+    let keys = |changes: Vec<Change>| changes.into_iter().map(|change| change.key).collect::<Vec<_>>();
+    assert_eq!(keys(ended().await), ["leased/1", "leased/2"]);
+    assert_eq!(keys(ended().await), ["short/1", "short/2"], "nobody renews this lease");
+    assert!((TTL / 2..3 * TTL).contains(&granted.elapsed()), "{:?}", granted.elapsed());
     assert!(matches!(client.renew_lease(own).await, Err(Error::Rejected(Rejection::LeaseUnknown { .. }))));
     assert!(client.get("free").await.unwrap().value.is_some());
 }
@@ -77,6 +72,23 @@ async fn no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended(
 }
 
 #[tokio::test]
+async fn a_lease_without_an_owner_ends_although_leaders_change() {
+    let mut cluster = Cluster::start(3);
+    let client = cluster.client();
+    client.grant_lease(0, 2 * TTL).await.unwrap();
+    let granted = Instant::now();
+    assert_eq!(client.leases().await.unwrap().len(), 1);
+    while !client.leases().await.unwrap().is_empty() {
+        assert!(granted.elapsed() < SOON, "each leader gives the lease its full time again");
+        sleep(TTL * 3 / 2).await;
+        let leader = cluster.leader().await;
+        cluster.nodes[leader].kill();
+        cluster.nodes[leader].start();
+        cluster.nodes[leader].serves().await;
+    }
+}
+
+#[tokio::test]
 async fn a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
@@ -85,6 +97,7 @@ async fn a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
     holder.args(["--endpoints", &endpoints.join(","), "lock", "job", "--ttl", "1s"]).stdout(Stdio::null());
     let mut holder = holder.spawn().unwrap();
     let first = eventually("the holder", async || client.winner("job").await.ok()?).await;
+    cluster.kvctl(&["lock", "--wait", "100ms", "job"]).await.fails(4, &["another program has the lock"]);
     let waiting = tokio::spawn({
         let client = cluster.client();
         async move { client.lock("job", TTL).await }
@@ -107,6 +120,24 @@ async fn a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
     assert_eq!(status.code(), Some(5), "the old holder notices the loss");
     lock.release().await.unwrap();
     assert_eq!(client.winner("job").await.unwrap(), None);
+}
+
+/// Creates more keys than one page of a range can contain, which is 10,000.
+#[tokio::test]
+async fn other_keys_below_the_name_of_a_lock_do_not_affect_it() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.put("jobs/0000000000000042", "older than the lock").await.unwrap();
+    let lock = client.lock("jobs", TTL).await.unwrap();
+    for group in 0..11 {
+        let names: Vec<_> = (0..1000).map(|number| format!("jobs/{group}-{number}")).collect();
+        let puts = names.iter().map(|name| Operation::put(name.as_bytes(), b"data")).collect();
+        client.transaction(Transaction { then: puts, ..Transaction::default() }).await.unwrap();
+    }
+    assert_eq!(client.winner("jobs").await.unwrap().unwrap().key, lock.key());
+    assert!(timeout(TTL / 2, client.lock("jobs", TTL)).await.is_err(), "the lock is taken");
+    lock.release().await.unwrap();
+    timeout(SOON, client.lock("jobs", TTL)).await.unwrap().unwrap();
 }
 
 #[tokio::test]

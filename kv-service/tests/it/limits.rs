@@ -1,4 +1,4 @@
-//! Limits for requests and connections of clients.
+//! Tests the limits for requests and connections of clients.
 
 use std::collections::BTreeSet;
 
@@ -27,10 +27,11 @@ fn over_the_limit(refused: Refusal, expected: Field) {
     assert_eq!(field, expected);
 }
 
-/// A put whose key and value may exceed the limits, which the client library would refuse.
+/// Encodes a put whose key and value can exceed the limits. The client library would refuse to
+/// encode such a put.
 fn long_put(key_bytes: usize, value_bytes: usize) -> Vec<u8> {
     let mut bytes = put(b"k", b"");
-    // The key and the value are at the end, after their lengths.
+    // The key and the value are at the end of the command, each after its length.
     bytes.truncate(bytes.len() - (2 + 1 + 4));
     bytes.extend_from_slice(&u16::try_from(key_bytes).expect("64 KiB at most").to_le_bytes());
     bytes.resize(bytes.len() + key_bytes, b'k');
@@ -59,7 +60,7 @@ async fn keys_and_values_over_the_limit_are_refused_and_the_connection_stays_ope
 #[tokio::test]
 async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
     let (_cluster, mut client) = single().await;
-    // This head has the id 7, a deadline, and an unknown kind of request.
+    // The head of this frame contains the id 7, a deadline, and an unknown kind of request.
     client.send(&frame(&[7, 0, 200], &[]));
     let (reply, _) = client.reply();
     let protocol = ProtocolRange::OURS;
@@ -81,7 +82,7 @@ async fn thousands_of_requests_in_flight_are_each_answered_once() {
         use std::io::Write;
         for id in 1..=5000_u64 {
             let body = Body::Write { tag: None };
-            let request = kv_client::protocol::Request { id, deadline_ms: 20_000, body };
+            let request = kv_client::protocol::Request { id, deadline_ms: 20_000, user: None, body };
             let key = format!("key-{id}");
             let bytes = frame(&kv_client::protocol::encode_head(&request), &put(key.as_bytes(), b"value"));
             writer.write_all(&bytes).unwrap();

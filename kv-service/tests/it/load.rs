@@ -1,5 +1,6 @@
-//! Writers that compare the outcome of each write with the final state. Acknowledged writes must be applied once,
-//! refused ones never, and those with an unknown outcome at most once.
+//! Runs writers, and compares the outcome of each write with the final state. The store must apply
+//! each acknowledged write exactly once, and each write with an unknown outcome at most once. It
+//! must never apply a refused write.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,7 +12,8 @@ use tokio::task::JoinHandle;
 use crate::cluster::{Cluster, PATIENCE, eventually};
 
 const WRITERS: usize = 16;
-/// A writer keeps all its tokens in one value, whose size is limited.
+/// The maximum number of tokens of a writer. A writer appends all its tokens to one value, whose
+/// size is limited.
 const TOKENS_PER_WRITER: u64 = 60_000;
 
 /// The outcomes of one writer's calls.
@@ -31,26 +33,27 @@ struct Shared {
     pace: Mutex<Pace>,
 }
 
-/// The longest time without an acknowledged write.
+/// Measures the longest time without an acknowledged write.
 struct Pace {
     last: Instant,
     longest: Duration,
 }
 
-/// A number of writers that run in the background.
+/// Writers that run in the background.
 pub(crate) struct Load {
     shared: Arc<Shared>,
     writers: Vec<JoinHandle<Account>>,
 }
 
 impl Load {
-    /// Starts writers with the usual time limit.
+    /// Starts writers whose calls have the time limit [`PATIENCE`].
     pub(crate) fn start(cluster: &Cluster) -> Self {
         Self::with_patience(cluster, PATIENCE)
     }
 
-    /// Starts writers with this time limit. Every second writer has a shorter one, so that some outcomes are
-    /// unknown. Half of the writers let any node forward their writes.
+    /// Starts writers whose calls have the time limit `patience`. Every second writer has a shorter
+    /// time limit, so that some outcomes are unknown. Half of the writers send their writes to any
+    /// node, which forwards them to the leader.
     pub(crate) fn with_patience(cluster: &Cluster, patience: Duration) -> Self {
         let pace = Mutex::new(Pace { last: Instant::now(), longest: Duration::ZERO });
         let shared =
@@ -75,8 +78,8 @@ impl Load {
             .await;
     }
 
-    /// The longest time without an acknowledged write since the last call. It includes the time since the last
-    /// write.
+    /// Returns the longest time without an acknowledged write since the last call. The result
+    /// includes the time since the last acknowledged write.
     pub(crate) fn outage(&self) -> Duration {
         let mut pace = self.shared.pace.lock().expect("no writer panics while it holds it");
         std::mem::take(&mut pace.longest).max(pace.last.elapsed())
@@ -86,8 +89,8 @@ impl Load {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Stops the writers and compares their outcomes with the state of the cluster. Returns the number of
-    /// acknowledged writes.
+    /// Stops the writers and compares their outcomes with the state of the cluster. Returns the
+    /// number of acknowledged writes.
     pub(crate) async fn check(self, cluster: &Cluster) -> u64 {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut accounts = Vec::new();

@@ -1,5 +1,5 @@
-//! Data folders with damaged or missing files. A node starts if other files replace them, and refuses to start
-//! otherwise.
+//! Tests data folders with damaged or missing files. If other files contain the same data, the node
+//! must start. Otherwise, the node must refuse to start.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use crate::bad_starts::{refused, says};
 use crate::cluster::{Cluster, Node, eventually};
 
-/// Snapshots are rarer than new log files, so that they decide which log files are removed.
+/// With these flags, the node creates new log files more often than snapshots. So the snapshots
+/// determine which log files the node removes.
 const FLAGS: [&str; 6] = ["--snapshot-bytes", "1MiB", "--snapshot-every", "128", "--log-retain", "1"];
 const VALUE: &[u8] = &[b'v'; 16 << 10];
 
-/// A stopped node with 400 keys and two snapshots.
+/// Returns a stopped node with 400 keys and two snapshots.
 async fn stopped_with_snapshots() -> Cluster {
     let mut cluster = Cluster::start_with(1, &FLAGS);
     let client = cluster.client();
@@ -20,8 +21,8 @@ async fn stopped_with_snapshots() -> Cluster {
     }
     let node = &mut cluster.nodes[0];
     eventually("a log that was compacted, and two snapshots", async || {
-        // On a slow disk, a snapshot may take longer than all these writes. Another write is then needed to start
-        // the next one.
+        // On a slow disk, a snapshot can take longer than all earlier writes. The node then needs
+        // another write to start the next snapshot.
         client.put(b"more", VALUE).await.expect("one node is a cluster");
         let compacted = !node.dir.join("log/0000000000000001.seg").exists();
         let taken = node.status().await?.log.snapshot_index >= 384;
@@ -32,7 +33,7 @@ async fn stopped_with_snapshots() -> Cluster {
     cluster
 }
 
-/// The files with this extension in a folder, sorted by name.
+/// Returns the files in a folder whose extension is `ending`, sorted by name.
 fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).expect("a folder of the node");
     let paths = entries.map(|entry| entry.expect("an entry of it").path());
@@ -41,12 +42,12 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The published snapshots, sorted by age.
+/// Returns the published snapshots, with the oldest snapshot first.
 fn snapshots(node: &Node) -> Vec<PathBuf> {
     files(&node.dir.join("snap"), "snap")
 }
 
-/// The position of a byte in the first value that a file contains.
+/// Returns the position of a byte in the first value that a file contains.
 fn inside_a_value(path: &Path) -> usize {
     let bytes = fs::read(path).expect("a file of the node");
     bytes.windows(64).position(|window| window == &VALUE[..64]).expect("a value") + 32
@@ -77,7 +78,8 @@ async fn a_node_with_only_damaged_snapshots_refuses_to_start_and_names_them() {
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let names: Vec<_> = snapshots(node).iter().map(|path| damage(path, 1000)).collect();
-    // Repeated starts find the same files, because a refused start leaves the damaged files unchanged.
+    // Repeated starts find the same files, because a refused start leaves the damaged files
+    // unchanged.
     for _ in 0..2 {
         says(
             &refused(node),
@@ -91,7 +93,7 @@ async fn a_damaged_log_and_a_damaged_snapshot_are_named_together() {
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let snapshot = damage(snapshots(node).last().unwrap(), 1000);
-    // This byte is in the header of the segment, which no other file can replace.
+    // The damaged byte is in the header of the segment, and no other file contains the same data.
     let segment = damage(&files(&node.dir.join("log"), "seg")[0], 20);
     says(&refused(node), &[&snapshot, &segment]);
 }
@@ -106,8 +108,8 @@ async fn a_folder_that_lost_its_log_is_refused_even_if_its_snapshots_are_damaged
     says(&refused(node), &[&names[0], &names[1], "no log", "never an older copy"]);
 }
 
-/// Entries that one node of three has acknowledged are damaged on its disk. The other nodes send them again while the cluster serves, and
-/// the next start finds a complete log.
+/// Damages entries on the disk of one of three nodes. The other nodes must send these entries again
+/// while the cluster serves requests. After the next start, the log must be complete.
 #[tokio::test]
 async fn damaged_entries_are_repaired_while_the_cluster_serves() {
     let mut cluster = Cluster::start(3);

@@ -1,4 +1,5 @@
-//! Two of three nodes are lost permanently. The third continues alone, and new members then join it.
+//! Tests the recovery after two of three nodes are lost permanently. The third node becomes the
+//! only member of a new cluster, and other nodes then join this cluster.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -9,7 +10,7 @@ use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::load::Load;
 use crate::operator::Said;
 
-/// Runs `kvd recover` without a terminal, so that no operator can confirm.
+/// Runs `kvd recover` with an empty input, so that the command receives no confirmation.
 fn recover(node: &Node, flags: &[&str]) -> Said {
     let began = Instant::now();
     let mut command = recovering(node, flags);
@@ -26,10 +27,12 @@ fn recovering(node: &Node, flags: &[&str]) -> Command {
 async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
-    // A client does not follow its nodes into another cluster, so these clients fail after the recovery.
+    // A client accepts only nodes of its first cluster, so the calls of these clients fail after
+    // the recovery.
     let load = Load::with_patience(&cluster, Duration::from_secs(2));
     load.more(500).await;
-    // The leader has applied all acknowledged writes, so it is the survivor.
+    // The test uses the leader as the survivor, because the leader has applied all acknowledged
+    // writes.
     let survivor = cluster.leader().await;
     let others = [(survivor + 1) % 3, (survivor + 2) % 3];
     let before = cluster.nodes[survivor].serves().await;
@@ -54,7 +57,7 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders()
         );
     }
     recover(&cluster.nodes[survivor], &["--yes"]).fails(1, &["only voter", "just start it"]);
-    // One lost node returns with its old data. It must not prevent the survivor from continuing.
+    // One lost node returns with its old data. The survivor must still be able to serve requests.
     let behind = others[1];
     cluster.nodes[behind].start();
     cluster.nodes[behind].serves().await;
@@ -69,7 +72,8 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders()
     let written = load.check(&cluster).await;
     println!("{written} tokens acknowledged");
 
-    // With its old folder, a lost member refuses to start and names the necessary commands.
+    // With its old data folder, a lost member must refuse to start, and print the necessary
+    // commands.
     let stale = others[0];
     let said = refused(&cluster.nodes[stale]);
     says(
@@ -86,8 +90,9 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders()
     cluster.settle().await;
 }
 
-/// The survivor joined later, so the first members do not list it. With their old flags they would create a new
-/// cluster. The commands that `kvd recover` prints add them to the survivor's cluster.
+/// The survivor joined the cluster later, so the `--join` lists of the first members do not contain
+/// it. With their old flags, the first members would create a new cluster. The commands that
+/// `kvd recover` prints must add these members to the survivor's cluster.
 #[tokio::test]
 async fn the_printed_commands_add_the_first_members_to_a_survivor_that_they_do_not_list() {
     let mut cluster = Cluster::start(2);
@@ -148,7 +153,7 @@ async fn a_recovery_is_refused_while_the_cluster_has_a_leader_unless_forced() {
     says(&recover(&cluster.nodes[away], &["--others-are-lost"]).out, &["Not confirmed"]);
     let done = recover(&cluster.nodes[away], &["--yes", "--others-are-lost"]).succeeds();
     says(&done.out, &["is the only voter"]);
-    // A second survivor learns that the first one has already recovered.
+    // `kvd recover` on a second survivor must report that the first survivor was already recovered.
     cluster.nodes[away].start();
     cluster.nodes[away].own_client().put(b"key", b"alone").await.unwrap();
     (0..3).filter(|at| *at != away).for_each(|at| cluster.nodes[at].kill());

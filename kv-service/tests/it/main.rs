@@ -1,11 +1,17 @@
 //! Tests with real `kvd` processes, real sockets and real disks.
 
+mod backup;
 mod bad_starts;
 mod cluster;
+mod configuration;
+mod embedded;
+mod encryption;
+mod etcd;
 mod example;
 mod folder;
 mod forming;
 mod full_disks;
+mod inspect;
 mod leader_kills;
 mod leases;
 mod limits;
@@ -14,14 +20,20 @@ mod lost_files;
 mod lost_quorum;
 mod members;
 mod members_refused;
+mod metrics;
 mod operator;
+mod page;
 mod raw;
 mod reads;
 mod real_input;
 mod rolling;
 mod rude_callers;
 mod sessions;
+mod shell;
 mod store;
 mod strangers;
+mod supervision;
 mod survival;
+mod tutorial;
+mod users;
 mod watches;

@@ -1,6 +1,7 @@
-//! Changes of the members while clients write. No acknowledged write may be lost or applied twice.
+//! Tests changes of the members while clients write. No acknowledged write may be lost or applied
+//! twice.
 //!
-//! The variable `KV_CHANGES` sets the number of rounds (default 1).
+//! The environment variable `KV_CHANGES` sets the number of rounds (default 1).
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ fn rounds() -> usize {
     std::env::var("KV_CHANGES").map_or(1, |text| text.parse().expect("KV_CHANGES is a number"))
 }
 
-/// Waits for more writes, and prints how long a step took and how long writes were interrupted.
+/// Waits for more writes. Prints the duration of a step, and the longest time without an
+/// acknowledged write.
 async fn told(load: &Load, step: &str, took: Duration) {
     load.more(100).await;
     println!(
@@ -166,7 +168,7 @@ async fn a_repeated_replacement_waits_for_the_one_in_progress() {
     let id = cluster.nodes[lost].serves().await.node_id;
     let Node { client, peer, .. } = &cluster.nodes[lost];
     let replace = ["member", "replace", &name, "--peer", peer, "--client", client, "--id", &id];
-    // The new node is a member, but is paused, so it cannot become a voter yet.
+    // The new node is suspended, so it can become a member, but not a voter.
     cluster.nodes[lost].signal(Signal::STOP);
     let begun = cluster.kvctl(&[&replace[..], &["--wait", "100ms"]].concat()).await;
     begun.fails(6, &["not finished"]);
@@ -270,8 +272,8 @@ async fn a_removed_member_that_a_new_leader_contacts_stays_removed() {
     let name = cluster.nodes[removed].name.clone();
     cluster.kvctl(&["member", "remove", &name]).await.succeeds();
     eventually("a note", async || cluster.nodes[removed].status().await?.note).await;
-    // A restarted leader does not know yet that the removal is committed. It therefore contacts the removed node
-    // too.
+    // After a restart, a leader does not know yet that the removal is committed. So the leader also
+    // contacts the removed node.
     let others = [(removed + 1) % 3, (removed + 2) % 3];
     others.iter().for_each(|&at| cluster.nodes[at].kill());
     others.iter().for_each(|&at| cluster.nodes[at].start());

@@ -1,4 +1,4 @@
-//! Changes of the members that are refused.
+//! Tests changes of the members that the cluster must refuse.
 
 use kv_client::protocol::MemberChange;
 use rustix::process::Signal;
@@ -13,7 +13,8 @@ async fn a_change_that_leaves_too_few_voters_in_reach_is_refused_unless_forced()
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
     let silent_ms = async |cluster: &Cluster| {
         let members = cluster.nodes[leader].status().await?.members;
-        members.into_iter().find(|member| member.name == names[dead])?.silent_ms
+        let member = members.into_iter().find(|member| member.name == names[dead])?;
+        member.silent_ms.filter(|_| member.has_answered)
     };
     eventually("that the leader hears it", async || silent_ms(&cluster).await).await;
     cluster.nodes[dead].kill();
@@ -34,7 +35,8 @@ async fn a_change_that_leaves_too_few_voters_in_reach_is_refused_unless_forced()
 
 #[tokio::test]
 async fn a_second_change_is_refused_while_the_first_one_is_in_progress() {
-    // With this timeout the leader stays for several seconds although no follower answers.
+    // With this election timeout, the leader does not step down for several seconds, although no
+    // follower answers.
     let cluster = Cluster::start_with(3, &["--election-timeout", "4s"]);
     let leader = cluster.leader().await;
     let followers = [(leader + 1) % 3, (leader + 2) % 3];

@@ -1,4 +1,4 @@
-//! Runs `kvctl` as an operator does, and checks its output.
+//! Runs `kvctl` like an operator, and checks its exit codes and its output.
 
 use std::process::Output;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use kv_client::protocol::{MemberRole, NodeStatus, Role};
 
 use crate::cluster::{Cluster, Node, eventually, kvctl};
 
-/// The result of a command.
+/// The exit code, the output and the duration of a command.
 #[derive(Debug)]
 pub(crate) struct Said {
     pub(crate) code: Option<i32>,
@@ -60,13 +60,14 @@ impl Cluster {
         self.kvctl(&[&arguments, flags].concat()).await
     }
 
-    /// The status of the leader, which also contains all members.
+    /// Returns the status of the leader, which also contains all members.
     pub(crate) async fn led(&self) -> NodeStatus {
         let leader = self.leader().await;
         self.nodes[leader].serves().await
     }
 
-    /// The names of the voters in alphabetical order, after the current change is complete.
+    /// Returns the names of the voters in alphabetical order, when no change of the members is in
+    /// progress.
     pub(crate) async fn voters(&self) -> Vec<String> {
         eventually("a configuration that is not joint", async || {
             let leader = self.nodes[self.leader().await].status().await?;

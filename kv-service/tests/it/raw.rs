@@ -13,7 +13,7 @@ use kv_client::protocol::{
 };
 use raft_net::frame::{Frame, FrameDecoder, FrameLimits, WriteBuffer};
 
-/// A time limit that no correct test reaches.
+/// The time limit for each read and write on the socket. Successful tests need much less time.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Limits that accept frames of any length.
@@ -27,7 +27,7 @@ pub(crate) struct Client {
     last_id: u64,
 }
 
-/// Connects and sends nothing.
+/// Connects to a node without sending any bytes.
 pub(crate) fn dial(address: &str) -> TcpStream {
     let stream = TcpStream::connect(address).expect("the port is open");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a time limit");
@@ -49,7 +49,8 @@ impl Client {
         client
     }
 
-    /// Connects as a client with these protocol versions. Returns the node's answer too.
+    /// Connects as a client that supports these protocol versions. Returns the client and the
+    /// node's answer.
     pub(crate) fn introduce(address: &str, protocol: ProtocolRange) -> (Self, ServerHello) {
         let stream = dial(address);
         let mut client =
@@ -67,7 +68,7 @@ impl Client {
         self.stream.write_all(bytes).expect("the node reads");
     }
 
-    /// The next frame, or `None` if the node has closed the connection.
+    /// Returns the next frame, or `None` if the node has closed the connection.
     pub(crate) fn next_frame(&mut self) -> Option<Frame> {
         loop {
             if let Some(frame) = self.decoder.decode(&mut self.inbox).expect("frames") {
@@ -83,7 +84,6 @@ impl Client {
         }
     }
 
-    /// The next reply and its tail.
     pub(crate) fn reply(&mut self) -> (Reply, Bytes) {
         loop {
             let frame = self.next_frame().expect("a reply");
@@ -94,16 +94,15 @@ impl Client {
         }
     }
 
-    /// Sends a request with this tail. Returns its id.
+    /// Sends a request with this tail. Returns the id of the request.
     pub(crate) fn request(&mut self, body: Body, tail: &[u8], deadline_ms: u32) -> u64 {
         self.last_id += 1;
         let id = self.last_id;
-        let bytes = frame(&encode_head(&Request { id, deadline_ms, body }), tail);
+        let bytes = frame(&encode_head(&Request { id, deadline_ms, user: None, body }), tail);
         self.send(&bytes);
         id
     }
 
-    /// Sends a request and waits for its answer.
     pub(crate) fn ask(&mut self, body: Body, deadline_ms: u32) -> Result<(Answer, Vec<u8>), Refusal> {
         self.ask_with(body, &[], deadline_ms)
     }

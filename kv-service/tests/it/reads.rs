@@ -1,4 +1,4 @@
-//! Reads on leaders and followers, with different kinds of consistency.
+//! Tests reads on leaders and followers, with different kinds of consistency.
 
 use kv_client::ReadOptions;
 use kv_client::command::Query;
@@ -67,7 +67,8 @@ async fn a_read_of_a_future_revision_fails_with_the_current_one() {
 #[tokio::test]
 async fn a_lease_read_needs_no_quorum_only_if_leases_are_enabled() {
     for (flags, allowed) in [(&["--lease-drift", "10"][..], true), (&[], false)] {
-        // With this timeout the leader stays for a while although no follower answers.
+        // With this election timeout, the leader does not step down during the test, although no
+        // follower answers.
         let flags = [&["--election-timeout", "2s"], flags].concat();
         let cluster = Cluster::start_with(3, &flags);
         let leader = cluster.leader().await;

@@ -1,6 +1,6 @@
-//! Stores the package list of a Debian machine and reads it back. Each key is the name of a package, and each
-//! value is its paragraph in dpkg's status file. The test uses `kvctl`, restarts all nodes, kills the leader, and
-//! compares the state of each node.
+//! Stores the package list of a Debian machine and reads it back. Each key is the name of a
+//! package, and each value is its paragraph in dpkg's status file. The test uses `kvctl`, restarts
+//! all nodes, kills the leader, and compares the state of each node.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -45,7 +45,8 @@ async fn a_package_list_is_read_back_unchanged() {
     cluster.settle().await;
 }
 
-/// The paragraphs by package name. Returns `None` and prints a message if this is no Debian machine.
+/// Returns the paragraphs by package name. On another system than Debian, prints a message and
+/// returns `None`.
 fn stanzas() -> Option<BTreeMap<String, String>> {
     let Ok(status) = fs::read_to_string(STATUS_FILE) else {
         eprintln!("SKIPPED: {STATUS_FILE} is not there; this test needs a Debian machine");
@@ -69,7 +70,7 @@ fn json_lines(stanzas: &BTreeMap<String, String>) -> String {
     stanzas.iter().map(line).collect()
 }
 
-/// The output of `kvctl export`. It must be sorted by key.
+/// Returns the output of `kvctl export`, which must be sorted by key.
 fn export(cluster: &Cluster, name: &str, arguments: &[&str]) -> BTreeMap<String, String> {
     let output = cluster.scratch().join(format!("{name}.jsonl"));
     let mut all = vec![OsStr::new("export"), output.as_os_str()];

@@ -1,4 +1,5 @@
-//! Restarts each node of a cluster, one after the other. Clients must not have to wait for an election timeout.
+//! Stops and restarts the current leader three times. Clients must never wait for an election
+//! timeout.
 
 use crate::cluster::{Cluster, eventually};
 use crate::load::Load;

@@ -1,4 +1,4 @@
-//! Connections that do not follow the protocol, whether by accident or on purpose.
+//! Tests connections whose client or peer violates the protocol.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,6 @@ use raft_net::preamble::Preamble;
 use crate::cluster::Cluster;
 use crate::raw::{Client, dial, frame};
 
-/// Pseudo-random bytes.
 fn noise(count: usize) -> Vec<u8> {
     let mut state = 0x9E37_79B9_7F4A_7C15_u64;
     let mut next = || {
@@ -26,7 +25,8 @@ fn noise(count: usize) -> Vec<u8> {
     (0..count).map(|_| next()).collect()
 }
 
-/// Sends all chunks, or stops when the node closes the connection. Then waits for the end of the connection.
+/// Sends all chunks, and waits until the node closes the connection. Stops early if the node closes
+/// the connection before the last chunk.
 fn pour(mut stream: TcpStream, chunks: impl Iterator<Item = Vec<u8>>) {
     for chunk in chunks {
         if stream.write_all(&chunk).is_err() {
@@ -44,7 +44,7 @@ fn pour(mut stream: TcpStream, chunks: impl Iterator<Item = Vec<u8>>) {
     }
 }
 
-/// A frame header with a length above the limit.
+/// Returns the header of a frame whose length exceeds the limit.
 fn endless_header() -> Vec<u8> {
     let mut header = frame(b"head", b"");
     header[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -58,7 +58,7 @@ async fn random_bytes_and_endless_frames_on_both_ports_do_not_disturb_the_cluste
     let client = cluster.client();
     for (port, preamble) in [(&leader.client, PREAMBLE), (&leader.peer, Preamble::Peer.bytes())] {
         pour(dial(port), [noise(100_000)].into_iter());
-        pour(dial(port), [b"GET / HTTP/1.1\r\nHost: kvd\r\n\r\n".to_vec()].into_iter());
+        pour(dial(port), [b"GET / HTTP/1.1\r\nHost: kvd\r\nConnection: close\r\n\r\n".to_vec()].into_iter());
         pour(dial(port), [preamble.to_vec(), noise(100_000)].into_iter());
         let endless = (0..1000).map(|_| vec![0; 64 << 10]);
         pour(dial(port), [preamble.to_vec(), endless_header()].into_iter().chain(endless));

@@ -1,4 +1,4 @@
-//! Sessions of clients that ended without closing them.
+//! Tests a cluster with many sessions that no client has closed.
 
 use kv_client::command::{Command, Outcome};
 use kv_client::protocol::{Answer, Body};
@@ -8,7 +8,7 @@ use kv_service::store::MAX_SESSIONS;
 use crate::cluster::Cluster;
 use crate::raw;
 
-/// Opens the maximum number of sessions and does not close them.
+/// Opens the maximum number of sessions, and leaves them open.
 fn leak_sessions(address: &str) {
     let mut client = raw::Client::connect(address);
     let mut command = Vec::new();
@@ -32,8 +32,8 @@ async fn abandoned_sessions_do_not_prevent_writes() {
     early.append(b"list", b"a").await.unwrap();
     leak_sessions(&leader.client);
     assert_eq!(leader.serves().await.store.sessions, MAX_SESSIONS);
-    // The session of this client was idle for the longest time, so the cluster has removed it. The client opens
-    // another one automatically.
+    // The session of this client was idle for the longest time, so the cluster has removed the
+    // session. The client opens another session automatically.
     early.append(b"list", b"b").await.unwrap();
     let late = cluster.client();
     late.append(b"list", b"c").await.unwrap();
@@ -41,6 +41,6 @@ async fn abandoned_sessions_do_not_prevent_writes() {
     let list = late.get(b"list").await.unwrap();
     assert_eq!(list.value.unwrap().bytes, "abcd");
     assert_eq!(leader.serves().await.store.sessions, MAX_SESSIONS);
-    // All nodes must have removed the same sessions.
+    // The states of all nodes are equal only if the nodes have removed the same sessions.
     cluster.settle().await;
 }

@@ -1,4 +1,4 @@
-//! Transactions, history and quotas on real clusters.
+//! Tests transactions, history and quotas on real clusters.
 
 use std::time::Duration;
 
@@ -88,7 +88,8 @@ async fn old_history_is_removed_without_a_command() {
     cluster.settle().await;
 }
 
-/// The store reaches its quota. Deletes make room again, although the history contains the deleted values.
+/// Fills the store up to its quota. After deletes, writes must succeed again, although the history
+/// first still contains the deleted values.
 #[tokio::test]
 async fn a_store_at_its_quota_accepts_deletes_and_recovers() {
     let cluster = Cluster::start_with(3, &["--quota", "8MiB"]);

@@ -1,4 +1,5 @@
-//! Nodes that have lost their data folder. Such a node has a new id, so the cluster does not know it.
+//! Tests nodes that have lost their data folder. Such a node has a new id, which is not the id of a
+//! member.
 
 use std::fs;
 use std::time::Duration;
@@ -105,7 +106,7 @@ async fn an_unknown_node_does_not_help_to_elect_a_leader() {
         left.status().await?.leader_id.is_none().then_some(())
     })
     .await;
-    // This is longer than several election timeouts.
+    // The time of 3 seconds is longer than several election timeouts.
     left.stays_leaderless(Duration::from_secs(3)).await;
     let impatient = cluster.client().with_deadline(Duration::from_secs(1));
     impatient.put(b"key", b"other").await.unwrap_err();

@@ -1,9 +1,9 @@
-//! Clusters whose nodes are killed and restarted.
+//! Tests clusters whose nodes are killed and restarted.
 
 use std::time::Duration;
 
 use kv_client::command::Query;
-use kv_client::protocol::{Body, Consistency, Reason, Refusal};
+use kv_client::protocol::{Body, Consistency, Refusal};
 use kv_client::{Cause, Error};
 use rustix::process::Signal;
 
@@ -46,7 +46,7 @@ async fn with_two_of_three_down_calls_fail_within_their_deadline_and_report_whet
     assert!(began.elapsed() < Duration::from_secs(6), "{:?}", began.elapsed());
     assert!(matches!(written, Err(Error::Unknown(_))), "{written:?}");
     assert!(matches!(read, Err(Error::NotApplied(Cause::DeadlinePassed { .. }))), "{read:?}");
-    // The leader has stepped down, so it refuses further proposals.
+    // Without a majority, the leader steps down. Then it refuses further proposals.
     let node = &cluster.nodes[leader];
     eventually("a leader that has stepped down", async || {
         node.status().await?.leader_id.is_none().then_some(())
@@ -76,7 +76,6 @@ async fn a_write_that_was_never_proposed_is_reported_as_not_applied() {
     let refused = raw.put(b"key", b"value", 500).unwrap_err();
     assert_eq!(refused, Refusal::NoLeader);
     assert!(!refused.may_be_applied());
-    assert_ne!(refused, Refusal::Unknown(Reason::DeadlinePassed));
 }
 
 #[tokio::test]
@@ -144,7 +143,8 @@ async fn a_second_signal_stops_a_node_at_once() {
     let mut cluster = Cluster::start(1);
     let written = cluster.client().put(b"key", b"value").await.unwrap();
     let node = &mut cluster.nodes[0];
-    // This read waits for a future revision. A node that stops normally would wait for it.
+    // The read waits for a future revision. After only one signal, the node would wait for the end
+    // of this read.
     let mut client = raw::Client::connect(&node.client);
     let query = Query::Get { key: b"key".to_vec(), revision: 0 };
     let min_revision = written.revision + 1000;

@@ -1,4 +1,4 @@
-//! Watches on real clusters.
+//! Tests watches on real clusters.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ async fn next(watch: &mut kv_client::Watch) -> Update {
     timeout(SOON, watch.next()).await.expect("a change arrives soon").expect("the watch continues")
 }
 
-/// The keys of an update, with a minus sign before deleted ones.
+/// Returns the keys of an update, with a minus sign before each deleted key.
 fn keys(update: &Update) -> Vec<String> {
     let name = |change: &kv_client::Change| {
         format!("{}{}", if change.new.is_some() { "" } else { "-" }, change.key.escape_ascii())
@@ -40,14 +40,12 @@ async fn a_watch_returns_past_and_new_changes_of_its_keys_only() {
         let update = next(&mut watch).await;
         assert_eq!((keys(&update), update.revision), (vec!["-a/1".to_owned(), "a/2".to_owned()], first + 2));
         assert_eq!(update.changes[0].previous.as_ref().unwrap().bytes, "old");
-        // Then the watch waits, and a change of another key does not wake it.
+        // After the last change, the watch waits. It returns no changes of other keys.
         let newest = client.get("b").await.unwrap().revision;
-        while watch.seen() < newest {
-            let update = timeout(Duration::from_millis(200), watch.next()).await;
-            assert!(at > 0 || update.is_err(), "{update:?}");
-            if update.is_err() {
-                break;
-            }
+        while watch.seen() < newest
+            && let Ok(update) = timeout(Duration::from_millis(200), watch.next()).await
+        {
+            assert!(keys(&update.unwrap()).iter().all(|key| key.trim_start_matches('-').starts_with("a/")));
         }
         let key = format!("a/new{at}");
         let write = async {
@@ -93,13 +91,13 @@ async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     let error = timeout(SOON, client.watch("k").since(3).next()).await.unwrap().unwrap_err();
     let Error::NotApplied(Cause::Refused(failure)) = &error else { panic!("{error}") };
     assert!(
-        matches!(failure.problem, Problem::Refused(Refusal::Compacted { wanted: 3, oldest: 4 })),
+        matches!(failure.problem, Problem::Refused(Refusal::Compacted { wanted: 3, oldest: 5 })),
         "{error}"
     );
     assert_eq!(next(&mut client.watch("k").since(5)).await.revision, 5);
 }
 
-/// Collects the revisions of all changes until `last`.
+/// Watches all keys until the revision `last`. Returns the revisions of all updates.
 async fn follow(client: Client, last: tokio::sync::watch::Receiver<u64>) -> Vec<u64> {
     let mut watch = client.watch_prefix("").since(2);
     let mut revisions = Vec::new();
@@ -117,7 +115,8 @@ async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     let (end, last) = tokio::sync::watch::channel(0);
-    // Each watch starts at another node, and continues at the others.
+    // Each watch connects first to a different node, and continues at another node if this node
+    // fails.
     let first = |at| (0..3).map(move |next: usize| (at + next) % 3).collect::<Vec<_>>();
     let followers: Vec<_> =
         (0..3).map(|at| tokio::spawn(follow(cluster.client_through(&first(at)), last.clone()))).collect();

@@ -1,9 +1,9 @@
-//! Measures how many commands three nodes commit and apply in one thread, with their logs in memory. Compares this
-//! crate with the crate `raft`, alternating between them.
+//! Measures how many commands three nodes commit and apply in one thread, with their logs in memory. Compares
+//! this crate with the crate `raft`, alternating between them.
 //!
 //! Usage: `cargo bench -p raft-core --bench rounds [-- SECONDS]`. Each round proposes a batch of new 256-byte
-//! commands to the leader. It delivers messages until the leader has applied the batch. At the end of a
-//! measurement all nodes have applied all commands and have them in their logs.
+//! commands to the leader. The round ends when the leader has applied the batch. At the end of a measurement
+//! all nodes have applied all commands and have them in their logs.
 
 mod ours;
 mod theirs;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// The size of one command.
 const COMMAND_BYTES: usize = 256;
 const BATCHES: [usize; 3] = [1, 16, 256];
-/// The number of measurements for each crate and batch size. The result is their median.
+/// The number of measurements for each crate and batch size. The result is the median of these measurements.
 const TURNS: usize = 7;
 /// The maximum number of entries in a log. After that, the benchmark creates a new cluster, which limits its
 /// memory.
@@ -26,12 +26,12 @@ trait Cluster {
     /// Proposes `batch` commands and delivers messages until the leader has applied them.
     fn round(&mut self, batch: usize);
 
-    /// Delivers messages until all nodes have applied all commands. Returns the number of applied commands for
-    /// each node.
+    /// Delivers messages until all nodes have applied all commands. Returns the number of applied commands
+    /// for each node.
     fn finish(&mut self) -> [usize; 3];
 }
 
-/// Creates a command with new bytes. This happens within the measured time, as in a server.
+/// Creates a command in newly allocated memory. The measured time includes the allocation, as in a server.
 fn command(number: usize) -> Vec<u8> {
     let mut bytes = vec![0x5A; COMMAND_BYTES];
     bytes[..8].copy_from_slice(&number.to_le_bytes());

@@ -1,4 +1,4 @@
-//! The cluster of this crate: three drivers with logs in memory.
+//! A cluster of three drivers of this crate, with logs in memory.
 
 use std::cell::{Cell, RefCell};
 use std::io::Read;
@@ -118,7 +118,7 @@ struct Node {
     inbox: Inbox,
     /// The messages that the current turn handles.
     arrived: Vec<(NodeId, Message)>,
-    /// Whether the driver got requests since its last turn.
+    /// Whether the driver has received requests since its last turn.
     has_news: bool,
 }
 

@@ -1,4 +1,5 @@
-//! The cluster of the crate `raft` 0.7: three `RawNode`s with `MemStorage`, used as in the examples of that crate.
+//! A cluster of three `RawNode`s of the crate `raft` 0.7, with `MemStorage`. The code uses them as the
+//! examples of that crate do.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,7 @@
-//! Runs one seed again: reports it, draws it, or shortens it.
+//! Repeats the run of one seed, and reports, draws or reduces it.
 //!
-//! Each run is recorded and replayed. The replay must be the same run step by step. If the trace hash of an earlier run is given, the
-//! run must end with it.
+//! Each run is recorded and replayed. The replay must equal the run after each step. With `--trace`, the run
+//! must end with the given trace hash.
 
 use std::time::Instant;
 
@@ -14,16 +14,16 @@ use raft_core::testing::world::{Plan, Recorded, Recording, record_seed};
 use crate::args::{Args, Trace};
 use crate::describe;
 
-/// Steps that the shrinker can replay, within about a minute.
+/// The maximum number of steps that the shrinker replays. These replays take about a minute.
 const SHRINK_BUDGET: u64 = 10_000_000;
 
 /// A run with at most this many steps is short.
 const SHORT: usize = 40;
 
-/// Short random runs to try.
+/// The number of short random runs to try.
 const SEARCH_ATTEMPTS: u64 = 100_000;
 
-/// A run could not be repeated.
+/// The error if a run could not be repeated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotRepeated {
     #[error(
@@ -36,7 +36,7 @@ pub(crate) enum NotRepeated {
     End { found: Option<Box<Violation>>, expected: Option<Box<Violation>> },
 }
 
-/// Runs a seed and reports the result. Returns whether it passed.
+/// Runs a seed and reports the result. Returns `false` if the run has violated a rule.
 pub(crate) fn look(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     let began = Instant::now();
     let (plan, Recorded { outcome, recording }) = record(args, seed)?;
@@ -58,7 +58,7 @@ pub(crate) fn look(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     Ok(violation.is_none())
 }
 
-/// Shortens the failing run of a seed. Returns whether the seed passed.
+/// Reduces the failing run of a seed to a few steps. Returns `true` if the run has not violated a rule.
 pub(crate) fn shorten(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     let began = Instant::now();
     let (plan, Recorded { outcome, recording }) = record(args, seed)?;
@@ -70,7 +70,8 @@ pub(crate) fn shorten(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     compare(&plan.setup, &recording, Some(&violation))?;
     let before = recording.steps.len();
     let mut shrunk = shrink(&plan.setup, recording, &violation, SHRINK_BUDGET)?;
-    // The short random runs use simulated stores.
+    // `search` uses only simulated stores, so it cannot reproduce a violation that only the real stores
+    // cause.
     if length(shrunk.as_ref()) > SHORT && !args.real_log {
         let other = search(seed, &violation, SHORT, SEARCH_ATTEMPTS)?;
         if length(other.as_ref()) < length(shrunk.as_ref()) {
@@ -92,7 +93,7 @@ pub(crate) fn shorten(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     Ok(false)
 }
 
-/// Runs a seed.
+/// Runs a seed, and records the run.
 fn record(args: &Args, seed: u64) -> Result<(Plan, Recorded), NotRepeated> {
     let plan = args.plan(seed);
     let recorded = record_seed(seed, &plan);
@@ -103,7 +104,7 @@ fn record(args: &Args, seed: u64) -> Result<(Plan, Recorded), NotRepeated> {
     }
 }
 
-/// Checks that the replay gives the same states and the same violation.
+/// Replays the run. Checks that the replay has the same states and the same violation.
 fn compare(setup: &Setup, recording: &Recording, end: Option<&Violation>) -> Result<(), NotRepeated> {
     let found = retrace(setup, recording)?;
     let expected = end.filter(|violation| !violation.rule.needs_world());
@@ -113,7 +114,7 @@ fn compare(setup: &Setup, recording: &Recording, end: Option<&Violation>) -> Res
     Err(NotRepeated::End { found: found.map(Box::new), expected: expected.cloned().map(Box::new) })
 }
 
-/// Draws the run if --chart is given.
+/// Draws the run as an HTML page, if `--chart` is given.
 fn chart(args: &Args, seed: u64, setup: &Setup, recording: &Recording, violation: Option<&Violation>) {
     let Some(path) = &args.chart else { return };
     let end = violation.map_or_else(|| "it passed".to_owned(), |violation| format!("{:?}", violation.rule));

@@ -1,4 +1,4 @@
-//! The command line.
+//! Defines the command line of the simulator.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -10,9 +10,10 @@ use raft_core::testing::world::Plan;
 
 use crate::stores;
 
-/// Runs simulated clusters under random faults, with every safety rule checked at every step.
+/// Runs simulated clusters with random faults, and checks all safety rules after every step.
 ///
-/// A seed is a run: it does the same in every process. Exit status: 0 passed, 1 failed, 2 wrong usage, 3 the run could not be repeated.
+/// A seed determines a run, so the same seed always gives the same run. Exit status: 0 passed, 1 failed, 2
+/// wrong usage, 3 the run could not be repeated.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "sim", bin_name = "cargo xtask sim")]
 pub(crate) struct Args {
@@ -24,11 +25,12 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "shrink"])]
     pub(crate) seed: Option<u64>,
 
-    /// Shorten the failing run of one seed
+    /// Reduce the failing run of one seed to a few steps
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds"])]
     pub(crate) shrink: Option<u64>,
 
-    /// With --seed or --shrink: the trace hash of an earlier run. It is an error if the hash is different now
+    /// With --seed or --shrink: the trace hash of an earlier run. If the new run has another hash, the
+    /// command fails
     #[arg(long, value_name = "HASH", conflicts_with_all = ["seeds"])]
     pub(crate) trace: Option<Trace>,
 
@@ -44,11 +46,11 @@ pub(crate) struct Args {
     #[arg(long)]
     pub(crate) small: bool,
 
-    /// Print distributions over all runs, and the marks
+    /// Print statistics over all runs, and how often each mark was reached
     #[arg(long, conflicts_with_all = ["seed", "shrink"])]
     pub(crate) report: bool,
 
-    /// Fail if a mark is not reached
+    /// Fail if any mark is not reached
     #[arg(long, conflicts_with_all = ["seed", "shrink"])]
     pub(crate) require_marks: bool,
 
@@ -56,12 +58,12 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with_all = ["seed", "shrink"])]
     pub(crate) first_failure: bool,
 
-    /// Threads [default: one for each core]
+    /// Number of threads [default: one for each core]
     #[arg(long, value_name = "N")]
     jobs: Option<NonZeroUsize>,
 }
 
-/// The seeds `first..end`, at least one.
+/// The seeds `first..end`. The range is not empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Seeds(pub(crate) Range<u64>);
 

@@ -1,4 +1,4 @@
-//! Runs the simulator. `cargo xtask sim` calls it.
+//! Runs the simulator for many seeds or for one seed. `cargo xtask sim` runs this program.
 
 mod again;
 mod args;
@@ -19,12 +19,13 @@ use raft_core::testing::world::{Report, record_seed, run_seed};
 
 use args::Args;
 
-/// Exit status if a run could not be repeated.
+/// The exit status if a run could not be repeated.
 const NOT_REPEATED: u8 = 3;
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    // A panic is a finding like any other; it is reported with its seed.
+    // The simulator reports a panic as a violation, with its seed. The default panic message would only
+    // interrupt the output.
     std::panic::set_hook(Box::new(|_| {}));
     let passed = match (args.seed, args.shrink) {
         (Some(seed), _) => again::look(&args, seed),
@@ -52,7 +53,7 @@ fn run_until_failure(args: &Args) -> bool {
     failure.is_none()
 }
 
-/// The state that all threads share.
+/// The data that all threads share.
 struct Batch {
     next: AtomicU64,
     results: Mutex<Results>,
@@ -61,7 +62,7 @@ struct Batch {
 #[derive(Default)]
 struct Results {
     reports: Vec<Report>,
-    /// Violation and trace hash, by seed.
+    /// The violation and the trace hash of each failed seed.
     failures: BTreeMap<u64, (Violation, u64)>,
     marks: BTreeMap<Mark, u64>,
 }
@@ -94,7 +95,7 @@ fn run_many(args: &Args, seeds: Range<u64>) -> bool {
     failures.is_empty() && had_enough && (missed.is_empty() || !args.require_marks)
 }
 
-/// Whether 99 of 100 runs had a quorum to heal. Prints the number of others.
+/// Whether at least 99 of 100 runs still had a quorum after the faults. Prints the number of the other runs.
 fn enough_had_quorum(reports: &[Report]) -> bool {
     let without_quorum = reports.iter().filter(|report| report.recovered_in.is_none()).count();
     let enough = without_quorum * 100 <= reports.len();
@@ -113,7 +114,7 @@ fn work(args: &Args, batch: &Batch, end: u64) {
         }
         let plan = args.plan(seed);
         let result = run_seed(seed, &plan).map_err(|violation| {
-            // The same run again, for its trace hash.
+            // Repeats the run to get its trace hash.
             (violation, record_seed(seed, &plan).recording.trace_hash())
         });
         let mut results = batch.results.lock().expect("no thread panics while it holds it");
@@ -153,7 +154,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The distribution of each figure over all seeds, and the speed.
+/// The distribution of each figure over all seeds, and the speed of the simulation.
 fn describe(reports: &[Report], elapsed: Duration, jobs: usize) -> String {
     let mut text = format!("{:<34}{:>10}{:>10}{:>10}{:>10}\n", "per seed", "least", "median", "p95", "most");
     for (name, figure) in FIGURES {

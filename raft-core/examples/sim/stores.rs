@@ -1,4 +1,5 @@
-//! With `--real-log`, the nodes run on raft-log and raft-snapshot, on simulated disks and without threads.
+//! Opens the real log and snapshot stores of a simulated node, for the option `--real-log`. The stores use
+//! simulated disks and no threads.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,11 +15,11 @@ use raft_snapshot::{Options, SnapshotFiles};
 const LOG: &str = "/log";
 const SNAPSHOTS: &str = "/snapshots";
 
-/// Small files, so that the log often starts a new segment and snapshots have several chunks.
+/// The files are small, so that the log often starts a new segment, and snapshots have several chunks.
 const SEGMENT_PAGES: u64 = 8;
 const SNAPSHOT_OPTIONS: Options = Options { page_bytes: 128, chunk_bytes: 256, state_version: 1 };
 
-/// Opens the stores of a simulated node, in the same order as a server does.
+/// Opens the stores of a simulated node, in the same order as a server opens them.
 pub(crate) fn open(
     id: NodeId,
     disks: &Disks,

@@ -1,4 +1,4 @@
-//! Building a block: one copy per command, one checksum per command.
+//! Builds blocks. The builder copies each command once, and calculates its checksum at the same time.
 
 use bytes::{BufMut, BytesMut};
 use smallvec::smallvec;
@@ -6,23 +6,23 @@ use smallvec::smallvec;
 use super::{Block, EntryKind, ROW_BYTES, TermRun};
 use crate::types::{LogIndex, Term};
 
-/// Collects entries until the leader gives them their first index and term.
+/// Collects the entries of a block. The leader assigns the first index and the term of the block at the end.
 #[derive(Clone, Debug, Default)]
 pub struct BlockBuilder {
     table: BytesMut,
     payload: BytesMut,
-    /// Whether an entry of another kind than [`EntryKind::Normal`] is among them.
+    /// Whether an entry has another kind than [`EntryKind::Normal`].
     holds_other_kinds: bool,
 }
 
 impl BlockBuilder {
-    /// An empty builder.
+    /// Creates an empty builder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A builder with room for `entries` entries of `payload_bytes` bytes together.
+    /// Creates a builder with memory for `entries` entries, which have `payload_bytes` bytes in total.
     #[must_use]
     pub fn with_capacity(entries: usize, payload_bytes: usize) -> Self {
         Self {
@@ -32,10 +32,10 @@ impl BlockBuilder {
         }
     }
 
-    /// Appends an entry whose payload is the concatenation of `parts`.
+    /// Appends an entry. Its payload is the concatenation of `parts`.
     ///
     /// # Panics
-    /// If the entry is 4 GiB or longer; callers bound commands far below.
+    /// Panics if the entry has 4 GiB or more. Callers permit only much shorter commands.
     pub fn push(&mut self, kind: EntryKind, parts: &[&[u8]]) {
         let mut crc = crc32fast::Hasher::new();
         let mut length = 0usize;
@@ -50,42 +50,44 @@ impl BlockBuilder {
         self.table.put_u32_le(u32::from(kind as u8));
     }
 
-    /// What was collected so far. Collecting goes on in the memory that is left, so that many small blocks share one
-    /// allocation; it is free again when the last of them is.
+    /// Removes the collected entries and returns them as a new builder. This builder continues in the same
+    /// memory allocation, so many small blocks share one allocation. The memory is freed with the last of
+    /// these blocks.
     #[must_use]
     pub fn split(&mut self) -> Self {
         let holds_other_kinds = std::mem::take(&mut self.holds_other_kinds);
         Self { table: self.table.split(), payload: self.payload.split(), holds_other_kinds }
     }
 
-    /// Number of entries so far.
+    /// The number of collected entries.
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.table.len() / ROW_BYTES
     }
 
-    /// Bytes of table and payload so far.
+    /// The size of table and payload in bytes.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         self.table.len() + self.payload.len()
     }
 
-    /// Whether every entry so far is a command of the application.
+    /// Whether all collected entries are commands of the application.
     #[must_use]
     pub const fn holds_only_commands(&self) -> bool {
         !self.holds_other_kinds
     }
 
-    /// Whether there is no entry yet.
+    /// Whether no entry has been collected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 
-    /// The block of these entries from index `first` on, all of `term`; `None` if there are none.
+    /// Creates a block. Its first entry gets the index `first`, and all entries get the term `term`. Returns
+    /// `None` if there are no entries.
     ///
     /// # Panics
-    /// If the payload is 4 GiB or longer.
+    /// Panics if the payload has 4 GiB or more.
     #[must_use]
     pub fn finish(self, first: LogIndex, term: Term) -> Option<Block> {
         if self.is_empty() {

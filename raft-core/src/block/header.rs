@@ -1,47 +1,48 @@
-//! The part of a block that is not table or payload: where it starts, how long it is, and the terms of its entries.
+//! Encodes and checks the header of a block, which contains the first index, the lengths, and the terms of
+//! the entries.
 
 use super::{BlockError, ROW_BYTES, TermRun, TermRuns};
 use crate::fs::{u32_at, u64_at};
 use crate::types::{LogIndex, Term};
 
-/// Bytes before the runs.
+/// The size of the fields before the term runs, in bytes.
 const FIXED_BYTES: usize = 20;
-/// Bytes of one run.
+/// The size of a term run in bytes.
 const RUN_BYTES: usize = 16;
 
-/// See the layout in [`crate::block`].
+/// The header of a block. [`crate::block`] describes its layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct BlockHeader {
-    /// Index of the first entry.
+    /// The index of the first entry.
     pub first: LogIndex,
-    /// Number of entries.
+    /// The number of entries.
     pub entries: u32,
-    /// Length of the payload in bytes.
+    /// The length of the payload in bytes.
     pub payload_bytes: u32,
-    /// Terms; the first run starts at `first`.
+    /// The terms of the entries. The first run starts at `first`.
     pub runs: TermRuns,
 }
 
 impl BlockHeader {
-    /// Bytes that [`encode`](Self::encode) appends.
+    /// The number of bytes that [`encode`](Self::encode) appends.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         Self::len_with(self.runs.len())
     }
 
-    /// The same, for a header with so many runs.
+    /// The encoded length of a header with `runs` term runs.
     pub(super) const fn len_with(runs: usize) -> usize {
         FIXED_BYTES + runs * RUN_BYTES
     }
 
-    /// Bytes of the table that belongs to this header.
+    /// The length of the block's table in bytes.
     #[must_use]
     pub const fn table_bytes(&self) -> usize {
         self.entries as usize * ROW_BYTES
     }
 
-    /// Appends the layout of the module to `out`.
+    /// Appends the encoded header to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.first.0.to_le_bytes());
         out.extend_from_slice(&self.entries.to_le_bytes());
@@ -54,10 +55,10 @@ impl BlockHeader {
         }
     }
 
-    /// Reads a header from the start of `bytes`; the answer's second part is how many bytes it took.
+    /// Decodes a header from the start of `bytes`. Returns the header and its length in bytes.
     ///
     /// # Errors
-    /// [`BlockError`] if the bytes end early or break the block invariant.
+    /// [`BlockError`]: the bytes end inside the header, or break the invariant of the block.
     pub fn decode(bytes: &[u8]) -> Result<(Self, usize), BlockError> {
         let short = |expected| BlockError::TruncatedHeader { found: bytes.len(), expected };
         let fixed: &[u8; FIXED_BYTES] = bytes.first_chunk().ok_or_else(|| short(FIXED_BYTES))?;
@@ -77,7 +78,7 @@ impl BlockHeader {
         Ok((header, len))
     }
 
-    /// The part of the block invariant that a header can break alone.
+    /// Checks the part of the block's invariant that concerns only the header.
     pub(super) fn check(&self) -> Result<(), BlockError> {
         let Self { first, entries, .. } = *self;
         let runs = u32::try_from(self.runs.len()).unwrap_or(u32::MAX);

@@ -1,5 +1,5 @@
-//! The queue of entries that wait to be applied. Batches go into the state machine in order. While a background thread loads a
-//! snapshot or applies an entry that takes long, the state machine is not available.
+//! Applies committed entries to the state machine, in order. While a background thread loads a snapshot, or
+//! applies an entry that takes long, the state machine is not available.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -13,28 +13,32 @@ use crate::snapshot::SnapshotView;
 use crate::state_machine::StateMachine;
 use crate::types::{EntryId, LogIndex};
 
-/// The maximum number of entries and bytes that one flush applies. Heartbeats wait until the flush ends, so it may
-/// take only a few milliseconds. Small entries cost time by their number, and large ones by their size.
+/// The maximum number of entries and bytes that one flush applies. Heartbeats wait until the flush ends, so a
+/// flush may take only a few milliseconds. The limit for entries is for many small entries, and the limit for
+/// bytes is for large ones.
 const ENTRIES_PER_FLUSH: u64 = 1024;
 const BYTES_PER_FLUSH: usize = 1 << 20;
 
-/// Applies committed entries and loads snapshots. See the module documentation.
+/// The state machine, and the entries and snapshots that wait for it.
 pub(super) struct Applier<M: StateMachine> {
-    /// `None` while a [`StateJob`] has it.
+    /// The state machine. `None` while a [`StateJob`] has it.
     state: Option<M>,
     queue: VecDeque<Job>,
     applied: EntryId,
     replies: Vec<M::Reply>,
-    /// The last entry of the newest stored snapshot. No other snapshot is needed until later entries are applied.
+    /// The last entry of the newest stored snapshot. The node takes another snapshot only after it has
+    /// applied later entries.
     covered: LogIndex,
     policy: SnapshotPolicy,
-    /// Bytes of the newest snapshot.
+    /// The size of the newest snapshot in bytes.
     snapshot_bytes: u64,
-    /// Bytes of the entries applied since the last snapshot was taken. All nodes count the same.
+    /// The bytes of the entries applied since the last snapshot was taken. The count is the same on all
+    /// nodes.
     applied_bytes: u64,
-    /// Bytes of the entries applied before that, which no stored snapshot contains. The store may have failed to write it.
+    /// The bytes of the entries that were applied before the last snapshot was taken, and that no stored
+    /// snapshot contains. The store may have failed to write the snapshot.
     unsaved_bytes: u64,
-    /// What the log store has written, now and when the last snapshot was taken.
+    /// The number of bytes that the log store has written, now and when the last snapshot was taken.
     written_bytes: u64,
     written_before: u64,
     /// The number of bytes that this flush may still apply.
@@ -52,7 +56,8 @@ enum Job {
     Restore(EntryId, Option<Box<dyn io::Read + Send>>),
 }
 
-/// Changes the state machine on a background thread, because that takes long: loads a snapshot, or applies one entry.
+/// Work that changes the state machine and takes long: it loads a snapshot, or applies one entry. The job
+/// runs on a background thread.
 pub struct StateJob<M> {
     state: M,
     /// The last applied entry after the job.
@@ -77,7 +82,7 @@ pub struct StateJobDone<M: StateMachine> {
 }
 
 impl<M: StateMachine> StateJob<M> {
-    /// Does the work. This may take long.
+    /// Does the work, which may take long.
     #[must_use]
     pub fn run(self) -> StateJobDone<M> {
         let Self { mut state, at, work } = self;
@@ -143,8 +148,8 @@ impl<M: StateMachine> Applier<M> {
         self.queue.push_back(Job::Apply(blocks));
     }
 
-    /// Queues the replacement of the state by a snapshot. The snapshot covers all entries that are still in the
-    /// queue, so they are removed.
+    /// Queues a snapshot that replaces the state. The snapshot includes all entries in the queue, so the
+    /// queue is emptied first.
     pub(super) fn push_restore(&mut self, at: EntryId, reader: Option<Box<dyn io::Read + Send>>) {
         self.queue.clear();
         self.queue.push_back(Job::Restore(at, reader));
@@ -159,7 +164,8 @@ impl<M: StateMachine> Applier<M> {
         (self.snapshot_bytes, self.unsaved_bytes) = (bytes, 0);
     }
 
-    /// The next snapshot holds at most the newest one and everything that was applied since.
+    /// The expected size of the next snapshot: the size of the newest one, and of everything that was applied
+    /// since.
     pub(super) const fn next_snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes + self.unsaved_bytes + self.applied_bytes
     }
@@ -174,8 +180,8 @@ impl<M: StateMachine> Applier<M> {
         self.flush_through = LogIndex(self.applied.index.0 + ENTRIES_PER_FLUSH);
     }
 
-    /// Applies entries until the budget is used up. Passes each batch and its replies to `on_replies`. Returns the
-    /// last applied index if it has changed.
+    /// Applies entries until the budget of this flush is exhausted. Passes each batch and its replies to
+    /// `on_replies`. Returns the last applied index if it has changed.
     pub(super) fn run(
         &mut self,
         mut on_replies: impl FnMut(&[Block], &mut Vec<M::Reply>),
@@ -218,7 +224,8 @@ impl<M: StateMachine> Applier<M> {
         self.budget > 0 && self.applied.index < self.flush_through
     }
 
-    /// Last index that may be applied in this flush, and before a snapshot could be due.
+    /// The last entry that the next batch may contain. A batch must fit in the budget of this flush. A batch
+    /// must also end at the next entry where a snapshot could be due.
     fn boundary(&self) -> LogIndex {
         if self.creating.is_some() {
             return self.flush_through;
@@ -239,21 +246,21 @@ impl<M: StateMachine> Applier<M> {
         self.could_snapshot() && (self.wanted || (is_aligned && self.has_grown_by(0)))
     }
 
-    /// Whether a snapshot is due after so many more bytes; see [`SnapshotPolicy`].
+    /// Whether a snapshot is due after `bytes` more bytes are applied. See [`SnapshotPolicy`].
     fn has_grown_by(&self, bytes: u64) -> bool {
         let enough = (self.policy.every_bytes as u64).max(self.snapshot_bytes / 2);
         let written = self.written_bytes - self.written_before;
         self.applied_bytes + bytes >= enough || written / 2 >= enough
     }
 
-    /// Whether a snapshot is possible and useful now. The newest stored snapshot may be newer than the applied
-    /// state, if it was received from a leader.
+    /// Whether a snapshot is possible and useful now. A new snapshot is not useful if a snapshot from a
+    /// leader already covers the applied state.
     const fn could_snapshot(&self) -> bool {
         self.creating.is_none() && self.state.is_some() && self.applied.index.0 > self.covered.0
     }
 
-    /// Requests a snapshot at the next opportunity. Does nothing if the newest snapshot already covers the applied
-    /// state.
+    /// Requests a snapshot at the next opportunity. Does nothing if the newest snapshot already covers the
+    /// applied state.
     pub(super) const fn want_snapshot(&mut self) {
         let taken = match self.creating {
             Some(last) => last,
@@ -275,12 +282,12 @@ impl<M: StateMachine> Applier<M> {
         Some((self.applied, view))
     }
 
-    /// Notes that the store has finished the last snapshot, with or without success.
+    /// Records that the store has finished the last snapshot, with or without success.
     pub(super) const fn snapshot_done(&mut self) {
         self.creating = None;
     }
 
-    /// Returns the next job if it takes long.
+    /// Returns the next item of the queue as a job for a background thread, if it takes long.
     pub(super) fn take_job(&mut self) -> Option<StateJob<M>> {
         let state = self.state.as_ref()?;
         let takes_long = |job: &mut Job| match job {
@@ -303,7 +310,8 @@ impl<M: StateMachine> Applier<M> {
         Some(StateJob { state: self.state.take()?, at, work })
     }
 
-    /// Takes the state machine back. Returns the entry that the job has applied, with its reply.
+    /// Takes the state machine back after a job. If the job has applied an entry, returns that entry and its
+    /// reply.
     pub(super) fn finished(&mut self, done: StateJobDone<M>) -> Result<Option<Replied<M>>, Halt> {
         let StateJobDone { state, at, applied, result } = done;
         result.map_err(|reason| Halt::StateMachineFailed { id: at, reason })?;
@@ -319,7 +327,7 @@ impl<M: StateMachine> Applier<M> {
         Ok(applied)
     }
 
-    /// Whether another flush could apply more entries now.
+    /// Whether entries can be applied now.
     pub(super) fn has_work(&self) -> bool {
         self.state.is_some() && matches!(self.queue.front(), Some(Job::Apply(_)))
     }
@@ -333,7 +341,7 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// The first entry through `boundary` that takes long to apply.
+/// Returns the first entry that takes long to apply. Examines only the entries through `boundary`.
 fn first_long(state: &impl StateMachine, blocks: &[Block], boundary: LogIndex) -> Option<LogIndex> {
     let entries = blocks.iter().flat_map(Block::entries).take_while(|entry| entry.id.index <= boundary);
     let mut long = entries.filter(|entry| state.takes_long(entry));
@@ -344,7 +352,8 @@ const fn check_count(id: EntryId, expected: usize, found: usize) -> Result<(), H
     if found == expected { Ok(()) } else { Err(Halt::RepliesMiscounted { id, found, expected }) }
 }
 
-/// Bytes of the entries, without the headers of blocks, which differ from node to node.
+/// The size of the entries in bytes. This size excludes the headers of blocks, because blocks can be divided
+/// differently on each node.
 fn payload_bytes(blocks: &[Block]) -> u64 {
     blocks.iter().map(|block| (block.table().len() + block.payload().len()) as u64).sum()
 }

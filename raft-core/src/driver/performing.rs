@@ -1,4 +1,4 @@
-//! Carries out each effect with one call, and turns each event into one input of `Raft`.
+//! Carries out the effects of `Raft`, and converts each event to an input of `Raft`.
 
 use std::sync::Arc;
 
@@ -30,9 +30,10 @@ where
         }
     }
 
-    /// Ends all proposals through `index` with an unknown outcome, because this node will not learn it.
+    /// Ends all proposals through `index` with [`ProposeError::Unknown`], because this node cannot determine
+    /// their outcomes any more.
     fn lose_track_through(&mut self, index: LogIndex) {
-        let lost = self.proposals.hidden_by(index);
+        let lost = self.proposals.take_through(index);
         self.outcomes.extend(lost.map(|ticket| refused(ticket, ProposeError::Unknown)));
     }
 
@@ -62,8 +63,9 @@ where
         }
     }
 
-    /// The log keeps what the older of the two newest snapshots does not cover. If the newest one rots, the older one and the log
-    /// still make a whole node. On a full disk, room is more important.
+    /// Allows the log to remove entries that the older of the two newest snapshots contains. If the newest
+    /// snapshot is damaged, the older one and the log still contain the whole state. On a full disk, the log
+    /// also removes the entries that only the newest snapshot contains.
     fn compact_log(&mut self) {
         let [newest, older] = self.newest_snapshots;
         let has_room = !self.log_is_full && !self.is_low_on_room;
@@ -82,19 +84,20 @@ where
     }
 
     fn restore(&mut self, at: EntryId) {
-        // The newest snapshot cannot change before this point, because the next one has to be offered first.
+        // `at` is the last entry of the newest snapshot that `Raft` knows. If the store has already published
+        // a newer one, there is no reader, and the job fails.
         let reader = self.snapshots.reader().filter(|(meta, _)| meta.last == at);
         self.applier.push_restore(at, reader.map(|(_, reader)| reader));
         self.lose_track_through(at.index);
-        // No entry of an earlier term can follow the snapshot, so these proposals were not applied. The next entry
-        // might arrive much later, so they end now.
+        // The log continues after the snapshot with entries of the same or a later term. So proposals of
+        // earlier terms were not applied. The next entry may arrive much later, so these proposals end now.
         while let Some(Fate::Displaced(id, ticket)) = self.proposals.decided_by(at) {
             self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
         }
     }
 
     fn send(&mut self, now: Time, to: NodeId, message: Message) {
-        // Only lost entries must be reported. All other messages are repeated anyway.
+        // Only the loss of entries is an input for `Raft`, because `Raft` repeats all other messages anyway.
         let entries = matches!(message, Message::AppendEntries(_));
         if self.transport.send(to, message).is_err() && entries {
             self.raft.step(now, Input::Unreachable(to));
@@ -106,8 +109,8 @@ where
         let waiting = self.reads.len();
         match outcome {
             Ok(index) if waiting < MAX_WAITING_READS => {
-                // The new read usually has the highest index. The answers to a follower's requests may arrive in
-                // another order.
+                // The reads stay in the order of their indexes. A new read usually has the highest index, but
+                // the leader's answers to a follower can arrive in another order.
                 let at = self.reads.partition_point(|(earlier, _)| *earlier <= index);
                 self.reads.insert(at, (index, ticket));
             }
@@ -182,7 +185,7 @@ where
         self.raft.step(now, input);
     }
 
-    /// Applies as many entries as the budget allows. Returns whether it has applied any.
+    /// Applies as many entries as the budget of this flush allows. Returns whether it has applied any entry.
     pub(super) fn apply(&mut self, now: Time) -> bool {
         if self.halt.is_some() {
             return false;
@@ -217,12 +220,14 @@ where
         }
     }
 
-    /// Tells the transport about the cluster, new members and new addresses. If a member is removed, the transport
-    /// must still deliver the last messages to it. The function then changes nothing and returns true, and the
-    /// caller calls [`tell_members`](Self::tell_members) later.
+    /// Reports the cluster id, new members and new addresses to the transport.
+    ///
+    /// If a member is removed, the transport must still deliver the last messages to this member. This method
+    /// then returns true and does not report the members. The caller calls
+    /// [`tell_members`](Self::tell_members) after it has sent the last messages.
     pub(super) fn introduce_members(&mut self) -> bool {
-        // The id must be durable on this node first. Otherwise a crash could make the node forget a cluster that
-        // other nodes have already joined.
+        // The cluster id must be durable on this node first. Otherwise, after a crash, this node could have
+        // forgotten a cluster that other nodes have already joined.
         let cluster = self.raft.durable().0.cluster_id;
         if let Some(cluster_id) = cluster.filter(|_| cluster != self.told_cluster) {
             self.transport.set_cluster(cluster_id);
@@ -242,7 +247,7 @@ where
         }
     }
 
-    /// Tells the transport which members it must connect to.
+    /// Sets the members to which the transport must connect.
     pub(super) fn tell_members(&mut self) {
         self.told_configuration = self.raft.configuration_to_reach().cloned();
         if let Some(configuration) = &self.told_configuration {
@@ -255,7 +260,7 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
     Outcome::Proposal { ticket, result: Err(error) }
 }
 
-/// Ends the proposals that the entries of `blocks` decide.
+/// Ends the proposals whose outcomes follow from the applied entries in `blocks`.
 pub(super) fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
@@ -270,7 +275,7 @@ pub(super) fn answer<R>(
     }
 }
 
-/// Ends the proposals that are decided by `id`, an entry that is committed and applied.
+/// Ends the proposals whose outcomes follow from the applied entry `id`.
 fn decide<R>(proposals: &mut super::Proposals, outcomes: &mut Vec<Outcome<R>>, id: EntryId, reply: R) {
     let mut reply = Some(reply);
     while let Some(fate) = proposals.decided_by(id) {

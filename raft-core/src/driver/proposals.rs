@@ -1,15 +1,16 @@
-//! Proposals whose outcome is not known yet. Each of them waits until an entry is committed at its index.
+//! Stores the proposals whose outcomes are not known yet, and finds the outcomes.
 //!
-//! If that entry is the proposal's own, the command was applied. If it is another one, the command will never be
-//! applied. The same follows from an entry of a later term at an earlier index, because terms never decrease along
-//! a log.
+//! A proposal waits until an entry is committed at its index. If the committed entry is the proposal's own,
+//! the command was applied. If another entry is committed at this index, the command will never be applied.
+//! The command will also never be applied if an entry of a later term is committed before the index of the
+//! proposal, because terms never decrease along a log.
 //!
-//! The next leader may commit the proposals of a former leader, so a node that no longer leads still waits for the
-//! outcome. It does not wait forever, because it may be partitioned, or its disk may hang. See
+//! The next leader may commit the proposals of a former leader. So a node that no longer leads still waits
+//! for the outcomes, but not forever: it may be partitioned, or its disk may hang. See
 //! [`Raft::outcomes_lapse_at`](crate::Raft::outcomes_lapse_at).
 //!
-//! The number of waiting proposals is limited, because `Raft` limits the uncommitted entries of each term. The
-//! first commit of a later term decides the remaining proposals of earlier terms.
+//! The number of waiting proposals is limited, because `Raft` limits the uncommitted entries of each term.
+//! The first commit of a later term decides the remaining proposals of earlier terms.
 
 use std::collections::VecDeque;
 
@@ -25,7 +26,7 @@ pub(super) struct Proposals(VecDeque<(EntryId, Ticket)>);
 pub(super) enum Fate {
     /// The entry of the proposal was committed.
     Committed(Ticket),
-    /// Another entry was committed at the index of the proposal.
+    /// Another entry has replaced the entry of the proposal, which will never be applied.
     Displaced(EntryId, Ticket),
 }
 
@@ -36,7 +37,8 @@ impl Proposals {
 
     /// Adds the proposals of a batch, whose first entry is `first`.
     pub(super) fn appended(&mut self, first: EntryId, tickets: impl Iterator<Item = Ticket>) {
-        // A leader that was replaced and elected again may use indexes that its earlier proposals had.
+        // If a leader was replaced and then elected again, it may assign indexes that proposals of its
+        // earlier term also have.
         let at = self.0.partition_point(|(id, _)| id.index < first.index);
         let ids = (first.index.0..).map(|index| EntryId::new(first.term, LogIndex(index)));
         let new = ids.zip(tickets);
@@ -55,8 +57,8 @@ impl Proposals {
         Some(if proposed == id { Fate::Committed(ticket) } else { Fate::Displaced(proposed, ticket) })
     }
 
-    /// Removes the proposals through `index`, whose outcome this node will not learn.
-    pub(super) fn hidden_by(&mut self, index: LogIndex) -> impl Iterator<Item = Ticket> {
+    /// Removes the proposals through `index`, and returns their tickets.
+    pub(super) fn take_through(&mut self, index: LogIndex) -> impl Iterator<Item = Ticket> {
         let hidden = self.0.partition_point(|(id, _)| id.index <= index);
         self.0.drain(..hidden).map(|(_, ticket)| ticket)
     }
@@ -82,7 +84,7 @@ mod tests {
         proposals.appended(id(5, 9), [Ticket(4), Ticket(5)].into_iter());
         let at_nine = [Fate::Committed(Ticket(4)), Fate::Displaced(id(3, 10), Ticket(1))];
         assert_eq!(fates(&mut proposals, id(5, 9)), at_nine);
-        assert_eq!(proposals.hidden_by(LogIndex(10)).collect::<Vec<_>>(), [Ticket(5)]);
+        assert_eq!(proposals.take_through(LogIndex(10)).collect::<Vec<_>>(), [Ticket(5)]);
         assert_eq!(fates(&mut proposals, id(3, 11)), [Fate::Committed(Ticket(2))]);
         assert_eq!(fates(&mut proposals, id(4, 11)), [Fate::Displaced(id(3, 12), Ticket(3))]);
         assert!(proposals.is_empty());

@@ -1,4 +1,4 @@
-//! The real file system.
+//! Implements the file system interface with the file system of the operating system.
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io;
@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::{File, Fs};
 
-/// [`Fs`] over `std::fs`.
+/// The file system of the operating system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StdFs;
 
@@ -23,7 +23,7 @@ impl Fs for StdFs {
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
-            // What is not UTF-8 is none of ours, and must not keep us from our own.
+            // Other programs may have created names that are not UTF-8. Such names are not an error.
             names.extend(entry?.file_name().into_string().ok());
         }
         Ok(names)

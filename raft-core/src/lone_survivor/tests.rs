@@ -28,7 +28,7 @@ fn of_three(role_of_1: MemberRole) -> Configuration {
     Configuration::new(1, members).unwrap()
 }
 
-/// The state of a member of three nodes. Its log ends with entry 7 of term 3, and its current term is 5.
+/// The state of a node in a cluster of three. Its log ends with entry 7 of term 3, and its current term is 5.
 fn recovered() -> Recovered {
     Recovered {
         hard_state: HardState {
@@ -52,7 +52,7 @@ fn snapshot(last: EntryId) -> SnapshotMeta {
 }
 
 fn alone(recovered: &Recovered) -> Result<Recovery, RecoveryError> {
-    go_on_alone(id(1), recovered, &SnapshotMeta::NONE, NEW)
+    recover_alone(id(1), recovered, &SnapshotMeta::NONE, NEW)
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn only_entries_in_a_snapshot_are_known_to_be_committed() {
     assert_eq!((report.known_committed, report.undecided()), (EntryId::ZERO, 7));
     let mut recovered = recovered();
     recovered.configurations.clear();
-    let report = go_on_alone(id(1), &recovered, &snapshot(entry(1, 5)), NEW).unwrap().report;
+    let report = recover_alone(id(1), &recovered, &snapshot(entry(1, 5)), NEW).unwrap().report;
     assert_eq!((report.known_committed, report.last, report.undecided()), (entry(1, 5), entry(3, 7), 2));
 }
 
@@ -118,7 +118,7 @@ fn a_survivor_that_an_uncommitted_change_removes_can_continue() {
     let configuration_index = LogIndex(6);
     let configuration = Some(without(&[2, 3]).into());
     let committed = SnapshotMeta { last: entry(3, 6), configuration_index, configuration };
-    let refused = go_on_alone(id(1), &removed, &committed, NEW);
+    let refused = recover_alone(id(1), &removed, &committed, NEW);
     assert_eq!(refused, Err(RecoveryError::NoMember { id: id(1), index: LogIndex(6) }));
 }
 
@@ -127,7 +127,7 @@ fn a_recovery_that_a_crash_interrupted_can_be_repeated() {
     let hard_state = alone(&recovered()).unwrap().write.hard_state.unwrap();
     let newer = ClusterId(100);
     let half_done = Recovered { hard_state, ..recovered() };
-    let again = go_on_alone(id(1), &half_done, &SnapshotMeta::NONE, newer).unwrap();
+    let again = recover_alone(id(1), &half_done, &SnapshotMeta::NONE, newer).unwrap();
     assert_eq!(again.report.configuration, entry(7, 8));
     assert_eq!(again.write.hard_state.unwrap().cluster_id, Some(newer));
 }
@@ -135,7 +135,7 @@ fn a_recovery_that_a_crash_interrupted_can_be_repeated() {
 #[test]
 fn nodes_that_cannot_continue_alone_are_refused() {
     assert_eq!(alone(&Recovered::default()), Err(RecoveryError::NoCluster { id: id(1) }));
-    let not_member = go_on_alone(id(4), &recovered(), &SnapshotMeta::NONE, NEW);
+    let not_member = recover_alone(id(4), &recovered(), &SnapshotMeta::NONE, NEW);
     assert_eq!(not_member, Err(RecoveryError::NoMember { id: id(4), index: LogIndex(1) }));
     let single = Configuration::new(1, vec![member(1, MemberRole::Voter), member(2, MemberRole::Learner)]);
     let configurations = vec![(LogIndex(1), single.unwrap())];

@@ -1,18 +1,20 @@
-//! Who the members are and what each of them counts for.
+//! Defines the configuration of a cluster: its members and their roles.
 //!
-//! A configuration is an entry of the log, in force from the moment it is appended. `[Raft §6]` Its layout is part of
-//! the log and snapshot formats:
+//! A configuration is an entry of the log, and is in force as soon as it is appended. `[Raft §6]` The layout
+//! of a configuration is part of the formats of logs and snapshots:
 //!
 //! ```text
 //! version u8 = 1 | cluster version u32 | members u16 | members × (
-//!     id u64 | role u8 | newest cluster version it speaks u32 |
-//!     name length u16, name | peer address length u16, peer address | client address length u16, client address)
+//!     id u64 | role u8 | newest cluster version u32 |
+//!     name length u16, name | peer address length u16, peer address |
+//!     client address length u16, client address)
 //! ```
-//! All numbers little-endian, texts UTF-8, members ascending by id.
+//! All numbers are little-endian. Texts are UTF-8. The members are in ascending order of their ids.
 //!
-//! Invariant (configuration): ids strictly ascend, names are not empty and unique among those who stay (a replacement may
-//! have the name of the one it replaces), there is at least one voter of the new configuration and, while joint, of the old
-//! one, and there are at most [`Configuration::MAX_MEMBERS`] members. [`Configuration::new`] is the one gateway.
+//! Invariant (configuration): each id occurs once. Names are not empty, and unique among the members that
+//! stay. A member that replaces a leaving member may have the same name. There is at least one voter. A joint
+//! configuration has at least one voter of the old configuration and one of the new configuration. There are
+//! at most [`Configuration::MAX_MEMBERS`] members. [`Configuration::new`] checks all of this.
 
 mod change;
 mod codec;
@@ -24,66 +26,70 @@ pub use change::{ChangeError, MemberChange};
 use crate::membership::quorum::Quorum;
 use crate::types::{ClusterId, NodeId};
 
-/// What a member counts for.
+/// The role of a member in elections and commits.
 ///
-/// Outside a joint configuration every member is `Voter`, `Learner` or `Promotable`.
+/// Outside a joint configuration, every member is a `Voter`, `Learner` or `Promotable`. The other roles exist
+/// only while a change of the members is in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum MemberRole {
-    /// Votes (in both configurations, while joint).
+    /// A voter. During a joint configuration, it votes in both the old and the new configuration.
     Voter = 0,
-    /// Receives the log, does not vote.
+    /// Receives the log, but does not vote.
     Learner = 1,
-    /// A learner that the leader makes a voter once it has caught up.
+    /// A learner that becomes a voter once it has caught up with the leader's log.
     Promotable = 2,
-    /// While joint: votes in the new configuration only.
+    /// A member that becomes a voter: votes only in the new configuration.
     Incoming = 3,
-    /// While joint: votes in the old configuration only, then is no member.
+    /// A voter that is being removed: votes only in the old configuration.
     Outgoing = 4,
-    /// While joint: votes in the old configuration only, then is a learner.
+    /// A voter that becomes a learner: votes only in the old configuration.
     Demoting = 5,
-    /// While joint: a learner that then is no member.
+    /// A learner that is being removed.
     Leaving = 6,
 }
 
 impl MemberRole {
-    /// Whether the role votes in the new configuration (or the only one).
+    /// Whether a member with this role votes in the new configuration, or in a configuration that is not
+    /// joint.
     #[must_use]
     pub const fn is_incoming_voter(self) -> bool {
         matches!(self, Self::Voter | Self::Incoming)
     }
 
-    /// Whether the member will still be there when a joint configuration has been left.
+    /// Whether a member with this role is still a member after the joint configuration.
     #[must_use]
     pub const fn stays(self) -> bool {
         !matches!(self, Self::Outgoing | Self::Leaving)
     }
 
-    /// Whether the role only exists inside a joint configuration.
+    /// Whether the role exists only in a joint configuration.
     #[must_use]
     pub const fn is_joint(self) -> bool {
         matches!(self, Self::Incoming | Self::Outgoing | Self::Demoting | Self::Leaving)
     }
 }
 
-/// One member.
+/// A member of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// Its id, minted with its data folder.
+    /// The id of the node, which was created together with its data folder.
     pub id: NodeId,
-    /// What it counts for.
+    /// The role of the member.
     pub role: MemberRole,
-    /// Newest cluster version that its program speaks.
+    /// The newest [cluster version](Configuration::cluster_version) that the member's program supports.
     pub newest_version: u32,
-    /// Label chosen by the operator; unique, not an identity.
+    /// The name that the operator has chosen. The name is unique, but not permanent: after the member has
+    /// left, another member can use the name.
     pub name: String,
-    /// `host:port` where other members reach it; names are looked up at each dial.
+    /// The address (`host:port`) for other members. The transport resolves the host name again for each new
+    /// connection.
     pub peer_address: String,
-    /// `host:port` where clients reach it.
+    /// The address (`host:port`) for clients.
     pub client_address: String,
 }
 
-/// A checked list of members. Shared by `Arc` where it is kept.
+/// A valid list of members. [`Configuration::new`] checks the list.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Configuration {
     cluster_version: u32,
@@ -91,72 +97,73 @@ pub struct Configuration {
     quorum: Quorum,
 }
 
-/// A list of members that breaks the configuration invariant, or bytes that are no configuration.
+/// The list of members is not valid, or the bytes do not contain a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigurationError {
-    /// No node could be elected.
+    /// No member is a voter, so no node could be elected.
     #[error("configuration of {members} members has no voter (expected at least one)")]
     NoVoter {
-        /// Members listed.
+        /// The number of members.
         members: usize,
     },
-    /// A joint configuration without an old voter, which could never commit.
+    /// A joint configuration has no voter of the old configuration, so its entry could never be committed.
     #[error("joint configuration of {members} members has no old voter (expected at least one)")]
     NoOldVoter {
-        /// Members listed.
+        /// The number of members.
         members: usize,
     },
-    /// More members than a cluster can be led with.
+    /// There are too many members.
     #[error("configuration of {found} members (expected at most {limit})")]
     TooMany {
-        /// Members listed.
+        /// The number of members.
         found: usize,
         /// [`Configuration::MAX_MEMBERS`].
         limit: usize,
     },
-    /// One id twice.
+    /// Two members have the same id.
     #[error("configuration lists node {id} twice (expected each id once)")]
     DuplicateId {
-        /// The id.
+        /// The id that occurs twice.
         id: NodeId,
     },
-    /// One name twice, or an empty one, or a text too long to store.
+    /// Two members have the same name, a name is empty, or a text is too long.
     #[error(
-        "configuration: member {id} has name {name:?} (expected a unique name and addresses of 1 to 65535 bytes)"
+        "configuration: member {id} has name {name:?} (expected a unique name of 1 to 65535 bytes, and addresses of at most 65535 bytes)"
     )]
     Name {
         /// The member.
         id: NodeId,
-        /// Its name.
+        /// The name of the member.
         name: String,
     },
     /// The bytes end inside a field.
     #[error("configuration: {found} bytes end inside {field} (the entry or snapshot is damaged)")]
     Truncated {
-        /// The field.
+        /// The incomplete field.
         field: &'static str,
-        /// Bytes there in all.
+        /// The total number of bytes.
         found: usize,
     },
-    /// A field with a value it cannot have.
+    /// A field has an invalid value.
     #[error("configuration: {field} is {found} (written by a newer program, or damaged)")]
     Field {
-        /// The field.
+        /// The field with the invalid value.
         field: &'static str,
-        /// Its value.
+        /// The value of the field.
         found: u64,
     },
 }
 
 impl Configuration {
-    /// Members that a configuration lists at most; a joint one lists those that leave and those that join.
+    /// The maximum number of members. A joint configuration contains both the members that leave and those
+    /// that join.
     pub const MAX_MEMBERS: usize = 256;
 
-    /// A configuration of `members` in any order.
+    /// Creates a configuration. The members can be in any order.
     ///
     /// # Errors
-    /// [`ConfigurationError`] names what breaks the invariant; mend the list.
+    /// [`ConfigurationError`] names the violation. Correct the list.
     pub fn new(cluster_version: u32, mut members: Vec<Member>) -> Result<Self, ConfigurationError> {
         Self::check_count(members.len())?;
         members.sort_by_key(|member| member.id);
@@ -198,37 +205,40 @@ impl Configuration {
         if found > limit { Err(ConfigurationError::TooMany { found, limit }) } else { Ok(()) }
     }
 
-    /// The lowest of the members' newest versions when this configuration was made: gates new encodings.
+    /// The cluster version: the version of the formats that the members use. It is the newest version that
+    /// all members supported when this configuration was created.
     #[must_use]
     pub const fn cluster_version(&self) -> u32 {
         self.cluster_version
     }
 
-    /// The members, ascending by id.
+    /// The members, in ascending order of their ids.
     #[must_use]
     pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    /// The voters that make elections and commits.
+    /// The voters, whose majority decides elections and commits.
     #[must_use]
     pub const fn quorum(&self) -> &Quorum {
         &self.quorum
     }
 
-    /// Whether two majorities are needed.
+    /// Whether this is a joint configuration, which needs a majority of the old voters and one of the new
+    /// voters.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.quorum.outgoing.is_empty()
     }
 
-    /// The member with this id.
+    /// Returns the member with this id.
     #[must_use]
     pub fn member(&self, id: NodeId) -> Option<&Member> {
         self.members.binary_search_by_key(&id, |member| member.id).ok().map(|at| &self.members[at])
     }
 
-    /// The member with this name, one that stays before one that leaves.
+    /// Returns the member with this name. If a leaving member and its replacement have the same name, returns
+    /// the replacement.
     #[must_use]
     pub fn member_named(&self, name: &str) -> Option<&Member> {
         let mut named = self.members.iter().filter(|member| member.name == name);
@@ -236,8 +246,8 @@ impl Configuration {
         first.filter(|member| member.role.stays()).or_else(|| named.next()).or(first)
     }
 
-    /// The cluster that this configuration founds: 128-bit FNV-1a of its encoding. The random ids in it make two
-    /// clusters differ.
+    /// Returns the id of the cluster whose first configuration this is. The id is the 128-bit FNV-1a hash of
+    /// the encoded configuration. The node ids are random, so two clusters get different ids.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId(self.encoded().iter().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, |hash, &byte| {

@@ -1,5 +1,5 @@
-//! The configurations of the log: the newest appended one is in force, and a truncation brings the one before it back.
-//! `[Raft §6]`
+//! Stores the configurations of the log. The newest configuration in the log is in force. If a truncation
+//! removes this configuration, the previous one is in force again. `[Raft §6]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -9,28 +9,32 @@ use std::sync::Arc;
 use crate::membership::configuration::Configuration;
 use crate::types::LogIndex;
 
-/// Invariant (configurations): indexes ascend; the first one lies at or before the log's base, or is "none" at 0.
+/// Invariant (configurations): the indexes ascend. The first element is the configuration at the last entry
+/// of the newest snapshot. If there is no snapshot, the first element is `None` with index 0.
 #[derive(Clone, Debug)]
 pub(crate) struct Configurations(Vec<(LogIndex, Option<Arc<Configuration>>)>);
 
 impl Configurations {
-    /// The configuration of the newest snapshot, which the entry at `set_at` has set.
+    /// Starts with the configuration of the newest snapshot. `set_at` is the index of the entry that contains
+    /// this configuration.
     pub(crate) fn new(set_at: LogIndex, configuration: Option<Arc<Configuration>>) -> Self {
         Self(vec![(set_at, configuration)])
     }
 
-    /// The one in force.
+    /// The configuration in force.
     pub(crate) fn latest(&self) -> Option<&Arc<Configuration>> {
         self.0.last().and_then(|(_, configuration)| configuration.as_ref())
     }
 
-    /// The entry that set the one in force.
+    /// The index of the entry that set the configuration in force.
     pub(crate) fn latest_index(&self) -> LogIndex {
         self.0.last().map_or(LogIndex::ZERO, |(set_at, _)| *set_at)
     }
 
-    /// The configuration that lists all nodes to reach. Until the one in force is committed, the one before it can come back, and members
-    /// that leave must hear of the commit. One of the two lists all members of the other.
+    /// Returns a configuration that contains all nodes that the leader must reach. Until the configuration in
+    /// force is committed, the leader must also reach the members of the previous one. A truncation can
+    /// restore the previous configuration, and removed members must learn of the commit. One of the two
+    /// configurations always contains all members of the other.
     pub(crate) fn to_reach(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
@@ -40,13 +44,14 @@ impl Configurations {
         before.filter(|_| self.latest_index() > commit_index).filter(leaves).or(Some(latest))
     }
 
-    /// The one that comes back if the one in force, which is not committed, is not agreed on.
+    /// Returns the configuration that is in force again if a truncation removes the current one. Returns
+    /// `None` if the current configuration is committed.
     pub(crate) fn before_uncommitted(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
         before.filter(|_| self.latest_index() > commit_index)
     }
 
-    /// The one in force at `index`, and the index that set it.
+    /// Returns the configuration that was in force at `index`, and the index of its entry.
     pub(crate) fn at(&self, index: LogIndex) -> (LogIndex, Option<Arc<Configuration>>) {
         let after = self.0.partition_point(|(set_at, _)| *set_at <= index);
         self.0[after.saturating_sub(1)].clone()
@@ -56,7 +61,8 @@ impl Configurations {
         self.0.push((index, Some(configuration)));
     }
 
-    /// An entry that could not be read before turns out to be a configuration.
+    /// Adds the configuration of the entry at `index`, unless it is already stored. If the entry was damaged
+    /// before, later configurations can already be stored.
     pub(crate) fn insert(&mut self, index: LogIndex, configuration: Arc<Configuration>) {
         let at = self.0.partition_point(|(set_at, _)| *set_at < index);
         if self.0.get(at).is_none_or(|(set_at, _)| *set_at != index) {
@@ -64,14 +70,14 @@ impl Configurations {
         }
     }
 
-    /// Entries from `from` on are gone.
+    /// Removes the configurations of the entries from `from` on.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.0.len() > 1 && self.0.last().is_some_and(|(set_at, _)| *set_at >= from) {
             self.0.pop();
         }
     }
 
-    /// Nothing before `index` will be asked for.
+    /// Removes the configurations that are needed only for entries before `index`.
     pub(crate) fn compact(&mut self, index: LogIndex) {
         let after = self.0.partition_point(|(set_at, _)| *set_at <= index);
         self.0.drain(..after.saturating_sub(1));

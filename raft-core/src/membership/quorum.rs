@@ -1,40 +1,41 @@
-//! Majority arithmetic: pure functions over sorted sets of voters, no Raft state.
+//! Calculates majorities of voters.
 //!
-//! A joint configuration needs a majority of both sets; an empty set agrees to everything, so that the simple case is
-//! the joint one with nothing outgoing. `[Raft §6]`
+//! A joint configuration needs a majority of the old voters and a majority of the new voters. `[Raft §6]` In
+//! any other configuration, the set of old voters is empty, and an empty set always agrees.
 
 use smallvec::SmallVec;
 
 use crate::types::NodeId;
 
-/// Where a vote stands.
+/// The state of a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoteResult {
-    /// A quorum granted.
+    /// A quorum has granted its votes.
     Won,
-    /// So many refused that no quorum can grant any more.
+    /// So many voters have refused that no quorum can grant its votes any more.
     Lost,
-    /// Neither yet.
+    /// The vote is not decided yet.
     Pending,
 }
 
-/// The voters that count, in one majority or two.
+/// The voters of a configuration. A decision needs a majority of each set that is not empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Quorum {
-    /// Voters of the configuration (of the new one, while joint), ascending.
+    /// All voters, or only the voters of the new configuration if this configuration is joint. The ids
+    /// ascend.
     pub incoming: Vec<NodeId>,
-    /// Voters of the old configuration while joint, ascending; else empty.
+    /// The voters of the old configuration if this configuration is joint, otherwise empty. The ids ascend.
     pub outgoing: Vec<NodeId>,
 }
 
 impl Quorum {
-    /// Whether `id` is a voter in either set.
+    /// Whether `id` is in one of the two sets.
     #[must_use]
     pub fn contains(&self, id: NodeId) -> bool {
         self.incoming.binary_search(&id).is_ok() || self.outgoing.binary_search(&id).is_ok()
     }
 
-    /// Every voter once, ascending.
+    /// Returns the voters of both sets in ascending order, each of them once.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         let mut all: Vec<_> = self.incoming.iter().chain(&self.outgoing).copied().collect();
@@ -43,10 +44,10 @@ impl Quorum {
         all
     }
 
-    /// The highest value that a quorum has reached, where `value(voter)` says how far one voter is.
+    /// Returns the highest value that a quorum has reached. `value` returns the value of one voter.
     ///
-    /// With match indexes: what is stored on a quorum. With send times: since when a quorum follows. The default
-    /// value (zero) if there are no voters at all.
+    /// For example, if the values are match indexes, the result is the last entry that a quorum has stored.
+    /// Without any voters, the result is the default value.
     pub fn reached<T: Ord + Copy + Default>(&self, mut value: impl FnMut(NodeId) -> T) -> T {
         let mut majority = |voters: &[NodeId]| {
             if voters.is_empty() {
@@ -57,7 +58,8 @@ impl Quorum {
                 values.push(value(voter));
             }
             values.sort_unstable();
-            // With n values ascending, n/2 + 1 of them are at or above the one at (n-1)/2.
+            // The values are in ascending order. The value at (n-1)/2 and the values after it are n/2 + 1
+            // values, a majority.
             values.get((values.len() - 1) / 2).copied()
         };
         match (majority(&self.incoming), majority(&self.outgoing)) {
@@ -67,7 +69,8 @@ impl Quorum {
         }
     }
 
-    /// The state of a vote in which `answer(voter)` is what one voter said, if it did.
+    /// Returns the state of a vote. `answer` returns whether one voter has granted its vote, or `None` if the
+    /// voter has not answered.
     pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteResult {
         let mut majority = |voters: &[NodeId]| {
             let (mut granted, mut open) = (0, 0);

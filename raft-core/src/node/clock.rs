@@ -1,4 +1,4 @@
-//! Reads the clock. No other part of the library does.
+//! Reads the clock of the operating system. All times that a node passes to `Raft` come from this clock.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::time::Time;
 
-/// The clock `CLOCK_BOOTTIME`. It continues while the machine sleeps, so leases expire during that time too.
+/// The clock `CLOCK_BOOTTIME`. This clock continues while the machine sleeps, so that leases expire during
+/// that time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock(());
 

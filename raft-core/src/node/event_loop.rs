@@ -1,15 +1,19 @@
-//! The task that owns the driver, and its loop.
+//! The task of a node: it receives events and requests, passes them to the driver, and answers the callers.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::handle::{Consistency, NodeStatus, Observation, ProposalDone, ReadDone, Request, answer, refuse};
+use super::handle::{
+    Consistency, NodeHandle, NodeStatus, Observation, ProposalDone, ReadDone, Request, answer, refuse,
+};
+use super::metrics::{Metrics, Positions, Stopwatch};
 use super::{Clock, Events};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
 use crate::error::{Halt, ProposeError, ReadError, TransferError};
@@ -22,10 +26,11 @@ use crate::time::Time;
 use crate::transport::Transport;
 use crate::types::{LogIndex, NodeId};
 
-/// The maximum number of inputs of each kind before a flush. It limits the size of a batch.
+/// The maximum number of inputs of each kind in one batch.
 const MAX_BATCH: usize = 4096;
 
-/// The node logs a warning if a turn takes longer than this, because peers may conclude that the node has failed.
+/// If a turn takes longer than this, the node logs a warning, because peers may conclude that the node has
+/// failed.
 const LONG_TURN: Duration = Duration::from_millis(250);
 
 /// The maximum number of serializable reads that wait while a snapshot is loaded.
@@ -39,7 +44,7 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     restored_sender: mpsc::Sender<StateJobDone<M>>,
     restored: mpsc::Receiver<StateJobDone<M>>,
     last_ticket: u64,
-    /// Empty between turns. The vector is kept to reuse its memory.
+    /// This vector is empty between turns, and is stored only to reuse its memory.
     outcomes: Vec<Outcome<M::Reply>>,
     proposals: HashMap<Ticket, ProposalDone<M>>,
     reads: HashMap<Ticket, ReadDone<M>>,
@@ -48,6 +53,8 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     waiting_for_state: Vec<ReadDone<M>>,
     observed: watch::Sender<Observation>,
     applied: watch::Sender<LogIndex>,
+    stopwatch: Stopwatch,
+    metrics: Arc<Metrics>,
 }
 
 impl<L, T, S, M> EventLoop<L, T, S, M>
@@ -60,13 +67,14 @@ where
     pub(super) fn new(
         driver: Driver<L, T, S, M>,
         clock: Clock,
-        requests: mpsc::Receiver<Request<M>>,
+        (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
-    ) -> (Self, watch::Receiver<Observation>, watch::Receiver<LogIndex>) {
+    ) -> (Self, NodeHandle<M>) {
         let (observed, observations) = watch::channel(observe(&driver));
         let (applied, applies) = watch::channel(driver.applied().index);
-        // The node loads one snapshot at a time.
+        // At most one job of the state machine runs at a time, so the channel needs room for only one result.
         let (restored_sender, restored) = mpsc::channel(1);
+        let metrics = Arc::<Metrics>::default();
         let event_loop = Self {
             driver,
             clock,
@@ -82,8 +90,10 @@ where
             waiting_for_state: Vec::new(),
             observed,
             applied,
+            stopwatch: Stopwatch::default(),
+            metrics: Arc::clone(&metrics),
         };
-        (event_loop, observations, applies)
+        (event_loop, NodeHandle::new(sender, observations, applies, metrics))
     }
 
     pub(super) async fn run(mut self) -> Result<(), Halt> {
@@ -108,8 +118,11 @@ where
                 })
                 .await;
             }
-            // The runtime reads sockets only while this task is suspended. During a long replay the next event is
-            // always ready, so the task would never be suspended, and heartbeats would wait.
+            if has_paused && timer.is_elapsed() {
+                self.metrics.delay.record(timer.deadline().elapsed());
+            }
+            // The runtime reads sockets only while this task is suspended. If the next event is always ready,
+            // for example during a long replay, the task would never be suspended, and heartbeats would wait.
             if !has_paused {
                 yield_now().await;
             }
@@ -127,18 +140,31 @@ where
                 return Err(halt.clone());
             }
             let ended = self.clock.now();
+            self.measure(ended);
             self.warn_of_long_turn(ended.saturating_since(now), applied);
             let until_deadline = self.driver.next_deadline().saturating_since(ended);
             is_due = until_deadline.is_zero();
-            // The deadline can be far in the future if nothing is due.
+            // If nothing is due, the deadline can be too far in the future for the timer.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
-            // Most turns move the deadline to a later time, and changing the timer can cost a system call. The
-            // timer therefore keeps its earlier time, which costs one unnecessary turn.
+            // Changing the timer can cost a system call, and most turns only move the deadline to a later
+            // time. So the timer keeps its earlier time, which costs one unnecessary turn.
             if !is_due && (deadline < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(deadline);
             }
         }
         Ok(())
+    }
+
+    fn measure(&mut self, now: Time) {
+        let raft = self.driver.raft();
+        let leads = (raft.role() == RoleName::Leader).then(|| raft.hard_state().current_term);
+        let positions = Positions {
+            last: raft.last_entry().index,
+            durable: raft.durable().1,
+            committed: raft.commit_index(),
+            applied: self.driver.applied().index,
+        };
+        self.stopwatch.turn(now, leads, positions, &self.metrics);
     }
 
     fn warn_of_long_turn(&self, took: Duration, applied_before: LogIndex) {
@@ -172,11 +198,12 @@ where
         }
         for _ in 0..MAX_BATCH {
             let Ok(event) = self.events.transport.try_recv() else { break };
-            // This needs the current time. A read may rely on the lease, and this process may just have been
-            // paused.
+            // The driver needs the current time here. If this process has just been paused, `now` is
+            // outdated, and a read could rely on an expired lease.
             self.handle(Event::Transport(event));
         }
-        // These events are rare. They have no limit, so that they are not delayed by a busy disk or network.
+        // Events of the snapshot store are rare. A batch contains all of these events, so that a busy disk or
+        // network does not delay them.
         while let Ok(event) = self.events.snapshots.try_recv() {
             self.driver.handle(now, Event::Snapshot(event));
         }
@@ -199,7 +226,8 @@ where
         let ticket = Ticket(self.last_ticket);
         let now = self.clock.now();
         match request {
-            Request::Propose(command, done) => {
+            Request::Propose(at, command, done) => {
+                self.stopwatch.requested(at);
                 self.proposals.insert(ticket, done);
                 self.driver.propose(now, ticket, &[&command.head, &command.body]);
             }
@@ -239,9 +267,10 @@ where
         ControlFlow::Continue(())
     }
 
-    /// Publishes the new state and answers callers.
+    /// Publishes the new state and answers the callers.
     fn finish_turn(&mut self) {
-        // The new state is published first. A caller that gets an answer must not see an older state afterwards.
+        // The node publishes the new state before it answers the callers. Otherwise a caller could receive
+        // its answer and then observe an older state.
         self.publish();
         let mut outcomes = std::mem::take(&mut self.outcomes);
         self.driver.drain_outcomes(&mut outcomes);
@@ -286,7 +315,7 @@ where
     fn spawn_state_job(&self, job: StateJob<M>) {
         let sender = self.restored_sender.clone();
         tokio::task::spawn_blocking(move || {
-            // The send fails if the loop has ended. Then the result is not needed.
+            // The send fails only if the node has stopped. A stopped node does not need the result.
             drop(sender.blocking_send(job.run()));
         });
     }
@@ -297,6 +326,9 @@ where
             let changed = *current != observation;
             if changed {
                 log_change(current, &observation);
+                let leader = |seen: &Observation| (seen.leader, seen.term);
+                let is_new = observation.leader.is_some() && leader(current) != leader(&observation);
+                self.metrics.leader_changes.add(u64::from(is_new));
                 *current = observation;
             }
             changed
@@ -308,7 +340,7 @@ where
     /// Answers all waiting callers with an error.
     async fn refuse_all(&mut self) {
         self.requests.close();
-        // Also receives requests from callers that were sending when the queue was closed.
+        // The loop also receives the requests of callers that were waiting for room in the queue.
         while let Some(request) = self.requests.recv().await {
             refuse(request);
         }

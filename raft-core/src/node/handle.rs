@@ -1,24 +1,29 @@
-//! The handle through which an application uses its node.
+//! Sends requests to the task of a node, and returns the results.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use smallvec::SmallVec;
+use tokio::sync::mpsc::error::{SendError, TrySendError};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::Clock;
+use super::metrics::Metrics;
+use super::submitted::Submitted;
 use crate::driver::Applied;
 use crate::error::{ProposeError, ReadError, TransferError, leader_text};
 use crate::membership::configuration::{Configuration, MemberChange};
 use crate::raft::{RoleName, Status};
 use crate::state_machine::StateMachine;
+use crate::time::Time;
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 
-/// A command to propose, which consists of `head` and then `body`. Both are copied once, into the payload of the
-/// batch.
+/// A command, which consists of `head` and then `body`. The driver copies each part once, into the payload of
+/// the batch.
 #[derive(Clone, Debug, Default)]
 pub struct Command {
-    /// A short prefix that the service adds, for example a session and a time.
+    /// A short prefix from the server, for example a session and a time.
     pub head: SmallVec<[u8; 48]>,
     /// The bytes from the client.
     pub body: Bytes,
@@ -33,18 +38,20 @@ impl From<Bytes> for Command {
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Consistency {
-    /// The read sees every write that was acknowledged before it started. The leader confirms with a quorum that
-    /// it still leads. A follower asks the leader for a read index, and then serves the read itself.
+    /// The result reflects every write that was acknowledged before the read started. The leader confirms
+    /// with a quorum that it still leads. A follower asks the leader for a read index, and then serves the
+    /// read itself.
     Linearizable,
-    /// Like `Linearizable`, but without a quorum round while the leader has a lease. The options must allow it. It
-    /// is correct only if the clocks differ by at most
-    /// [`Lease::max_drift_permille`](crate::Lease::max_drift_permille).
+    /// Like `Linearizable`, but without a quorum round while the leader has a lease.
+    /// [`Options::lease`](crate::Options::lease) must allow it. The read can return old data if the
+    /// conditions of [`Lease`](crate::Lease) are not met.
     Lease,
-    /// The read sees the entries that this node has applied. The state may be stale.
+    /// The result reflects the entries that this node has applied. The result can be old, because the node
+    /// asks no other node.
     Serializable,
 }
 
-/// The state that [`NodeHandle::observe`] watches.
+/// The part of a node's state that [`NodeHandle::observe`] reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Observation {
@@ -52,16 +59,16 @@ pub struct Observation {
     pub role: RoleName,
     /// The current term of this node.
     pub term: Term,
-    /// The leader that this node knows.
+    /// The current leader, if this node knows it.
     pub leader: Option<NodeId>,
     /// The cluster that the node belongs to.
     pub cluster_id: Option<ClusterId>,
     /// The configuration in force.
     pub configuration: Option<Arc<Configuration>>,
-    /// The index of the entry that set the configuration, or 0.
+    /// The index of the entry that set the configuration, or 0 if there is none.
     pub configuration_index: LogIndex,
-    /// Whether this node knows that the configuration is committed. Otherwise the previous one may come back into
-    /// force.
+    /// Whether this node knows that the configuration is committed. If the configuration is not committed,
+    /// the previous one can come into force again.
     pub configuration_committed: bool,
     /// On a leader: the node to which it transfers leadership.
     pub handing_over_to: Option<NodeId>,
@@ -78,9 +85,10 @@ pub enum HandOverError {
     /// The transfer did not start.
     #[error(transparent)]
     Refused(#[from] TransferError),
-    /// The chosen node did not win within an election timeout. Try again. If that fails too, examine that node.
+    /// The chosen node did not win an election within an election timeout. Retry. If the next transfer also
+    /// fails, examine the chosen node.
     #[error("transfer: node {to} did not take over in time (leader: {})", leader_text(*.leader))]
-    Elsewhere {
+    NotElected {
         /// The chosen successor.
         to: NodeId,
         /// The current leader.
@@ -91,11 +99,11 @@ pub enum HandOverError {
     Stopped,
 }
 
-/// The state of a node at one moment.
+/// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeStatus {
-    /// The state of the consensus.
+    /// The status of the consensus.
     pub raft: Status,
     /// The last applied entry.
     pub applied: EntryId,
@@ -107,9 +115,10 @@ pub(super) type ProposalDone<M> =
     Box<dyn FnOnce(Result<Applied<<M as StateMachine>::Reply>, ProposeError>) + Send>;
 pub(super) type ReadDone<M> = Box<dyn FnOnce(Result<(&M, EntryId), ReadError>) + Send>;
 
-/// A request from a handle to the loop.
+/// A request from a handle to the task of the node.
 pub(super) enum Request<M: StateMachine> {
-    Propose(Command, ProposalDone<M>),
+    /// The time is that of the request.
+    Propose(Time, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
     ChangeMembers(Vec<MemberChange>, ProposalDone<M>),
@@ -120,11 +129,12 @@ pub(super) enum Request<M: StateMachine> {
     Shutdown,
 }
 
-/// Sends requests to a node. Clones are cheap, and the node continues without any handle.
+/// Sends requests to a node. Clones are cheap. If all handles are dropped, the node continues to run.
 pub struct NodeHandle<M: StateMachine> {
     requests: mpsc::Sender<Request<M>>,
     observed: watch::Receiver<Observation>,
     applied: watch::Receiver<LogIndex>,
+    metrics: Arc<Metrics>,
 }
 
 impl<M: StateMachine> Clone for NodeHandle<M> {
@@ -133,6 +143,7 @@ impl<M: StateMachine> Clone for NodeHandle<M> {
             requests: self.requests.clone(),
             observed: self.observed.clone(),
             applied: self.applied.clone(),
+            metrics: Arc::clone(&self.metrics),
         }
     }
 }
@@ -148,16 +159,19 @@ impl<M: StateMachine> NodeHandle<M> {
         requests: mpsc::Sender<Request<M>>,
         observed: watch::Receiver<Observation>,
         applied: watch::Receiver<LogIndex>,
+        metrics: Arc<Metrics>,
     ) -> Self {
-        Self { requests, observed, applied }
+        Self { requests, observed, applied, metrics }
     }
 
-    /// Creates a cluster with this configuration, which must contain this node. Call it on one node only. The
-    /// other nodes join when the first one contacts them. Returns when the configuration is committed.
+    /// Creates a cluster with this configuration, which must contain this node as a voter. Call this method
+    /// on only one node. That node then contacts the other members, which join the cluster. Returns when the
+    /// configuration is committed.
     ///
     /// # Errors
-    /// * [`ProposeError::AlreadyInitialized`] or [`ProposeError::Stopped`]: nothing has changed.
-    /// * [`ProposeError::Unknown`]: the node stopped during the call.
+    /// * [`ProposeError::Unknown`]: the node stopped or lost its majority during the call. The cluster may
+    ///   exist.
+    /// * All other errors: the call has created no cluster.
     pub async fn initialize(&self, configuration: Configuration) -> Result<EntryId, ProposeError> {
         let (done, outcome) = oneshot::channel();
         let done: ProposalDone<M> = Box::new(move |result| answer(done, result.map(|applied| applied.id)));
@@ -168,9 +182,12 @@ impl<M: StateMachine> NodeHandle<M> {
         outcome.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Changes the members. Either all of `changes` take effect, or none. Returns the first entry of the change
-    /// when the change is complete. A change of several members is complete when the configuration after the joint
-    /// one is committed. After that, no crash can bring back an earlier configuration.
+    /// Changes the members. Either all of `changes` take effect, or none. Returns the first entry of the
+    /// change.
+    ///
+    /// Returns when the change is complete. A change that needs a joint configuration is complete when the
+    /// configuration after the joint one is committed. After the change is complete, no crash can restore an
+    /// earlier configuration.
     ///
     /// # Errors
     /// The errors of [`propose`](Self::propose), and [`ProposeError::Change`] if the change is invalid or not
@@ -188,11 +205,11 @@ impl<M: StateMachine> NodeHandle<M> {
         Ok(id)
     }
 
-    /// Transfers leadership to `to`, or to the voter with the most complete log. Returns when this node follows
-    /// the new leader.
+    /// Transfers leadership to `to`. If `to` is `None`, the leader chooses the voter with the most complete
+    /// log. Returns the new leader, once this node follows it.
     ///
     /// # Errors
-    /// [`HandOverError`]: this node or another one may lead now, see [`observe`](Self::observe).
+    /// [`HandOverError`]: the transfer failed. [`observe`](Self::observe) reports the current leader.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, HandOverError> {
         let (answer, begun) = oneshot::channel();
         let mut observed = self.observed.clone();
@@ -205,14 +222,14 @@ impl<M: StateMachine> NodeHandle<M> {
             follows || (seen.role == role && !handing_over)
         };
         let leader = observed.wait_for(is_over).await.map_err(|_| HandOverError::Stopped)?.leader;
-        leader.filter(|leader| *leader == to).ok_or(HandOverError::Elsewhere { to, leader })
+        leader.filter(|leader| *leader == to).ok_or(HandOverError::NotElected { to, leader })
     }
 
     /// Proposes a command. Returns its reply when the command is committed and applied on this node.
     ///
-    /// The call waits as long as this node leads. After that it waits for up to an election timeout, and then
-    /// returns [`ProposeError::Unknown`]. For a deadline, wrap the call in a timeout. Dropping the future does not
-    /// cancel the proposal, so the outcome is unknown then too.
+    /// The call waits as long as this node leads. If the node stops leading, the call waits for up to one
+    /// election timeout, and then returns [`ProposeError::Unknown`]. For a deadline, wrap the call in a
+    /// timeout. If the future is dropped, the proposal continues, and its outcome is unknown.
     ///
     /// # Errors
     /// [`ProposeError`]: each variant states whether the command may have been applied.
@@ -222,9 +239,9 @@ impl<M: StateMachine> NodeHandle<M> {
         outcome.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Proposes several commands. Returns when all of them have an outcome. The successful ones were applied in
-    /// this order. A command may fail although later ones succeed, for example because the node was busy for a
-    /// moment.
+    /// Proposes several commands. Returns when all commands have a result. The node applies the successful
+    /// commands in the given order. A command can fail although later ones succeed, for example if the node
+    /// was busy for a moment.
     pub async fn propose_batch(
         &self,
         commands: Vec<Command>,
@@ -242,26 +259,41 @@ impl<M: StateMachine> NodeHandle<M> {
         results
     }
 
-    /// Like [`propose`](Self::propose), for servers. The node's task calls `done` exactly once, so `done` must be
-    /// fast. This method waits only while the queue of the node is full.
-    pub async fn submit(
+    /// Like [`propose`](Self::propose), but passes the result to `done`. `done` is called exactly once, and
+    /// must be fast, because the node's task waits for it. The result waits only if the queue of the node
+    /// is full.
+    pub fn submit(
         &self,
         command: Command,
         done: impl FnOnce(Result<Applied<M::Reply>, ProposeError>) + Send + 'static,
-    ) {
-        if let Err(mpsc::error::SendError(request)) =
-            self.requests.send(Request::Propose(command, Box::new(done))).await
-        {
-            refuse(request);
-        }
+    ) -> Submitted {
+        self.send(Request::Propose(Clock::new().now(), command, Box::new(done)))
     }
 
-    /// Calls `look` with the applied state and returns its result. A linearizable read waits until this node has
-    /// applied all entries that the read must see. It may wait forever on a node whose disk hangs. For a deadline,
-    /// wrap the call in a timeout.
+    fn send(&self, request: Request<M>) -> Submitted {
+        match self.requests.try_send(request) {
+            Ok(()) => {}
+            Err(TrySendError::Closed(request)) => refuse(request),
+            Err(TrySendError::Full(request)) => {
+                let requests = self.requests.clone();
+                return Submitted::waiting(async move {
+                    if let Err(SendError(request)) = requests.send(request).await {
+                        refuse(request);
+                    }
+                });
+            }
+        }
+        Submitted::done()
+    }
+
+    /// Calls `look` with the applied state, and returns its result. `look` must be fast, because the node's
+    /// task waits for it.
+    ///
+    /// A linearizable read waits until this node has applied all entries that the read depends on. On a node
+    /// whose disk hangs, the read can wait forever. For a deadline, wrap the call in a timeout.
     ///
     /// # Errors
-    /// [`ReadError`]: the read could not be confirmed, or the node has stopped.
+    /// [`ReadError`]: the leader did not confirm the read, or the node has stopped.
     pub async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -272,23 +304,20 @@ impl<M: StateMachine> NodeHandle<M> {
         outcome.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    /// Like [`read`](Self::read), for servers. The node's task calls `done` exactly once, with the state and the
-    /// last applied entry, so `done` must be fast.
-    pub async fn submit_read(
+    /// Like [`read`](Self::read), but passes the state and the last applied entry to `done`. `done` is called
+    /// exactly once, and must be fast, because the node's task waits for it.
+    pub fn submit_read(
         &self,
         consistency: Consistency,
         done: impl FnOnce(Result<(&M, EntryId), ReadError>) + Send + 'static,
-    ) {
-        let request = Request::Read(consistency, Box::new(done));
-        if let Err(mpsc::error::SendError(request)) = self.requests.send(request).await {
-            refuse(request);
-        }
+    ) -> Submitted {
+        self.send(Request::Read(consistency, Box::new(done)))
     }
 
-    /// Waits until a linearizable read that starts now can be served on this node. Returns the last applied index.
+    /// Waits until this node can serve a linearizable read that starts now. Returns the last applied index.
     ///
     /// # Errors
-    /// [`ReadError`]: the read could not be confirmed. Ask the leader.
+    /// [`ReadError`]: the leader did not confirm the read, or the node has stopped.
     pub async fn read_index(&self) -> Result<LogIndex, ReadError> {
         let (done, outcome) = oneshot::channel();
         self.submit_read(Consistency::Linearizable, move |state| {
@@ -298,23 +327,29 @@ impl<M: StateMachine> NodeHandle<M> {
         outcome.await.unwrap_or(Err(ReadError::Stopped))
     }
 
-    /// Returns when all entries through `index` are applied on this node.
+    /// Waits until this node has applied all entries through `index`.
     ///
     /// # Errors
-    /// [`ReadError::Stopped`]: the node stopped before that.
+    /// [`ReadError::Stopped`]: the node stopped first.
     pub async fn wait_applied(&self, index: LogIndex) -> Result<(), ReadError> {
         let mut applied = self.applied.clone();
         applied.wait_for(|applied| *applied >= index).await.map_err(|_| ReadError::Stopped)?;
         Ok(())
     }
 
-    /// Watches the role, the term, the leader and the configuration of this node.
+    /// Returns a receiver for changes of the role, the term, the leader and the configuration of this node.
     #[must_use]
     pub fn observe(&self) -> watch::Receiver<Observation> {
         self.observed.clone()
     }
 
-    /// The current state of the node, or `None` if the node has stopped.
+    /// Returns what the node measures.
+    #[must_use]
+    pub fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// Returns the status of the node, or `None` if the node has stopped.
     pub async fn status(&self) -> Option<NodeStatus> {
         let (answer, status) = oneshot::channel();
         self.requests.send(Request::Status(answer)).await.ok()?;
@@ -323,37 +358,39 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// Requests a snapshot of the applied state.
     pub async fn trigger_snapshot(&self) {
-        // The send fails only if the node has stopped. Then there is nothing to do.
+        // If the send fails, the node has stopped, and the request has no effect.
         drop(self.requests.send(Request::TriggerSnapshot).await);
     }
 
-    /// Tells the node whether its disk has little room, for example too little for the next snapshot. A leader then gives leadership
-    /// to a voter with more room, if there is one.
+    /// Reports whether the disk has little room, for example too little for the next snapshot. A leader with
+    /// little room transfers leadership to a voter that has more, if there is one.
     pub async fn set_low_on_room(&self, is_low: bool) {
-        // The send fails only if the node has stopped. Then there is nothing to do.
+        // If the send fails, the node has stopped, and the request has no effect.
         drop(self.requests.send(Request::SetLowOnRoom(is_low)).await);
     }
 
-    /// Stops the node. Waiting proposals and reads fail, and the task that `start` returned ends.
+    /// Stops the node. Waiting proposals and reads fail, and the task that [`start`](super::start) returned
+    /// ends.
     pub async fn shutdown(&self) {
-        // The send fails only if the node has already stopped.
+        // If the send fails, the node has already stopped.
         drop(self.requests.send(Request::Shutdown).await);
     }
 }
 
-/// Answers a caller, unless it has stopped waiting.
+/// Sends a result to a caller. Does nothing if the caller no longer waits.
 pub(super) fn answer<T>(asker: oneshot::Sender<T>, value: T) {
     let _ = asker.send(value);
 }
 
-/// Answers a request that the node will not handle, because it has stopped.
+/// Answers a request with an error, because the node has stopped.
 pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
     match request {
-        Request::Propose(_, done) | Request::Initialize(_, done) | Request::ChangeMembers(_, done) => {
+        Request::Propose(_, _, done) | Request::Initialize(_, done) | Request::ChangeMembers(_, done) => {
             done(Err(ProposeError::Stopped));
         }
         Request::Read(_, done) => done(Err(ReadError::Stopped)),
-        // Callers that wait for these see the channel close.
+        // The request is dropped, which closes its channel. The method of the handle then returns an error or
+        // `None`.
         Request::Transfer(..)
         | Request::Status(_)
         | Request::TriggerSnapshot

@@ -1,7 +1,8 @@
-//! All that a node's consensus wants done.
+//! The effects that `Raft` returns and the driver carries out.
 //!
-//! Invariant (safe-when-emitted): every effect may be carried out the moment it is emitted, in order. Whatever depends
-//! on durability is held back inside the core until [`Input::Durable`](crate::Input::Durable) says so.
+//! Invariant (safe-when-emitted): the driver may carry out each effect as soon as `Raft` returns it, in
+//! order. `Raft` holds back an effect that depends on a write until [`Input::Durable`](crate::Input::Durable)
+//! reports the write.
 
 use crate::block::Blocks;
 use crate::error::{Halt, ReadError};
@@ -11,64 +12,68 @@ use crate::snapshot::{SnapshotInfo, SnapshotOffer, TransferId};
 use crate::storage::{ReadRequest, StoreError, Write};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// One thing to do.
+/// One effect.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Submit to the log store, in order.
+    /// Submit this write to the log store. All writes must keep their order.
     Write(Write),
-    /// Send.
+    /// Send a message.
     Send {
         /// The receiver.
         to: NodeId,
-        /// What to say.
+        /// The message.
         message: Message,
     },
-    /// Read entries back; answer with [`Input::LogRead`](crate::Input::LogRead).
+    /// Read entries from the log store. [`Input::LogRead`](crate::Input::LogRead) reports the result.
     Read(ReadRequest),
-    /// Apply these committed entries, which follow the ones before; answer with
-    /// [`Input::Applied`](crate::Input::Applied).
+    /// Apply these committed entries, which follow the last applied or restored entry.
+    /// [`Input::Applied`](crate::Input::Applied) reports when the entries are applied.
     Apply(Blocks),
-    /// Replace the state by the newest published snapshot's, which ends at this entry.
+    /// Replace the state of the state machine by the newest published snapshot, whose last entry is this one.
     Restore(EntryId),
-    /// The log may forget entries through this index (inclusive).
+    /// Allow the log store to remove old entries.
     Compact {
-        /// Last one to forget.
+        /// The last entry that the log store may remove (inclusive).
         through: LogIndex,
     },
-    /// The read may be served once everything through the index is applied.
+    /// Answers an [`Input::Read`](crate::Input::Read).
     ReadReady {
-        /// The read.
+        /// Identifies the read.
         ticket: Ticket,
-        /// That index.
+        /// The read index. The caller can read the state as soon as all entries through this index are
+        /// applied.
         outcome: Result<LogIndex, ReadError>,
     },
-    /// The peer needs entries that the log has forgotten: send the newest snapshot.
+    /// Send the newest snapshot to a peer, because the log no longer contains the entries that the peer
+    /// needs.
     SendSnapshot {
         /// The peer.
         to: NodeId,
-        /// The leader's term, for the offer.
+        /// The term of the leader, for the offer.
         term: Term,
     },
-    /// Receive the offered snapshot.
+    /// Accept an offered snapshot and receive it. [`Input::SnapshotReceived`](crate::Input::SnapshotReceived)
+    /// reports the end of the transfer.
     AcceptSnapshot {
-        /// The transfer.
+        /// Identifies the transfer.
         transfer: TransferId,
-        /// What will come.
+        /// The offer.
         offer: SnapshotOffer,
     },
-    /// Turn the offered snapshot down.
+    /// Refuse an offered snapshot.
     RefuseSnapshot {
-        /// The transfer.
+        /// Identifies the transfer.
         transfer: TransferId,
     },
-    /// Make the received snapshot the newest one; answer with
-    /// [`Input::SnapshotPublished`](crate::Input::SnapshotPublished).
+    /// Publish this received snapshot, so that it becomes the newest one.
+    /// [`Input::SnapshotPublished`](crate::Input::SnapshotPublished) reports the result.
     PublishSnapshot(SnapshotInfo),
-    /// Tell the operator: an entry of the own log cannot be read. The other members send it again.
+    /// Report a damaged entry of this node's log to the operator. The node gets the entry again from another
+    /// member.
     LogDamaged {
-        /// The entry.
+        /// The index of the damaged entry.
         index: LogIndex,
-        /// Where, what was found, what was expected.
+        /// The place of the damage, what was found there, and what was expected.
         reason: StoreError,
     },
     /// Stop the node.

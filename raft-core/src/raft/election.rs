@@ -1,9 +1,14 @@
-//! Elections: pre-vote, vote, and who may grant either. `[Raft §5.2, §5.4.1]`, `[Ongaro §4.2.3, §9.6]`
+//! Elections: when a node campaigns, and when it grants a pre-vote or a vote. `[Raft §5.2, §5.4.1]`,
+//! `[Ongaro §4.2.3, §9.6]`
 //!
-//! Invariant (one-vote): a node grants at most one vote in a term. The vote is durable before the candidate hears of it.
-//! Invariant (vote-requests-are-durable): a candidate's term and own vote are durable before another node hears of the
-//! candidacy. Otherwise, after a crash, the candidate could vote for another node in the same term, and two leaders could
-//! arise.
+//! `docs/election.svg` shows an election. `docs/lost-leader.svg` shows an election while the old leader is
+//! disconnected.
+//!
+//! Invariant (one-vote): a node votes for at most one candidate in a term. The vote is durable before the
+//! node sends it.
+//! Invariant (vote-requests-are-durable): a candidate's term and its vote for itself are durable before it
+//! requests votes. Otherwise the candidate could lose both in a crash and then vote for another node, and two
+//! nodes could win the same term.
 
 pub(crate) mod campaign;
 pub(crate) mod held;
@@ -20,19 +25,23 @@ use crate::raft::message::{Message, RequestVote, RequestVoteResponse};
 use crate::time::Time;
 use crate::types::{EntryId, HardState, NodeId, Term};
 
-/// A node that asks whether it would win an election, so that a node that cannot win disturbs no other. `[Ongaro §9.6]`
+/// A pre-candidate asks the voters whether it would win an election. A pre-candidate does not change its
+/// term, so a node that cannot win does not disturb the leader. `[Ongaro §9.6]`
 #[derive(Clone, Debug)]
 pub(super) struct PreCandidate {
     pub(super) campaign: Campaign,
-    /// What the node learned as a follower of this term. Asking does not leave the term, so it still holds.
+    /// The state that the node had as a follower. This state remains valid, because a pre-candidate stays in
+    /// its term.
     pub(super) follower: Follower,
 }
 
 impl Raft {
-    /// The node has heard from no leader for an election timeout. `[Raft §5.2]`
+    /// The election timer has expired. If the node may campaign, it starts a campaign. Otherwise the node
+    /// forgets its leader, and refuses the reads that wait for this leader. `[Raft §5.2]`
     pub(super) fn election_timeout(&mut self) {
         self.server.restart_election_timer();
-        // If the vote of the last campaign is not durable yet, another term would not help.
+        // If the vote of the last campaign is not durable yet, the node starts no other campaign, which would
+        // only wait for the same disk.
         let waits_for_disk = matches!(self.role, Role::Candidate(_)) && !self.server.vote_is_durable();
         if self.server.may_campaign() {
             if !waits_for_disk {
@@ -60,10 +69,11 @@ impl Raft {
         self.count_vote(self.server.id, true, true);
     }
 
-    /// `[Raft §5.2]`: "a follower increments its current term and transitions to candidate state. It then votes for itself
-    /// and issues RequestVote RPCs".
+    /// `[Raft §5.2]`: "a follower increments its current term and transitions to candidate state. It then
+    /// votes for itself and issues RequestVote RPCs".
     ///
-    /// `forced`: the leader ordered the campaign, and relies on no lease any more.
+    /// `forced`: whether the leader has ordered this campaign. A leader that orders a campaign has disabled
+    /// its lease reads, so no node has to keep its promise to that leader.
     pub(in crate::raft) fn campaign(&mut self, forced: bool) {
         self.leave_role();
         let server = &mut self.server;
@@ -81,8 +91,9 @@ impl Raft {
 
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: RequestVote) {
         let RequestVote { term, last_entry, pre, forced } = request;
-        // `[Ongaro §4.2.3]`: within the minimum election timeout of hearing from a leader, a server neither grants a vote nor
-        // adopts the request's term. A campaign that the leader ordered is exempt.
+        // `[Ongaro §4.2.3]`: a node that has heard from a leader within the election timeout neither grants a
+        // vote nor adopts the term of the request. This rule does not apply to campaigns that the leader has
+        // ordered.
         let is_bound = !forced && self.hears_from_leader();
         if !is_bound && !pre && term > self.server.hard_state.current_term {
             self.become_follower(term, None);
@@ -101,7 +112,8 @@ impl Raft {
         if granted && self.yields_to(from, request.last_entry) {
             self.become_follower(self.server.hard_state.current_term, None);
         }
-        // A refusal tells a later term only once that term is durable: see `refuse_earlier_term`.
+        // Enforces told-when-durable: a refusal contains the durable term, which can be earlier than the
+        // current one.
         let durable_term = self.server.writes.durable_hard_state().current_term;
         let term = if granted { request.term } else { durable_term };
         let response = RequestVoteResponse { term, granted, pre: true };
@@ -122,18 +134,23 @@ impl Raft {
             self.become_follower(term, None);
         }
         self.server.restart_election_timer();
+        // Enforces one-vote: the node sends its vote only when the vote is durable.
         self.server.send_when_vote_is_durable(from, response);
     }
 
-    /// Nodes that lose their leader at the same moment ask for pre-votes at the same moment, and would split the vote. So a
-    /// pre-candidate withdraws in favour of one with the better log, or with the greater id if the logs are equal.
+    /// Whether this pre-candidate withdraws, because `rival` has a more up-to-date log, or an equal log and a
+    /// greater id.
+    ///
+    /// When a leader fails, several nodes can ask for pre-votes at the same moment. Without this rule, these
+    /// nodes would often split the vote.
     fn yields_to(&self, rival: NodeId, last_entry: EntryId) -> bool {
         let own = (self.server.terms.last(), self.server.id);
         matches!(self.role, Role::PreCandidate(_)) && (last_entry, rival) > own
     }
 
-    /// A rival has asked for a pre-vote and did not get it. When this node asked the rival, the rival may still have heard the
-    /// leader. Now it misses the leader as well, and can grant what it refused before.
+    /// Asks a rival again for its vote, after this node has refused the rival a pre-vote. The rival may have
+    /// refused its vote earlier, because it had heard from the leader recently. Now the rival campaigns
+    /// itself, so this reason no longer applies.
     fn ask_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)
@@ -142,6 +159,9 @@ impl Raft {
         }
     }
 
+    /// Whether this node refuses to vote in campaigns that the leader has not ordered. The node refuses if it
+    /// leads, if it has promised a leader to vote for no other candidate, or if it has heard from a leader
+    /// within the election timeout.
     fn hears_from_leader(&self) -> bool {
         let Server { now, bound_until, leader_contact, options, .. } = &self.server;
         matches!(self.role, Role::Leader(_))
@@ -149,8 +169,10 @@ impl Raft {
             || leader_contact.is_some_and(|at| *now < at + options.election_timeout)
     }
 
-    /// The process of `peer` seems to be gone. A follower does not wait for a timeout of a leader that has ended. It asks for
-    /// pre-votes at once, and others grant them once they have noticed the same. Only a promise holds it back.
+    /// The process of `peer` seems to have ended. If `peer` is the leader, this node asks for pre-votes
+    /// without waiting for the election timeout. Other nodes grant these pre-votes as soon as they have also
+    /// noticed that the leader's process has ended. If this node has made a promise to the leader, it
+    /// campaigns only after the promise has ended.
     pub(super) fn on_gone(&mut self, peer: NodeId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
         if !follows {
@@ -159,7 +181,7 @@ impl Raft {
         let server = &mut self.server;
         server.leader_contact = None;
         if server.disk_is_full {
-            // The others go first.
+            // Nodes that have room on their disks campaign first.
             return server.restart_election_timer();
         }
         server.election_timer = ElectionTimer::at(server.now.max(server.bound_until));
@@ -172,7 +194,8 @@ impl Raft {
         let RequestVoteResponse { term, granted, pre } = response;
         let current_term = self.server.hard_state.current_term;
         if pre && granted {
-            // It names the term that the pre-candidate asked for. An answer to an older question names an older one.
+            // A granted pre-vote repeats the term of the request. An answer to an older request has an
+            // earlier term, and does not count.
             if term == current_term.next() {
                 self.count_vote(from, true, true);
             }
@@ -183,7 +206,8 @@ impl Raft {
         }
     }
 
-    /// Counts an answer to the present campaign, if that asks for the same: pre-votes or votes.
+    /// Counts the answer of a voter to the current campaign. `pre` is true if the voter answers a request for
+    /// a pre-vote. A candidate counts only votes, and a pre-candidate counts only pre-votes.
     fn count_vote(&mut self, from: NodeId, pre: bool, granted: bool) {
         let campaign = self.role.campaign_mut().filter(|campaign| campaign.is_pre() == pre);
         let Some(campaign) = campaign else { return };
@@ -198,15 +222,16 @@ impl Raft {
         }
     }
 
-    /// A candidate counts its own vote only once a crash cannot undo it.
+    /// Counts a candidate's vote for itself as soon as the vote is durable.
     pub(super) fn count_own_vote(&mut self) {
         if self.server.vote_is_durable() {
             self.count_vote(self.server.id, false, true);
         }
     }
 
-    /// `[Raft §5.1]`: "If a candidate or leader discovers that its term is out of date, it immediately reverts to follower
-    /// state." Within the current term: a candidate that lost, or a leader without quorum.
+    /// `[Raft §5.1]`: "If a candidate or leader discovers that its term is out of date, it immediately
+    /// reverts to follower state." A node can also become a follower within its term, for example if another
+    /// candidate wins, or if a leader loses its quorum.
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         let is_new_term = term > self.server.hard_state.current_term;
         if is_new_term {
@@ -215,7 +240,7 @@ impl Raft {
         }
         match &mut self.role {
             Role::Follower(follower) if !is_new_term => follower.leader = leader.or(follower.leader),
-            // The node does not learn again how far its log matches the leader's.
+            // The node stays in its term, so it still knows how far its log matches the leader's.
             Role::PreCandidate(candidate) if !is_new_term => {
                 self.role = Role::Follower(Follower { leader, ..candidate.follower.clone() });
             }
@@ -229,7 +254,7 @@ impl Raft {
         }
     }
 
-    /// Refuses the reads that the role has accepted. Tells whether the node was leading.
+    /// Ends the current role and refuses its waiting reads. Returns whether the node was the leader.
     fn leave_role(&mut self) -> bool {
         match std::mem::replace(&mut self.role, Role::Follower(Follower::new(None))) {
             Role::Leader(leader) => {
@@ -244,7 +269,7 @@ impl Raft {
         }
     }
 
-    /// Who leads the current term, as far as this node knows.
+    /// The leader of the current term, if this node knows it.
     #[must_use]
     pub fn leader_id(&self) -> Option<NodeId> {
         match &self.role {
@@ -254,7 +279,7 @@ impl Raft {
         }
     }
 
-    /// The name of this node's role.
+    /// The role of this node.
     #[must_use]
     pub fn role(&self) -> RoleName {
         self.role.name()
@@ -262,20 +287,23 @@ impl Raft {
 }
 
 impl Server {
-    /// A node that could not serve as a leader does not campaign. A voter that is being removed may campaign until its removal
-    /// commits: no other node may have the entry that removes it. `[Ongaro §4.2.2]`
+    /// Whether this node may campaign: it is a voter, its disk does not hang, and its log has lost no
+    /// entries.
+    ///
+    /// A voter that is being removed may campaign until its removal is committed. Before that commit, this
+    /// voter can be the only node whose log is long enough to win. `[Ongaro §4.2.2]`
     pub(super) fn may_campaign(&self) -> bool {
         let before = self.configurations.before_uncommitted(self.commit_index);
         let is_still_needed = before.is_some_and(|members| members.quorum().contains(self.id));
-        (self.is_voter() || is_still_needed)
-            && !self.disk_is_stuck()
-            && self.damage.is_whole(self.terms.last())
+        // Enforces no-ack-over-hole: a node that has lost entries does not campaign.
+        (self.is_voter() || is_still_needed) && !self.disk_hangs() && self.damage.is_whole(self.terms.last())
     }
 
-    /// `[Raft §5.4.1]`: "the voter denies its vote if its own log is more up-to-date than that of the candidate". Entries that
-    /// this node has acknowledged and lost since count as well.
+    /// `[Raft §5.4.1]`: "the voter denies its vote if its own log is more up-to-date than that of the
+    /// candidate". Entries that the voter has acknowledged and then lost still count as part of its log.
     fn is_up_to_date(&self, last_entry: EntryId) -> bool {
         let last = self.terms.last();
+        // Enforces no-ack-over-hole: the floor is the last entry that this node may have acknowledged.
         let is_up_to_date = self.damage.floor_above(last).is_some_and(|floor| last_entry >= floor);
         if !is_up_to_date && last_entry >= last {
             mark!(VoteBelowFloorRefused);
@@ -283,7 +311,8 @@ impl Server {
         is_up_to_date
     }
 
-    /// `[Raft Figure 2, RequestVote, receiver 2]`: "votedFor is null or candidateId".
+    /// Whether this node may vote for `candidate` in this term. This enforces one-vote.
+    /// `[Raft Figure 2, RequestVote RPC, receiver rule 2]`: "votedFor is null or candidateId".
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         self.hard_state.voted_for.is_none_or(|voted_for| voted_for == candidate)
     }

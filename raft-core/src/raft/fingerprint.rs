@@ -1,8 +1,9 @@
-//! One number for all of a node's consensus that can influence what it will do.
+//! A hash of the state that determines what a node does next.
 //!
-//! Two nodes of equal options and equal fingerprints do the same from now on, given the same inputs, but for *when*: clocks
-//! and jitter are left out, and times count for what they mean (a promise binds or not, a probe waits or not). That is what
-//! makes exhaustive exploration finite, and what it rests on.
+//! If two nodes have the same options and the same fingerprint, they react in the same way to the same
+//! inputs. Only the exact times of their reactions can differ. The fingerprint contains no clock readings,
+//! only their current meaning, for example whether a promise still holds. The number of different
+//! fingerprints is therefore finite, so the exploration can examine every state of a small cluster.
 
 mod values;
 
@@ -18,29 +19,31 @@ use super::{Raft, Server};
 use crate::fingerprint::{AsNamed, Mixer, Moment, Naming};
 
 impl Raft {
-    /// Equal for equal states, whatever way led there and however long it took; different states differ, but for chance
-    /// collisions at 128 bits. Call it when nothing is left to [`drain`](Self::drain).
+    /// The fingerprint of the current state. The fingerprint does not depend on how or when the node has
+    /// reached this state. Different states have different fingerprints, except for random collisions of 128
+    /// bits. Effects are not included, so call [`drain`](Self::drain) first.
     ///
-    /// Not part of any format: it may differ between versions of this crate.
+    /// Versions of this crate can have different fingerprints for the same state, so do not store
+    /// fingerprints.
     #[must_use]
     pub fn fingerprint(&self) -> u128 {
         self.fingerprint_as(&AsNamed)
     }
 
-    /// The fingerprint that this node would have if names were as in `naming`.
+    /// The fingerprint that this node would have if all ids were replaced as in `naming`.
     pub(crate) fn fingerprint_as(&self, naming: &dyn Naming) -> u128 {
         let mut mixer = Mixer::new(naming);
         self.mix(&mut mixer);
         mixer.finish()
     }
 
-    /// When the election timer of a node that does not lead rings next.
+    /// When the election timer expires next. A leader does not use this timer.
     #[must_use]
     pub const fn election_timer_rings_at(&self) -> crate::time::Time {
-        self.server.election_timer.rings_at()
+        self.server.election_timer.expires_at()
     }
 
-    /// The name of the next request for reads to a leader.
+    /// The id of the next request for a read index.
     pub(crate) const fn next_request(&self) -> u64 {
         self.server.next_request
     }
@@ -94,7 +97,7 @@ impl Raft {
         snapshot.mix(mixer);
         mixer.option(installing.as_ref(), |mixer, installing| installing.mix(mixer));
         let leads = matches!(self.role, Role::Leader(_));
-        mixer.flag(!leads && moment.is_past(election_timer.rings_at()));
+        mixer.flag(!leads && moment.is_past(election_timer.expires_at()));
         mixer.flag(!leads && election_timer.has_warned());
         mixer.flag(leader_contact.is_some_and(|at| moment.is_recent(at)));
         mixer.flag(!moment.is_past(*bound_until));
@@ -107,7 +110,7 @@ impl Raft {
             if let Fetch::Peer(peer) = fetch {
                 mixer.node(*peer);
             }
-            // An answer counts only for the newest one of its peer.
+            // The leader uses an answer only if it belongs to the newest read for this peer.
             let counts = match (fetch, &self.role) {
                 (Fetch::Peer(peer), Role::Leader(leader)) => {
                     leader.progress.get(*peer).is_some_and(|progress| progress.fetching == Some(*id))
@@ -150,7 +153,7 @@ impl Follower {
         mixer.option(*leader, Mixer::node);
         mixer.index(*matched);
         mixer.index(*acknowledged);
-        // What the leader's clock said then means something to the leader only.
+        // The send time has a meaning only for the leader.
         mixer.option(*unanswered, |mixer, Echo { read_seq, sent_at: _ }| mixer.add(read_seq));
         forwarded.mix(mixer, moment);
     }
@@ -167,7 +170,7 @@ impl Leader {
             transfer,
             lease_is_off,
             asks_since,
-            disk_was_stuck,
+            disk_hung,
             announce_at,
         } = self;
         mixer.index(*term_start);
@@ -185,7 +188,7 @@ impl Leader {
             mixer.flag(ordered);
         });
         mixer.flag(*lease_is_off);
-        mixer.flag(*disk_was_stuck);
+        mixer.flag(*disk_hung);
         mixer.flag(announce_at.is_some_and(|at| moment.is_past(at)));
         mixer.option(*asks_since, |mixer, asked| {
             mixer.set(progress.iter(), |mixer, (peer, progress)| {

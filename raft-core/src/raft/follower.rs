@@ -1,9 +1,11 @@
-//! A follower's answers to its leader. `[Raft Figure 2, AppendEntries RPC, receiver implementation]`
+//! A follower appends the entries of its leader, and acknowledges them when they are durable.
+//! `[Raft Figure 2, AppendEntries RPC, receiver implementation]`
 //!
-//! Invariant (commit-what-matches): a follower commits no further than the last entry that its log is known to share with this
-//! term's leader, whatever commit index it is told. After that entry, the logs may still differ.
-//! Invariant (truncate-on-conflict): a follower removes entries only where a received entry has the same index and another
-//! term. An old message that holds a prefix of the log removes nothing.
+//! Invariant (commit-what-matches): a follower commits only entries that are known to match the current
+//! leader's log, even if the leader reports a higher commit index. Later entries may still differ from the
+//! leader's log.
+//! Invariant (truncate-on-conflict): a follower removes entries only where a received entry has the same
+//! index and another term. A delayed message that contains only old entries removes nothing.
 
 use super::role::Role;
 use super::{Raft, Server};
@@ -17,22 +19,22 @@ use crate::raft::reads::rounds::Reader;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// A follower's data.
+/// The state that only a follower has.
 #[derive(Clone, Debug)]
 pub(super) struct Follower {
-    /// The leader of the current term, once heard from.
+    /// The leader of the current term, if this node has heard from it.
     pub(super) leader: Option<NodeId>,
-    /// Last entry known to be in the log of this term's leader.
+    /// The last entry that is known to be in the log of the current leader.
     pub(super) matched: LogIndex,
-    /// Highest match that this term's leader was told.
+    /// The match index in the last acknowledgement to the current leader.
     pub(super) acknowledged: LogIndex,
-    /// The newest append that waits for its answer.
+    /// The values that the next acknowledgement repeats. `None` if no acknowledgement is due.
     pub(super) unanswered: Option<Echo>,
-    /// Reads that wait for the leader's answer.
+    /// Reads that wait for a read index from the leader.
     pub(super) forwarded: Forwarded,
 }
 
-/// What an answer repeats of its request.
+/// The values of a request that its answer repeats.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Echo {
     pub(super) read_seq: u64,
@@ -40,7 +42,7 @@ pub(super) struct Echo {
 }
 
 impl Echo {
-    /// An answer that repeats nothing.
+    /// The values for an answer that repeats nothing.
     pub(super) const NONE: Self = Self { read_seq: 0, sent_at: Time::ZERO };
 }
 
@@ -48,8 +50,9 @@ impl Raft {
     pub(super) fn on_append_entries(&mut self, from: NodeId, request: AppendEntries) {
         let echo = Echo { read_seq: request.read_seq, sent_at: request.sent_at };
         if request.term < self.server.hard_state.current_term {
-            // Receiver 1: reply false if term < currentTerm. The answer is a heartbeat's, which says nothing about the log. The
-            // sender may lead the current term by now, and the answer to an earlier term must not count in it.
+            // Receiver rule 1: "Reply false if term < currentTerm". The reply is a `HeartbeatResponse`, which
+            // acknowledges no entries. When the reply arrives, the sender may already lead the current term.
+            // The sender would then wrongly count an acknowledgement for this term.
             self.server.refuse_earlier_term(from);
         } else if request.is_well_formed()
             && let Some((server, follower)) = self.follow(from, request.term)
@@ -65,8 +68,9 @@ impl Raft {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, term) {
             follower.commit_as_told(server, leader_commit);
-            // After a restart in this term the node does not know how far the logs match: its leader has to show it. And
-            // earlier news of a hole may be lost.
+            // After a restart, the follower does not know how far the logs match. Its acknowledgement then
+            // makes the leader search for the last entry that both logs share. An earlier report of damage
+            // may be lost, so the follower repeats it.
             if follower.matched < leader_commit || server.first_hole().is_some() {
                 follower.answer_soon();
             }
@@ -82,10 +86,11 @@ impl Raft {
         }
     }
 
-    /// Follows `from`, a leader of `term`, which is not past. `None` if that cannot be, because this node or another leads that
-    /// term.
+    /// Makes this node a follower of `from`, which leads `term`. `term` must not be earlier than the current
+    /// term. Returns `None` if this node leads the term itself, or knows another leader of it.
     pub(super) fn follow(&mut self, from: NodeId, term: Term) -> Option<(&mut Server, &mut Follower)> {
         let is_current = term == self.server.hard_state.current_term;
+        // Enforces leader-append-only: a leader accepts no entries from another node in its own term.
         if is_current && self.leader_id().is_some_and(|leader| leader != from) {
             return None;
         }
@@ -99,7 +104,8 @@ impl Raft {
         Some((server, follower))
     }
 
-    /// This node's log has a hole, or has none any more. The next answer to the leader tells it, even if nothing else is new.
+    /// Reports to the leader that entries are damaged, or no longer damaged. For this, the node sends an
+    /// acknowledgement even if there is nothing new to acknowledge.
     pub(super) fn report_hole(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.answer_soon();
@@ -113,7 +119,7 @@ impl Follower {
         Self { leader, matched, acknowledged, unanswered: None, forwarded: Forwarded::default() }
     }
 
-    /// What the node has learned about the leader's log.
+    /// Copies the state of the follower without the waiting reads.
     pub(super) fn without_reads(&self) -> Self {
         let Self { leader, matched, acknowledged, unanswered, forwarded: _ } = *self;
         Self { leader, matched, acknowledged, unanswered, forwarded: Forwarded::default() }
@@ -125,17 +131,19 @@ impl Follower {
         }
     }
 
-    /// The end of the batch answers the leader.
+    /// Makes this node send an acknowledgement at the end of the batch, even without a request.
     pub(super) fn answer_soon(&mut self) {
         self.unanswered.get_or_insert(Echo::NONE);
     }
 
     fn on_append_entries(&mut self, server: &mut Server, from: NodeId, request: AppendEntries, echo: Echo) {
         let prev = request.prev_entry;
-        // What lies before the base is committed, so it is in every later leader's log.
+        // Entries before the base are committed, so the log of every later leader contains them.
+        // `[Raft §5.4]`
         let matches = prev.index < server.terms.base().index || server.terms.contains(prev);
         if !matches {
-            // Receiver 2: reply false if the log has no entry at prevLogIndex whose term matches prevLogTerm.
+            // Receiver rule 2: "Reply false if log doesn't contain an entry at prevLogIndex whose term
+            // matches prevLogTerm".
             if prev.index <= server.commit_index {
                 return server.halt(server.contradicted(from, prev));
             }
@@ -153,28 +161,34 @@ impl Follower {
         self.commit_as_told(server, request.leader_commit);
     }
 
-    /// Receiver 5: "set commitIndex = min(leaderCommit, index of last new entry)".
+    /// Receiver rule 5: "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
+    /// entry)".
     pub(super) fn commit_as_told(&self, server: &mut Server, leader_commit: LogIndex) {
+        // Enforces commit-what-matches: the logs are known to match only through `matched`.
         server.commit_index = server.commit_index.max(leader_commit.min(self.matched));
     }
 
-    /// What is committed is in every later leader's log, so the logs match that far. `[Raft §5.4, Leader Completeness]`
+    /// Acknowledges all committed entries. The log of the current leader contains these entries, so the logs
+    /// match through the commit index. `[Raft §5.4, Leader Completeness]`
     pub(super) fn acknowledge_committed(&mut self, server: &Server) {
         self.matched = self.matched.max(server.commit_index);
         self.answer_soon();
     }
 
-    /// Tells the leader how far the logs match, as far as a crash could not undo it.
+    /// Acknowledges entries to the leader, if an acknowledgement is due.
     ///
-    /// Invariant (ack-durable): an acknowledgement of match m leaves only when the term and the log through m are durable. One
-    /// leaves per completed sync, for the newest request.
+    /// Invariant (ack-durable): a follower acknowledges entries only when they and the current term are
+    /// durable. After each sync, one acknowledgement answers all requests so far.
     pub(super) fn acknowledge(&mut self, server: &mut Server) {
         let (Some(leader), Some(echo)) = (self.leader, self.unanswered) else { return };
+        // Enforces ack-durable: the current term must be durable.
         if !server.term_is_durable() {
             return;
         }
-        let match_index = self.matched.min(server.vouched_for());
-        // While the leader's copy of a damaged entry is on its way to the disk, there is nothing new to tell about it.
+        // Enforces ack-durable: `intact_through` is the last entry that is durable and undamaged.
+        let match_index = self.matched.min(server.intact_through());
+        // While a copy of a damaged entry is being written, another acknowledgement would only report the
+        // same damage again.
         let is_complete = server.writes.durable_last() >= self.matched && !server.damage.is_filling();
         if is_complete || match_index > self.acknowledged {
             self.acknowledged = match_index;
@@ -187,7 +201,8 @@ impl Follower {
 }
 
 impl Server {
-    /// Receiver 3 and 4: delete a conflicting entry and all that follow it, and append the entries that the log lacks.
+    /// Receiver rules 3 and 4: removes a conflicting entry and all entries after it, and appends the entries
+    /// that the log lacks. If an entry is already in the log but damaged, the leader's copy replaces it.
     fn accept_block(&mut self, from: NodeId, block: Block) -> Result<(), Halt> {
         let new_from = self.terms.first_mismatch(&block);
         let known_through = new_from.map_or(block.last_index(), LogIndex::prev);
@@ -195,13 +210,14 @@ impl Server {
             self.fill_holes(&block.slice(block.first_index(), known_through))?;
         }
         let Some(new_from) = new_from else { return Ok(()) };
+        let new = block.into_tail(new_from);
+        // Enforces truncate-on-conflict: the log has an entry with another term at `new_from`.
         if new_from <= self.terms.last().index {
             if new_from <= self.commit_index {
-                return Err(self.contradicted(from, EntryId::new(block.runs()[0].term, new_from)));
+                return Err(self.contradicted(from, EntryId::new(new.runs()[0].term, new_from)));
             }
             self.truncate_log(new_from);
         }
-        let new = block.into_tail(new_from);
         self.adopt_configurations(&new)?;
         self.append_to_log(new);
         Ok(())
@@ -216,7 +232,7 @@ impl Server {
         self.damage.truncate(from);
     }
 
-    /// Replaces damaged entries of the log by the leader's copies.
+    /// Replaces damaged entries by the leader's copies. All entries of `known` are already in the log.
     fn fill_holes(&mut self, known: &Block) -> Result<(), Halt> {
         for fill in self.damage.fill(known, self.writes.open_id()) {
             self.adopt_configurations(&fill)?;
@@ -225,24 +241,28 @@ impl Server {
         Ok(())
     }
 
-    /// Tells the leader of an earlier term that its term is over.
+    /// Tells the leader of an earlier term that there is a later one.
     ///
-    /// Invariant (told-when-durable): a node tells a leader or a pre-candidate its term only once the term is durable. Otherwise
-    /// a candidate whose disk hangs would depose a leader, and could not replace it.
-    /// Invariant (echo-in-term): an answer repeats only what the leader of its own term sent. Read rounds count from 0 in each
-    /// term, so the echo of an earlier term would confirm reads of a later one.
+    /// Invariant (told-when-durable): a node reports its term to a leader or a pre-candidate only when the
+    /// term is durable. Otherwise a candidate whose disk hangs could make a leader step down, but could not
+    /// replace this leader.
+    /// Invariant (echo-in-term): an answer repeats values only to the leader of the current term. Read rounds
+    /// count from 1 in each term, so the number of an earlier term's round could confirm reads of a later
+    /// term.
     fn refuse_earlier_term(&mut self, from: NodeId) {
+        // Enforces told-when-durable: the answer contains the current term.
         if self.term_is_durable() {
+            // Enforces echo-in-term: the answer repeats nothing of the earlier message.
             self.answer_heartbeat(from, Echo::NONE);
         }
     }
 
     fn answer_heartbeat(&mut self, to: NodeId, echo: Echo) {
-        let Echo { read_seq, sent_at } = self.promise(echo);
+        let (answers, Echo { read_seq, sent_at }) = (echo.sent_at, self.promise(echo));
         let (term, clock, can_lead) = (self.hard_state.current_term, self.now, self.can_take_over());
         let (disk_is_full, votes_from) = (self.disk_is_full, self.votes_from());
         let response =
-            HeartbeatResponse { term, read_seq, sent_at, clock, can_lead, disk_is_full, votes_from };
+            HeartbeatResponse { term, read_seq, sent_at, answers, clock, can_lead, disk_is_full, votes_from };
         self.send(to, Message::HeartbeatResponse(response));
     }
 
@@ -253,13 +273,16 @@ impl Server {
         self.send(to, Message::AppendEntriesResponse(response));
     }
 
-    /// An answer that repeats when the leader sent its message is a promise: this node votes for no other candidate within an
-    /// election timeout. `[Ongaro §6.4.1]`
+    /// If an answer repeats the send time of the leader's message, it is a promise: this node votes for no
+    /// other candidate for one election timeout. `[Ongaro §6.4.1]`
     ///
-    /// Invariant (promise-kept): a node promises only what it keeps after a crash, and whatever it hears of the leader. So its
-    /// term is durable: a node that forgot the term would obey orders of an earlier leader. And leases are on: without them a
-    /// node replaces a leader as soon as the leader's process is gone.
+    /// Invariant (promise-kept): a node makes this promise only if it will keep it, even after a crash or
+    /// after the end of the leader's process. The term of the node must therefore be durable. Otherwise the
+    /// node could lose the term in a crash, and then obey an earlier leader's order to campaign. The node
+    /// also makes the promise only if leases are on. Without leases, a node campaigns as soon as the leader's
+    /// process has ended.
     fn promise(&self, echo: Echo) -> Echo {
+        // Enforces promise-kept: only a node with a durable term and with leases makes the promise.
         let keeps = self.term_is_durable() && self.options.lease.is_some();
         if keeps { echo } else { Echo { sent_at: Time::ZERO, ..echo } }
     }

@@ -1,4 +1,4 @@
-//! All that can happen to a node's consensus.
+//! The inputs of `Raft`: messages, reads, the time, and reports of the stores and the transport.
 
 use crate::block::Block;
 use crate::raft::message::{Message, ReadProof};
@@ -6,74 +6,80 @@ use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, TransferId};
 use crate::storage::ReadFailure;
 use crate::types::{ClusterId, LogIndex, NodeId, WriteId};
 
-/// The caller's name for a proposal or read; comes back with its outcome.
+/// Identifies a proposal, a read or a transfer of leadership. The caller chooses the number, and the outcome
+/// of the request contains the same number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// One event, given to [`Raft::step`](crate::Raft::step).
+/// One input of [`Raft::step`](crate::Raft::step).
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// Time has passed [`Raft::next_deadline`](crate::Raft::next_deadline).
+    /// The time of [`Raft::next_deadline`](crate::Raft::next_deadline) has come.
     Tick,
-    /// A peer said something.
+    /// A message from a peer.
     Message {
-        /// The peer, as its connection's handshake proved.
+        /// The sender of the message. The transport knows the sender from the handshake of the connection.
         from: NodeId,
-        /// What it said.
+        /// The message.
         message: Message,
     },
-    /// The application asks up to where it must have applied before a linearizable read; answered by
-    /// [`Effect::ReadReady`](crate::Effect::ReadReady).
+    /// A caller requests a linearizable read. [`Effect::ReadReady`](crate::Effect::ReadReady) answers it.
     Read {
-        /// Names the read.
+        /// Identifies the read.
         ticket: Ticket,
-        /// How a leader proves that it still leads.
+        /// How the leader proves that it still leads.
         proof: ReadProof,
     },
-    /// A member of this cluster greeted this node by its own id.
+    /// A member of the cluster with this id has connected to this node. If this node belongs to no cluster
+    /// yet, it joins that cluster.
     Greeted(ClusterId),
-    /// All writes up to this one are durable.
+    /// This write and all writes before it are durable.
     Durable(WriteId),
-    /// The log's disk is full, or is not any more. Writes wait meanwhile; none is lost.
+    /// Whether the disk of the log is full or has little room. Writes that do not fit wait for room, and none
+    /// is lost.
     DiskFull(bool),
-    /// Answer to an [`Effect::Read`](crate::Effect::Read).
+    /// Answers an [`Effect::Read`](crate::Effect::Read).
     LogRead {
-        /// The request's id.
+        /// The id of the request.
         id: u64,
-        /// Entries, checksums verified, or why not.
+        /// The entries, with verified checksums, or the reason why they cannot be read.
         answer: Result<Vec<Block>, ReadFailure>,
     },
-    /// The state machine has applied everything through this index.
+    /// The state machine has applied all entries through this index.
     Applied(LogIndex),
     /// Messages to this peer may have been lost.
     Unreachable(NodeId),
-    /// The process of this peer seems to be gone: see [`TransportEvent::Gone`](crate::transport::TransportEvent::Gone).
+    /// The process of this peer seems to have ended, see
+    /// [`TransportEvent::Gone`](crate::transport::TransportEvent::Gone).
     Gone(NodeId),
     /// This node has published a snapshot of its own state.
     SnapshotCreated(SnapshotMeta),
-    /// A peer that calls itself leader offers a snapshot.
+    /// A leader offers a snapshot. [`Effect::AcceptSnapshot`](crate::Effect::AcceptSnapshot) or
+    /// [`Effect::RefuseSnapshot`](crate::Effect::RefuseSnapshot) answers it.
     SnapshotOffered {
-        /// The peer.
+        /// The sender of the offer.
         from: NodeId,
-        /// The transfer to accept or refuse.
+        /// Identifies the transfer.
         transfer: TransferId,
-        /// Its offer.
+        /// The offer.
         offer: SnapshotOffer,
     },
-    /// An accepted transfer is over.
+    /// This node had accepted the offer of a snapshot, and the transfer has ended.
     SnapshotReceived {
-        /// What was sent.
+        /// The offer that the node had accepted.
         offer: SnapshotOffer,
-        /// Whether all of it is here, verified and durable, though not published.
+        /// Whether the whole snapshot has arrived, is verified, and is durable. The snapshot is not published
+        /// yet.
         complete: bool,
     },
-    /// A received snapshot is published; `None`: publishing failed and nothing changed.
+    /// The store has published a received snapshot. `None` if the store has failed to publish it. The earlier
+    /// snapshots are then unchanged.
     SnapshotPublished(Option<SnapshotInfo>),
-    /// A transfer to a peer is over.
+    /// The transfer of a snapshot to a peer has ended, or could not start.
     SnapshotSent {
         /// The peer.
         to: NodeId,
-        /// Whether it has all of it.
+        /// Whether the peer has received the whole snapshot.
         complete: bool,
     },
 }

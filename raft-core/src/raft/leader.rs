@@ -1,8 +1,10 @@
-//! What only a leader does: accept proposals, commit by counting, keep its quorum.
+//! The leader accepts proposals, commits entries that a majority has stored, and steps down without a quorum.
 //!
-//! Invariant (commit-own-term): a leader commits an entry of an earlier term only together with one of its own. An earlier
-//! entry on a majority can still be overwritten by a later leader. `[Raft §5.4.2, Figure 8]`
-//! Invariant (leader-append-only): a leader never removes or changes an entry of its log. `[Raft Figure 3]`
+//! Invariant (commit-own-term): a leader commits entries of earlier terms only together with an entry of its
+//! own term. Otherwise a later leader could still replace the entries of earlier terms, although a majority
+//! has stored them. `[Raft §5.4.2, Figure 8]` See the picture in the documentation of the crate.
+//! Invariant (leader-append-only): a leader only appends entries to its log. A leader never replaces an
+//! entry, and removes only entries that a snapshot covers. `[Raft Figure 3]`
 
 use super::Server;
 use crate::block::{BlockBuilder, EntryKind};
@@ -16,33 +18,37 @@ use crate::raft::replication::progress::{Peers, Progress, ProgressState};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// The part of a heartbeat interval after which followers are told of a commit: 2 ms with default options.
+/// A leader announces a commit after a heartbeat interval divided by this number. With default options, this
+/// is 2 ms.
 const ANNOUNCEMENTS: u32 = 50;
 
-/// A leader's data.
+/// The state that only a leader has.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
-    /// The no-op that opened the term. Entries from here on commit by counting.
+    /// The first entry of this term, a no-op. All entries after this one are also of this term.
     pub(super) term_start: LogIndex,
-    /// One for each other member.
+    /// The state of replication to each other member.
     pub(super) progress: Peers,
     pub(super) reads: Reads,
     pub(super) uncommitted: Uncommitted,
     pub(super) heartbeat_at: Time,
     pub(super) transfer: Option<Transfer>,
-    /// Disables lease reads for the rest of this term: a successor was ordered to campaign without waiting for the lease to end.
+    /// Whether lease reads are disabled for the rest of this term. The leader disables lease reads when it
+    /// orders a successor to campaign, because voters then do not wait for the lease to end.
     pub(super) lease_is_off: bool,
-    /// When the last heartbeat was sent, if no quorum had been heard from for nearly an election timeout by then.
+    /// When the leader last sent heartbeats. `None` if it had heard from a quorum recently at that time.
     pub(super) asks_since: Option<Time>,
-    /// When to tell followers of a commit that they do not know of.
+    /// When to send the commit index to followers that do not know it yet.
     pub(super) announce_at: Option<Time>,
-    /// The last heartbeat found the disk stuck.
-    pub(super) disk_was_stuck: bool,
+    /// Whether the disk was hanging at the last heartbeat.
+    pub(super) disk_hung: bool,
 }
 
 impl Leader {
-    /// `[Raft §5.2]`. The term opens with a no-op: entries of earlier terms commit only together with one of this term
-    /// (`[Raft §5.4.2]`), and reads wait for such a commit (`[Raft §8]`).
+    /// Starts the term of a node that has won its election. `[Raft §5.2]`
+    ///
+    /// The first entry is a no-op. Entries of earlier terms commit only together with an entry of this term
+    /// (`[Raft §5.4.2]`), and reads wait for that commit (`[Raft §8]`).
     pub(super) fn elected(server: &mut Server) -> Self {
         let mut uncommitted = Uncommitted::default();
         for (last, bytes) in server.cache.sizes_after(server.commit_index) {
@@ -58,7 +64,7 @@ impl Leader {
             lease_is_off: false,
             asks_since: None,
             announce_at: None,
-            disk_was_stuck: false,
+            disk_hung: false,
         };
         server.outcomes_lapse_at = None;
         leader.follow_configuration(server);
@@ -66,7 +72,7 @@ impl Leader {
         leader
     }
 
-    /// The node stops leading. It refuses the reads that still wait.
+    /// Ends the leadership of this node, and refuses the reads that still wait.
     pub(super) fn resign(self, server: &mut Server) {
         server.outcomes_lapse_at = Some(server.now + server.options.election_timeout);
         server.forget_peer_fetches();
@@ -75,13 +81,15 @@ impl Leader {
         }
     }
 
-    /// `[Raft §5.3]`: "The leader appends the command to its log as a new entry". Followers and disk get it together.
+    /// `[Raft §5.3]`: "The leader appends the command to its log as a new entry". At the end of the batch,
+    /// the entry goes to the followers and to the leader's disk at the same time. `[Ongaro §10.2.1]`
     pub(super) fn propose(
         &mut self,
         server: &mut Server,
         entries: BlockBuilder,
     ) -> Result<EntryId, ProposeError> {
-        // Proposals wait only for a successor that has answered.
+        // During a transfer of leadership, the leader refuses proposals only after the successor has answered
+        // that it can lead.
         if let Some(Transfer { to, lapses_at: Some(_), .. }) = self.transfer {
             return Err(ProposeError::HandingOver { to });
         }
@@ -92,14 +100,14 @@ impl Leader {
         Ok(self.append(server, entries))
     }
 
-    /// Appends one entry of the leader's own.
+    /// Appends one entry that the leader itself creates.
     pub(super) fn append_one(&mut self, server: &mut Server, kind: EntryKind, payload: &[u8]) -> EntryId {
         let mut entry = BlockBuilder::new();
         entry.push(kind, &[payload]);
         self.append(server, entry)
     }
 
-    /// Returns the identity of the first entry.
+    /// Appends entries, and returns the id of the first one.
     fn append(&mut self, server: &mut Server, entries: BlockBuilder) -> EntryId {
         let first = EntryId::new(server.hard_state.current_term, server.terms.last().index.next());
         let Some(block) = entries.finish(first.index, first.term) else { return first };
@@ -108,7 +116,7 @@ impl Leader {
         first
     }
 
-    /// The end of a batch: sends what it brought to the followers.
+    /// Ends a batch: sends its entries to the followers, and answers reads.
     pub(super) fn settle(&mut self, server: &mut Server) {
         if self.reads.begin_round() {
             self.send_heartbeats(server);
@@ -119,8 +127,8 @@ impl Leader {
         self.hand_over(server);
     }
 
-    /// A follower that has all entries would learn of their commit with the next heartbeat. The leader tells it after a moment,
-    /// unless another entry tells it before.
+    /// A follower that has all entries learns of their commit only from the next message. If no new entry
+    /// follows soon, the leader sends the commit index without waiting for the next heartbeat.
     fn schedule_announcement(&mut self, server: &Server) {
         let at = server.now + server.options.heartbeat_interval / ANNOUNCEMENTS;
         match self.progress.iter().any(|(_, progress)| progress.lacks_commit()) {
@@ -138,11 +146,12 @@ impl Leader {
         }
     }
 
-    /// `[Raft Figure 2, Leaders]`: "If there exists an N such that N > commitIndex, a majority of matchIndex\[i\] ≥ N, and
-    /// log\[N\].term == currentTerm: set commitIndex = N". The leader counts its own copy only as far as its disk holds it and can
-    /// read it.
+    /// `[Raft Figure 2, Leaders]`: "If there exists an N such that N > commitIndex, a majority of
+    /// matchIndex\[i\] ≥ N, and log\[N\].term == currentTerm: set commitIndex = N". The leader counts its own
+    /// copy of an entry only if the copy is durable and undamaged.
     pub(super) fn advance_commit(&mut self, server: &mut Server) {
-        let reached = self.reached(server, server.vouched_for(), |progress| progress.match_index);
+        let reached = self.reached(server, server.intact_through(), |progress| progress.match_index);
+        // Enforces commit-own-term: all entries from `term_start` on are of this term.
         if reached > server.commit_index && reached >= self.term_start {
             let before = std::mem::replace(&mut server.commit_index, reached);
             self.uncommitted.committed(reached);
@@ -154,7 +163,8 @@ impl Leader {
         }
     }
 
-    /// The highest value that a quorum has reached. `own` is the value of this node, `of` tells that of another voter.
+    /// The highest value that a quorum has reached. `own` is the value of this node, and `of` returns the
+    /// value of another voter.
     pub(super) fn reached<T: Ord + Copy + Default>(
         &self,
         server: &Server,
@@ -169,7 +179,7 @@ impl Leader {
         server.configuration().map_or_else(T::default, |members| members.quorum().reached(value))
     }
 
-    /// Whether a quorum answers, but not with enough room on its disks to commit new entries.
+    /// Whether a quorum of voters answers, but too few of them have room on their disks for new entries.
     pub(super) fn lacks_room(&self, server: &Server) -> bool {
         let Some(members) = server.configuration() else { return false };
         let answers = |id| self.progress.get(id).map_or(id == server.id, |peer| peer.is_heard(server));
@@ -178,7 +188,8 @@ impl Leader {
             && members.quorum().vote(|id| Some(answers(id) && !is_full(id))) != VoteResult::Won
     }
 
-    /// Does what is due. Returns false if the leader has lost its quorum and must step down.
+    /// Sends heartbeats and commit indexes that are due. Returns false if the leader has lost its quorum and
+    /// must step down.
     pub(super) fn tick(&mut self, server: &mut Server) -> bool {
         let now = server.now;
         if now < self.heartbeat_at {
@@ -195,14 +206,15 @@ impl Leader {
         }
         self.send_heartbeats(server);
         self.tick_transfer(server);
-        self.disk_was_stuck = server.disk_is_stuck();
+        self.disk_hung = server.disk_hangs();
         true
     }
 
-    /// CheckQuorum: a leader that hears no quorum can neither commit nor hear of its successor. `[Ongaro §6.2]`
+    /// `[Ongaro §6.2]`: "a leader in Raft steps down if an election timeout elapses without a successful
+    /// round of heartbeats to a majority of its cluster".
     ///
-    /// It asks once more before it steps down. After a hold-up of this process nothing has arrived for long, and yet the quorum
-    /// may follow it.
+    /// Before it steps down, the leader sends one more round of heartbeats. If the leader's process was
+    /// suspended, the leader may not have read the last answers yet.
     fn has_lost_its_quorum(&mut self, server: &Server) -> bool {
         let next_heartbeat = server.now + server.options.heartbeat_interval;
         let heard_at = self.reached(server, server.now, |progress| progress.heard_at);
@@ -212,7 +224,7 @@ impl Leader {
         is_missing && has_asked
     }
 
-    /// Starts over with followers that have not answered an append, or a snapshot, for an election timeout.
+    /// Probes each follower again whose answer to an AppendEntries or to a snapshot is overdue.
     fn probe_stalled(&mut self, now: Time, election_timeout: std::time::Duration) {
         for (_, progress) in self.progress.iter_mut() {
             let is_stalled = match &progress.state {
@@ -236,7 +248,7 @@ impl Leader {
         }
     }
 
-    /// What this leader's heartbeats tell now.
+    /// The heartbeat that this leader would send now.
     pub(super) fn heartbeat(&self, server: &Server) -> Message {
         Message::Heartbeat(Heartbeat {
             term: server.hard_state.current_term,
@@ -253,14 +265,21 @@ impl Leader {
         response: HeartbeatResponse,
     ) {
         self.heard_from(server, from, response.read_seq, response.sent_at);
+        if let Some(progress) = self.progress.get_mut(from)
+            && response.answers > Time::ZERO
+        {
+            progress.round_trip = Some(server.now.saturating_since(response.answers));
+        }
         self.note_readiness(server, from, &response);
     }
 
-    /// The peer has answered in the current term, so it follows this leader and has seen this read round.
+    /// Records an answer from the current term. The peer follows this leader, and has seen the read round
+    /// `read_seq`.
     pub(super) fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64, sent_at: Time) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         (progress.heard_at, progress.was_heard) = (server.now, true);
-        // No honest peer has seen a round that has not begun, nor a message that was sent later than now.
+        // A correct peer never repeats a read round that has not begun, or a send time in the future. The
+        // leader ignores such values.
         if read_seq <= self.reads.round() {
             progress.read_seq = progress.read_seq.max(read_seq);
         }

@@ -1,5 +1,5 @@
-//! The log as consensus keeps it in memory: the terms of all entries, the newest entries, their sizes, writes on their way to the
-//! disk, and damage.
+//! The part of the log that `Raft` keeps in memory: the terms of all entries, the newest entries, their
+//! sizes, pending writes, and damage.
 
 pub(crate) mod cache;
 pub(crate) mod damage;

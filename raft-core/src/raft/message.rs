@@ -1,39 +1,42 @@
-//! What nodes say to each other: one struct per remote call of `[Raft Figure 2]`, requests and answers alike one-way.
+//! The messages between nodes. Each RPC has a request struct and a response struct. `[Raft Figure 2]`
 //!
-//! The sender is not in the message: the connection's handshake vouches for it. Messages never gain fields (postcard
-//! is positional); a new need is a new variant, gated by the protocol version of the connection.
+//! A message does not contain its sender, because the transport knows it from the handshake. Do not add
+//! fields to a message, because postcard encodes them by position. Add a variant instead, and send it only if
+//! the protocol version of the connection includes it.
 
 use crate::block::{Block, Blocks};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, Term};
 
-/// A message from one node's consensus to another's.
+/// A message from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// A candidate, or one that would like to be, asks for a vote.
+    /// A candidate asks for a vote, or a pre-candidate for a pre-vote.
     RequestVote(RequestVote),
-    /// Its answer.
+    /// Answers [`RequestVote`].
     RequestVoteResponse(RequestVoteResponse),
-    /// A leader sends entries.
+    /// A leader sends entries, or asks whether the follower has an entry.
     AppendEntries(AppendEntries),
-    /// Its answer.
+    /// Answers [`AppendEntries`].
     AppendEntriesResponse(AppendEntriesResponse),
-    /// A leader shows that it lives.
+    /// A leader shows that it is alive.
     Heartbeat(Heartbeat),
-    /// Its answer.
+    /// Answers [`Heartbeat`].
     HeartbeatResponse(HeartbeatResponse),
-    /// A leader tells a follower that has all entries how far they are committed. There is no answer.
+    /// A leader sends its commit index to a follower that has all entries. Only a follower in a later term
+    /// responds, with a [`HeartbeatResponse`].
     Committed(Committed),
-    /// A leader asks its successor to campaign at once. `[Ongaro §3.10]`
+    /// A leader orders its successor to campaign at once. The successor sends no response. `[Ongaro §3.10]`
     TimeoutNow(TimeoutNow),
-    /// A follower asks its leader up to where it must have applied to serve its readers. `[Ongaro §6.4]`
+    /// A follower asks its leader for a read index. `[Ongaro §6.4]`
     ReadIndex(ReadIndex),
-    /// Its answer.
+    /// Answers [`ReadIndex`].
     ReadIndexResponse(ReadIndexResponse),
 }
 
 impl Message {
-    /// The sender's term (for a pre-vote: the term it would campaign in).
+    /// The term of the sender. A pre-vote request, and a response that grants it, contain the term of the
+    /// planned election instead.
     #[must_use]
     pub const fn term(&self) -> Term {
         match self {
@@ -51,52 +54,59 @@ impl Message {
     }
 }
 
-/// `[Raft Figure 2, RequestVote RPC]`, and with `pre` the PreVote of `[Ongaro §9.6]`.
+/// The RequestVote RPC of `[Raft Figure 2]`. If `pre` is true, the Pre-Vote RPC of `[Ongaro §9.6]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestVote {
-    /// The candidate's term; for a pre-vote the term after its own, which it has not entered.
+    /// The term of the candidate. For a pre-vote, the term after the sender's current one. The sender has not
+    /// entered this term yet.
     pub term: Term,
-    /// Its last log entry (`lastLogIndex`, `lastLogTerm`).
+    /// The last entry of the candidate's log (`lastLogTerm` and `lastLogIndex`).
     pub last_entry: EntryId,
-    /// Asks only whether the receiver would vote for the sender. No term and no vote changes.
+    /// Whether this is a request for a pre-vote. The receiver of such a request only answers whether it would
+    /// vote for the sender, and changes neither its term nor its vote.
     pub pre: bool,
-    /// The leader itself asked for this election: voters must not hold it off because they hear from a leader.
+    /// Whether the leader has ordered this campaign. In an ordered campaign, voters can vote for the
+    /// candidate even if they have heard from the leader recently. `[Ongaro §4.2.3]`
     pub forced: bool,
 }
 
-/// Answer to [`RequestVote`].
+/// Answers [`RequestVote`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestVoteResponse {
-    /// The voter's current term; for a granted pre-vote the term that was asked for.
+    /// The current term of the voter. A granted pre-vote contains the term of the request instead. A refused
+    /// pre-vote contains the voter's durable term.
     pub term: Term,
-    /// Whether the (pre-)vote is given.
+    /// Whether the voter grants the vote or the pre-vote.
     pub granted: bool,
-    /// Answers a pre-vote.
+    /// Whether this answers a pre-vote.
     pub pre: bool,
 }
 
-/// `[Raft Figure 2, AppendEntries RPC]`.
+/// The AppendEntries RPC of `[Raft Figure 2]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendEntries {
-    /// The leader's term.
+    /// The term of the leader.
     pub term: Term,
-    /// The entry before the first one sent (`prevLogIndex`, `prevLogTerm`).
+    /// The entry before the first one in `blocks` (`prevLogTerm` and `prevLogIndex`).
     pub prev_entry: EntryId,
-    /// Entries: contiguous blocks from `prev_entry.index + 1` on; none to probe where the logs meet.
+    /// Contiguous entries that follow `prev_entry`. Empty if the leader only asks whether the follower has
+    /// `prev_entry`.
     pub blocks: Blocks,
-    /// The leader's `commitIndex`, not cut to what is sent here.
+    /// The `commitIndex` of the leader. This index can be after the last entry in `blocks`.
     pub leader_commit: LogIndex,
-    /// Newest read that waits for a quorum to answer (0: none in this term).
+    /// The newest read round of the leader. Rounds count from 1 in each term, and 0 means that no round has
+    /// begun.
     pub read_seq: u64,
-    /// The leader's clock as it sent this; comes back in the answer.
+    /// The leader's clock when it sent this message.
     pub sent_at: Time,
 }
 
 impl AppendEntries {
-    /// Whether the entries follow `prev_entry` and each other, in index and term, and none is of a later term than the
-    /// message. Checked on receipt: no honest leader sends anything else.
+    /// Whether `blocks` follow `prev_entry` without a gap, and no term is earlier than the one before it or
+    /// later than the message's term. A correct leader sends only such messages, and a follower ignores all
+    /// others.
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         let mut previous = self.prev_entry;
@@ -109,134 +119,147 @@ impl AppendEntries {
         previous.term <= self.term
     }
 
-    /// Index of the last entry sent, or of the one before them if there is none.
+    /// The index of the last entry in `blocks`, or of `prev_entry` if `blocks` is empty.
     #[must_use]
     pub fn last_index(&self) -> LogIndex {
         self.blocks.last().map_or(self.prev_entry.index, Block::last_index)
     }
 }
 
-/// Answer to [`AppendEntries`].
+/// Answers [`AppendEntries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct AppendEntriesResponse {
-    /// The follower's current term.
+    /// The current term of the follower.
     pub term: Term,
-    /// Whether the logs met.
+    /// Whether the logs of the follower and the leader match, and through which entry.
     pub outcome: AppendOutcome,
-    /// First damaged entry of the follower's log: it holds nothing from there on, and asks for a repair.
+    /// The first entry that the follower has lost: it is damaged, or may be missing at the end of the log.
+    /// The leader sends the follower this entry and the ones after it again.
     pub hole: Option<LogIndex>,
-    /// Echo of the newest request's `read_seq`.
+    /// The `read_seq` of the newest request, or 0 if the follower reports without a new request.
     pub read_seq: u64,
-    /// As in [`HeartbeatResponse`], for the newest request.
+    /// The `sent_at` of the newest request if the follower promises to vote for no other candidate,
+    /// otherwise 0. See [`HeartbeatResponse::sent_at`].
     pub sent_at: Time,
 }
 
-/// What a follower found.
+/// The follower's result for an [`AppendEntries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum AppendOutcome {
-    /// The follower's log equals the leader's through `match_index`, durably.
+    /// The logs of the follower and the leader are equal through `match_index`.
     Matched {
-        /// Highest such index that the follower vouches for.
+        /// The last entry that the follower acknowledges. All entries through it are durable and undamaged.
         match_index: LogIndex,
     },
-    /// The entry before the ones sent is not in the follower's log.
+    /// The follower's log does not contain `prev_entry`.
     Conflict {
-        /// `prev_entry.index` of the refused request.
+        /// The index of `prev_entry` in the refused request.
         prev_index: LogIndex,
-        /// The follower's last entry that is no later than the refused one in index *and* term. The leader goes back
-        /// to its own last entry no later than this one, so that one round skips a whole term. `[Raft §5.3]`
+        /// The follower's last entry whose index and term are both at most those of `prev_entry`. The leader
+        /// continues after its own last entry whose index and term are at most those of `hint`. One round
+        /// trip therefore skips all conflicting entries of a term. `[Raft §5.3]`
         hint: EntryId,
     },
 }
 
-/// An AppendEntries without a log position: proves that the leader lives, spreads the commit index, confirms reads.
+/// An AppendEntries without entries and without a log position. A heartbeat shows that the leader is alive,
+/// sends the commit index, and confirms reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Heartbeat {
-    /// The leader's term.
+    /// The term of the leader.
     pub term: Term,
-    /// The leader's `commitIndex`; a follower commits no further than it is known to match this leader.
+    /// The `commitIndex` of the leader. A follower commits only entries that are known to match the log of
+    /// this leader.
     pub leader_commit: LogIndex,
-    /// As in [`AppendEntries`].
+    /// See [`AppendEntries::read_seq`].
     pub read_seq: u64,
-    /// As in [`AppendEntries`].
+    /// See [`AppendEntries::sent_at`].
     pub sent_at: Time,
 }
 
-/// Answer to [`Heartbeat`]. It says nothing about the log, hence waits for no disk.
+/// Answers [`Heartbeat`]. This response acknowledges no entries, so the follower sends it without waiting for
+/// the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HeartbeatResponse {
-    /// The follower's current term.
+    /// The current term of the follower.
     pub term: Term,
-    /// Echo.
+    /// The `read_seq` of the heartbeat. 0 if the heartbeat was of an earlier term.
     pub read_seq: u64,
-    /// Echo if the follower promises to vote for no other candidate for an election timeout; else zero.
+    /// The `sent_at` of the heartbeat, if the follower promises to vote for no other candidate for one
+    /// election timeout. Otherwise 0.
     pub sent_at: Time,
-    /// The follower's clock as it sent this.
+    /// The `sent_at` of the heartbeat, even without this promise. The leader measures the network with it.
+    pub answers: Time,
+    /// The follower's clock when it sent this response.
     pub clock: Time,
-    /// Whether the follower could campaign now: it is a voter, its disk keeps up and its log is whole.
+    /// Whether the follower would obey an order to campaign. A follower obeys only if it is a voter, its log
+    /// is complete, and its disk has room and keeps up with the writes.
     pub can_lead: bool,
-    /// Whether the follower's disk has no room for new entries.
+    /// Whether the follower's disk is full or has little room.
     pub disk_is_full: bool,
-    /// The least last entry of a candidate that would get the follower's vote; `None` if its disk does not keep up.
+    /// The follower votes only for candidates whose last entry is at least as up-to-date as this entry.
+    /// `None` if the follower cannot vote now. `[Raft §5.4.1]`
     pub votes_from: Option<EntryId>,
 }
 
-/// Spreads the commit index when no entry follows soon, without waiting for the next heartbeat.
+/// Sends the commit index to a follower that has all entries, without waiting for the next heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Committed {
-    /// The leader's term.
+    /// The term of the leader.
     pub term: Term,
-    /// As in [`Heartbeat`].
+    /// See [`Heartbeat::leader_commit`].
     pub leader_commit: LogIndex,
 }
 
-/// `[Ongaro §3.10]`: campaign at once, without a pre-vote.
+/// Orders the successor to campaign at once, without a pre-vote. `[Ongaro §3.10]`
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct TimeoutNow {
-    /// The leader's term.
+    /// The term of the leader.
     pub term: Term,
-    /// The order is void from this moment on, by the receiver's clock: the leader has given up the transfer by then.
+    /// The receiver ignores the order from this time on, by its own clock. The leader does not give up the
+    /// transfer before this time.
     pub lapses_at: Time,
 }
 
-/// How a leader proves that it still leads when it serves a linearizable read.
+/// How a leader proves that it still leads, before it serves a linearizable read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ReadProof {
-    /// By asking a quorum. `[Ongaro §6.4]`
+    /// The leader asks a quorum. `[Ongaro §6.4]`
     #[default]
     Quorum,
-    /// By its lease, if it has one ([`Options::lease`](crate::Options::lease)); else by asking a quorum.
-    /// `[Ongaro §6.4.1]`
+    /// The leader relies on its lease, see [`Options::lease`](crate::Options::lease). If the leader holds no
+    /// lease, it asks a quorum. `[Ongaro §6.4.1]`
     Lease,
 }
 
-/// Reads that arrived at a follower, all of one loop turn at once.
+/// Requests a read index for all reads that have arrived at a follower in one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ReadIndex {
-    /// The follower's term: a leader of another one does not answer.
+    /// The term of the follower. Only the leader of this term returns a read index.
     pub term: Term,
-    /// The follower's name for these reads; never used twice, restarts included.
+    /// Identifies the request. A node never uses an id twice, not even after a restart.
     pub request: u64,
-    /// How the leader may prove that it still leads.
+    /// How the leader proves that it still leads.
     pub proof: ReadProof,
 }
 
-/// Answer to [`ReadIndex`].
+/// Answers [`ReadIndex`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ReadIndexResponse {
-    /// The leader's term.
+    /// The current term of the sender.
     pub term: Term,
-    /// Echo.
+    /// The id of the request.
     pub request: u64,
-    /// What must be applied; `None`: the leader cannot take the read now, or ceased to lead.
+    /// The read index: the follower serves the reads after it has applied all entries through it. `None` if
+    /// the receiver of the request does not lead, or cannot accept the reads now.
     pub index: Option<LogIndex>,
 }

@@ -1,10 +1,15 @@
-//! Linearizable reads: the index through which a node must have applied to serve them. `[Ongaro §6.4]`
+//! Linearizable reads: a node serves a read after it has applied all entries through the *read index*.
+//! `[Ongaro §6.4]`
 //!
-//! A leader proves that it still leads, by asking a quorum or by its lease. A follower asks its leader.
+//! The read index is the commit index of the leader. Before the leader returns a read index, it proves that
+//! it still leads: it asks a quorum, or relies on its lease. A follower requests the read index from its
+//! leader.
 //!
-//! Invariant (lease): a lease starts when a message was *sent* that a quorum has answered. It is shorter than the election
-//! timeout during which each of them refuses its vote to others. It is off for the rest of the term once a successor was
-//! ordered to campaign without that wait. `[Ongaro §6.4.1]`
+//! Invariant (lease): when a quorum has answered a message, the leader holds a lease that starts at the
+//! message's send time. The voters of this quorum have promised to vote for no other candidate for one
+//! election timeout. The lease is shorter by the allowed clock drift, so the lease ends before the promises
+//! of the voters. When the leader orders a successor to campaign, it disables lease reads for the rest of its
+//! term. `[Ongaro §6.4.1]`
 
 pub(crate) mod forwarded;
 pub(crate) mod rounds;
@@ -20,7 +25,7 @@ use crate::raft::message::{Message, ReadIndex, ReadIndexResponse, ReadProof};
 use crate::raft::reads::rounds::Reader;
 use crate::types::{LogIndex, NodeId};
 
-/// Reads that may wait for a quorum, or for the leader's answer, at a time.
+/// The maximum number of reads that wait for a quorum, or for an answer of the leader.
 const MAX_WAITING_READS: usize = 1 << 16;
 
 impl Raft {
@@ -55,6 +60,7 @@ impl Raft {
 impl Leader {
     fn take_read(&mut self, server: &mut Server, reader: Reader, proof: ReadProof) {
         let waiting = self.reads.len();
+        // Enforces read-after-own-commit: until an entry of this term is committed, the read gets no index.
         let own_term_committed = server.commit_index >= self.term_start;
         if own_term_committed && proof == ReadProof::Lease && self.holds_lease(server) {
             server.answer_read(reader, Ok(server.commit_index));
@@ -67,6 +73,7 @@ impl Leader {
 
     fn holds_lease(&self, server: &Server) -> bool {
         let Some(lease) = server.options.lease else { return false };
+        // Enforces lease: `answered_at` is the send time of a message, and not the time of its answer.
         let since = self.reached(server, server.now, |progress| progress.answered_at);
         !self.lease_is_off && server.now < since + lease.lasts(server.options.election_timeout)
     }
@@ -97,11 +104,12 @@ impl Follower {
         for ticket in self.forwarded.answered(response.request) {
             server.answer_read(Reader::Local(ticket), outcome);
         }
-        // The index is committed, as the next heartbeat would tell.
+        // The read index is committed, so the follower need not wait for the next heartbeat to commit the
+        // entries through this index.
         self.commit_as_told(server, response.index.unwrap_or_default());
     }
 
-    /// The end of a batch: its new reads go to the leader in one request.
+    /// Ends a batch: sends one request to the leader for all reads of the batch.
     pub(super) fn forward_reads(&mut self, server: &mut Server) {
         let (Some(leader), request) = (self.leader, server.next_request) else { return };
         let Some(proof) = self.forwarded.send(request, server.now) else { return };

@@ -1,9 +1,12 @@
-//! Changes of the members: one configuration at a time, in force as soon as it is appended. `[Raft §6]`
+//! Membership changes: the leader appends one configuration at a time, and each is in force as soon as it is
+//! appended. `[Raft §6]`
 //!
-//! Invariant (one-change): a leader appends a configuration only when the one before it is committed, and an entry of its own
-//! term as well. Without the latter, two leaders in turn could each have a majority that the other does not know of. This is the
-//! error in the dissertation's single-server changes that Ongaro found in 2015.
-//! Invariant (joint-is-left): the node that leads when a joint configuration is committed appends the one that follows it.
+//! Invariant (one-change): a leader appends a configuration only when the previous configuration and an entry
+//! of its own term are committed. Without the second condition, two successive leaders could commit with
+//! majorities that share no node. The dissertation lacks this condition (`[Ongaro §4.1]`). Ongaro published
+//! the correction on the raft-dev mailing list in 2015.
+//! Invariant (joint-is-left): when a joint configuration is committed, the leader appends the configuration
+//! that follows it. If the leader fails before that, the next leader appends this configuration.
 
 use std::sync::Arc;
 
@@ -24,11 +27,14 @@ impl Leader {
         if let Some(transfer) = self.transfer {
             return Err(ProposeError::HandingOver { to: transfer.to });
         }
-        let Some(latest) = server.configurations.latest() else { return Err(ProposeError::Unknown) };
+        let too_early = ProposeError::Change(ChangeError::TooEarly);
+        let Some(latest) = server.configurations.latest() else { return Err(too_early) };
         let index = server.configurations.latest_index();
+        // Enforces one-change: an entry of this leader's term is committed.
         if server.commit_index < self.term_start {
-            return Err(ProposeError::Change(ChangeError::TooEarly));
+            return Err(too_early);
         }
+        // Enforces one-change: the previous configuration is committed.
         if index > server.commit_index || latest.is_joint() {
             return Err(ProposeError::Change(ChangeError::InProgress { index }));
         }
@@ -47,7 +53,9 @@ impl Leader {
         id
     }
 
-    /// Replicates to exactly the members that must be reached.
+    /// Makes the leader replicate to all members of the configuration in force. Until this configuration is
+    /// committed, the leader also replicates to the members that the configuration removes. The leader
+    /// replicates to no other nodes.
     pub(super) fn follow_configuration(&mut self, server: &Server) {
         let Some(configuration) = server.configurations.to_reach(server.commit_index) else { return };
         self.progress.retain(|id| configuration.member(id).is_some());
@@ -61,7 +69,8 @@ impl Leader {
         }
     }
 
-    /// The newest configuration is final now. The leader tells the members that leave with it, once.
+    /// The newest configuration is committed. The leader sends a last heartbeat to the members that have
+    /// left, so that they learn of the commit.
     pub(super) fn configuration_is_committed(&mut self, server: &mut Server) {
         let Some(latest) = server.configurations.latest() else { return };
         let leaving: Vec<NodeId> = self.progress.ids().filter(|id| latest.member(*id).is_none()).collect();
@@ -71,15 +80,19 @@ impl Leader {
         self.follow_configuration(server);
     }
 
-    /// Takes the next step that the configuration itself asks for, once it is committed.
+    /// Takes the next step of a membership change when the newest configuration is committed. The leader
+    /// leaves a joint configuration, transfers leadership if it is no longer a voter, or promotes a learner.
     pub(super) fn advance_configuration(&mut self, server: &mut Server) {
         let Some(latest) = server.configurations.latest() else { return };
         let is_committed = server.configurations.latest_index() <= server.commit_index;
+        // Enforces one-change: the newest configuration and an entry of this leader's term must be committed.
         if !is_committed || server.commit_index < self.term_start {
             return;
         }
+        // Enforces joint-is-left: each leader appends the next configuration if its log contains a committed
+        // joint one.
         if latest.is_joint() {
-            let next = latest.left();
+            let next = latest.after_joint();
             self.append_configuration(server, next);
         } else if !latest.quorum().contains(server.id) {
             self.hand_over_if_necessary(server);
@@ -88,7 +101,8 @@ impl Leader {
         }
     }
 
-    /// Makes a learner that has caught up a voter. The next learner follows once that change is committed.
+    /// Makes one learner a voter, if it has caught up. The next learner has to wait until this change is
+    /// committed. `[Ongaro §4.2.1]`
     fn promote(&mut self, server: &mut Server) {
         let last = server.terms.last().index;
         let mut caught_up = None;

@@ -1,7 +1,9 @@
-//! How a leader feeds its followers: it finds where the logs meet, then sends without waiting for answers. `[Raft §5.3]`
+//! For each follower, the leader finds the last entry that both logs share, and then sends the entries after
+//! it. `[Raft §5.3]`
 //!
-//! Entries come from the cache. Older ones are read from the log, see [`fetch`]. A follower that needs entries before the
-//! log's base gets a snapshot. `[Raft §7]`
+//! The leader sends several messages without waiting for answers. Recent entries come from the cache, and
+//! older ones from the log, see [`fetch`]. If the log no longer contains the entries that a follower needs,
+//! the leader sends a snapshot. `[Raft §7]`
 
 pub(crate) mod admission;
 pub(crate) mod apply;
@@ -20,10 +22,10 @@ use crate::storage::ReadFailure;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// The longest pause between two offers of a snapshot, as a power of two: 16 election timeouts.
+/// The longest pause between two offers of a snapshot, as a power of two: 2⁴ = 16 election timeouts.
 const LONGEST_PAUSE: u32 = 4;
 
-/// What to do next for one peer.
+/// The next action for one peer.
 enum Next {
     Nothing,
     Snapshot,
@@ -32,7 +34,7 @@ enum Next {
 }
 
 impl Leader {
-    /// Sends each peer what its window allows.
+    /// Sends each peer as many entries as its window allows.
     pub(super) fn replicate(&mut self, server: &mut Server) {
         let peers: smallvec::SmallVec<[NodeId; 8]> = self.progress.ids().collect();
         for peer in peers {
@@ -64,7 +66,8 @@ impl Leader {
         let Some(term) = server.terms.term_at(prev) else { return Next::Snapshot };
         let prev_entry = EntryId::new(term, prev);
         let asks = matches!(progress.state, ProgressState::Probe { .. });
-        // A peer that lacks an entry which this leader cannot send has no use for the entries after it.
+        // If the previous entry is damaged in the leader's log, the leader only asks whether the peer has
+        // this entry. A peer without this entry could not append the next ones.
         if nothing_new || (asks && server.damage.next_hole(prev) == Some(prev)) {
             return Next::Send(prev_entry, Blocks::new());
         }
@@ -73,14 +76,16 @@ impl Leader {
             None if progress.next_index <= server.readable_from(progress.next_index) => {
                 Next::Fetch(progress.next_index)
             }
-            // The next entry is damaged, but the leader needs to know whether the logs agree before it.
+            // The next entry is damaged in the leader's log. The leader still asks whether the logs match
+            // through the entry before it.
             None if asks && progress.match_index < prev => Next::Send(prev_entry, Blocks::new()),
             None => Next::Nothing,
         }
     }
 
-    /// The leader cannot send an entry that it cannot read. The peer may have that entry: the leader asks for it by index and term,
-    /// and continues with the entries after it. It repeats the question at each heartbeat.
+    /// Asks the peers about entries that are damaged in the leader's own log. The leader cannot send such an
+    /// entry, but a peer may have it. If the peer has an entry with the same index and term, the leader
+    /// continues with the entries after it. The leader repeats the question at each heartbeat.
     pub(super) fn skip_own_holes(&mut self, server: &Server) {
         self.progress.iter_mut().for_each(|(_, progress)| progress.skip_hole(&server.damage));
     }
@@ -126,15 +131,15 @@ impl Leader {
         self.on_hole(server, from, response.hole);
     }
 
-    /// The peer has lost an entry, which it may have acknowledged, and gets it again. Its match index stays, because others were
-    /// told that the entry is committed.
+    /// Sends a peer the entries that it has lost, from `hole` on. The match index does not decrease, because
+    /// the leader may have committed entries that the peer had acknowledged.
     fn on_hole(&mut self, server: &Server, from: NodeId, hole: Option<LogIndex>) {
         let last = server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from) else { return };
         progress.has_hole = hole.is_some();
         let Some(hole) = hole else { return };
-        let is_fed = !matches!(progress.state, ProgressState::Snapshot { .. });
-        if is_fed && hole <= progress.match_index && hole <= last {
+        let gets_entries = !matches!(progress.state, ProgressState::Snapshot { .. });
+        if gets_entries && hole <= progress.match_index && hole <= last {
             progress.probe();
             progress.next_index = hole;
         }
@@ -142,11 +147,11 @@ impl Leader {
 
     /// `[Raft Figure 2, Leaders]`: "If successful: update nextIndex and matchIndex for follower".
     fn on_matched(&mut self, server: &Server, from: NodeId, match_index: LogIndex, has_hole: bool) {
-        // No honest peer matches an entry that this leader does not have.
+        // A correct peer never matches an entry that this leader does not have.
         let is_possible = match_index <= server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from).filter(|_| is_possible) else { return };
-        // The peer has answered everything, and claims less than it has acknowledged. So after a restart it does not know how far
-        // the logs match.
+        // The peer has answered all messages, and now acknowledges less than before. This means that the peer
+        // has restarted, and does not know how far the logs match.
         let has_forgotten = match_index < progress.match_index && progress.is_idle();
         let is_news = progress.matched(match_index, has_hole);
         if has_forgotten {
@@ -156,8 +161,8 @@ impl Leader {
         }
     }
 
-    /// `[Raft Figure 2, Leaders]`: "If AppendEntries fails because of log inconsistency: decrement nextIndex and retry". This
-    /// leader goes back by a whole term at a time.
+    /// `[Raft Figure 2, Leaders]`: "If AppendEntries fails because of log inconsistency: decrement nextIndex
+    /// and retry". This leader skips all conflicting entries of a term at once. `[Raft §5.3]`
     fn on_conflict(&mut self, server: &Server, from: NodeId, prev_index: LogIndex, hint: EntryId) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         let is_stale = match &progress.state {
@@ -168,8 +173,9 @@ impl Leader {
         if is_stale {
             return;
         }
-        // No honest follower denies an entry that it has acknowledged. One that has lost the entry would answer the same again, so
-        // it is not asked at once. Its match index stays: see `on_hole`.
+        // The peer refuses an entry that it has acknowledged. Either this is a delayed answer, or the peer
+        // has lost durable entries. A peer that has lost entries would refuse again, so the leader does not
+        // repeat the question at once. The match index does not decrease, see `on_hole`.
         if prev_index <= progress.match_index {
             progress.lost_acknowledged |= matches!(progress.state, ProgressState::Probe { .. });
             return;
@@ -177,26 +183,29 @@ impl Leader {
         let hint = EntryId { index: hint.index.min(prev_index.prev()), ..hint };
         let common = server.terms.last_not_after(hint);
         progress.probe();
-        // If the logs can only meet before the base, or at a base that the follower has refused, it needs a snapshot.
+        // If the peer has no entry of the leader's log, not even its base, the peer needs a snapshot.
+        // `next_for` sends a snapshot if `next_index` is the base, because the log does not contain the entry
+        // before the base.
         let base = server.terms.base().index;
         let next = if hint.index < base { base } else { common.index.next() };
         progress.next_index = next.max(progress.match_index.next());
     }
 
-    /// Messages to the peer may be lost. The leader finds out again where the peer stands, a little later.
+    /// Messages to the peer may be lost. The leader probes the peer again after a heartbeat interval.
     pub(super) fn on_unreachable(&mut self, server: &Server, peer: NodeId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
         match progress.state {
             ProgressState::Snapshot { .. } => return,
             ProgressState::Replicate(_) => progress.probe(),
-            // The question stays the same.
+            // The leader repeats the same probe.
             ProgressState::Probe { .. } => {}
         }
         let retry_at = Some(server.now + server.options.heartbeat_interval);
         progress.state = ProgressState::Probe { retry_at };
     }
 
-    /// The log keeps the entries after this one, because a reachable peer lacks them. A peer that lacks more than
+    /// The last entry that all reachable peers have. The log keeps the entries after this one, so that these
+    /// peers need no snapshot. A peer that lacks more than
     /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) does not count.
     pub(super) fn needed_after(&self, server: &Server) -> Option<LogIndex> {
         let is_kept = |has: &LogIndex| server.sizes.bytes_after(*has) <= server.options.max_lag_bytes;
@@ -210,15 +219,17 @@ impl Leader {
         server.effects.push(Effect::SendSnapshot { to, term: server.hard_state.current_term });
     }
 
-    /// A transfer of a snapshot has ended. The peer's acknowledgement ends the wait for it. If none comes, the leader offers a snapshot
-    /// again: a peer that is still installing refuses that offer, and one that is done acknowledges.
+    /// A transfer of a snapshot has ended. The leader now waits until the peer acknowledges the entries that
+    /// the snapshot covers. If no acknowledgement arrives in time, the leader offers a snapshot again. A peer
+    /// that is still installing the previous snapshot refuses the new offer. A peer that has installed it
+    /// answers the offer with an acknowledgement.
     pub(super) fn on_snapshot_sent(&mut self, server: &Server, to: NodeId, is_complete: bool) {
         let Some(progress) = self.progress.get_mut(to) else { return };
         let ProgressState::Snapshot { retry_at, last } = &mut progress.state else { return };
         if is_complete {
             progress.received = *last;
         }
-        // A peer whose disk is full refuses each offer, so the pauses grow.
+        // A peer whose disk is full refuses each offer, so the pause doubles after each failure.
         let pause = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(LONGEST_PAUSE) };
         progress.failed_snapshots = if is_complete { 0 } else { progress.failed_snapshots + 1 };
         *retry_at = server.now + server.options.election_timeout * pause;

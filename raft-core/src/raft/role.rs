@@ -1,6 +1,6 @@
-//! The four roles. `[Raft §5.1]`, with the pre-candidate of `[Ongaro §9.6]`
+//! The four roles of a node: follower, pre-candidate, candidate and leader. `[Raft §5.1]`, `[Ongaro §9.6]`
 //!
-//! All data of a role lives in the role, so nothing of a past role can remain.
+//! Each role owns its data, so a change of role removes the old data.
 
 use std::fmt;
 
@@ -23,11 +23,11 @@ pub(super) enum Role {
 pub enum RoleName {
     /// Follows a leader, or waits for one.
     Follower,
-    /// Asks whether it would win an election.
+    /// Asks the voters whether they would vote for it, before it starts an election.
     PreCandidate,
-    /// Asks for votes.
+    /// Asks the voters for their votes.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates its log to the other members.
     Leader,
 }
 
@@ -52,7 +52,7 @@ impl Role {
         }
     }
 
-    /// The campaign of a candidate or pre-candidate.
+    /// The campaign, if this is a candidate or a pre-candidate.
     pub(super) const fn campaign(&self) -> Option<&Campaign> {
         match self {
             Self::PreCandidate(PreCandidate { campaign, .. }) | Self::Candidate(campaign) => Some(campaign),

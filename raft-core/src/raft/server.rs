@@ -1,4 +1,5 @@
-//! What a server keeps in every role, and the rules that need nothing else. `[Raft Figure 2, State]`
+//! The state that a node has in every role, and the methods that need only this state.
+//! `[Raft Figure 2, State]`
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,17 +27,17 @@ use crate::snapshot::SnapshotMeta;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
-/// See the module.
+/// The state that all roles share.
 #[derive(Clone, Debug)]
 pub(super) struct Server {
     pub(super) id: NodeId,
     pub(super) options: Options,
     pub(super) rng: Rng,
-    /// The time of the last input.
+    /// The time of the latest input.
     pub(super) now: Time,
-    /// Term, vote and cluster. [`set_hard_state`](Self::set_hard_state) changes them.
+    /// The term, vote and cluster in memory. Only [`set_hard_state`](Self::set_hard_state) changes them.
     pub(super) hard_state: HardState,
-    /// The terms of all entries of the log. [`append_to_log`](Self::append_to_log) adds entries.
+    /// The terms of all entries of the log. Only [`append_to_log`](Self::append_to_log) adds entries.
     pub(super) terms: LogTerms,
     pub(super) cache: Cache,
     pub(super) sizes: LogSizes,
@@ -45,40 +46,42 @@ pub(super) struct Server {
     /// Messages that wait until a vote is durable.
     pub(super) held: Held,
     pub(super) configurations: Configurations,
-    /// Highest entry known to be committed. It never falls.
+    /// The highest index that is known to be committed. It never decreases.
     pub(super) commit_index: LogIndex,
     pub(super) applying: Applying,
-    /// Reads of the log that are under way, by request id.
+    /// Reads of the log that have not ended yet: the id of each, and its purpose.
     pub(super) fetches: BTreeMap<u64, Fetch>,
     pub(super) next_fetch: u64,
-    /// The id of this follower's next request for reads.
+    /// The id of the next request for a read index that this node sends to its leader.
     pub(super) next_request: u64,
-    /// The log's disk takes no more for now.
+    /// Whether the disk of the log is full or has little room.
     pub(super) disk_is_full: bool,
     /// The newest published snapshot.
     pub(super) snapshot: SnapshotMeta,
     pub(super) installing: Option<Installing>,
-    /// Unused while leading.
+    /// Starts a campaign when this node has not heard from a leader for long enough. A leader does not use
+    /// this timer.
     pub(super) election_timer: ElectionTimer,
-    /// When the present leader was last heard from. `None`: not since this node started, campaigned, or learned that the
-    /// leader's process is gone.
+    /// When this node last received a message from a leader. `None` if it has received none since it started,
+    /// campaigned, or learned that the leader's process has ended.
     pub(super) leader_contact: Option<Time>,
-    /// Until then a leader's lease may rely on this node, which votes for no other candidate. `[Ongaro §6.4.1]`
+    /// Until this time, the lease of a leader may rely on this node, so the node votes only in campaigns that
+    /// this leader has ordered. `[Ongaro §6.4.1]`
     pub(super) bound_until: Time,
-    /// Of a node that has led and does not lead now: when the outcomes of its proposals count as unknown.
+    /// When the outcomes of this node's proposals become unknown. `None` if the node leads, or has never led.
     pub(super) outcomes_lapse_at: Option<Time>,
     pub(super) effects: Vec<Effect>,
     pub(super) halted: bool,
 }
 
 impl Server {
-    /// The one place where term, vote and cluster change.
+    /// Changes the term, vote or cluster. All changes go through this method.
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = hard_state;
         self.writes.set_hard_state(hard_state);
     }
 
-    /// The one place where entries enter the log.
+    /// Appends entries to the log. All new entries go through this method.
     pub(super) fn append_to_log(&mut self, block: Block) {
         self.terms.append(&block);
         self.sizes.append(block.last_index(), block.encoded_bytes());
@@ -86,7 +89,7 @@ impl Server {
         self.writes.append(block);
     }
 
-    /// Brings the configurations among the entries of `block` into force. `[Raft §6]`
+    /// Puts the configurations in `block` into force. `[Raft §6]`
     pub(super) fn adopt_configurations(&mut self, block: &Block) -> Result<(), Halt> {
         if !block.holds_configuration() {
             return Ok(());
@@ -104,7 +107,8 @@ impl Server {
         self.effects.push(Effect::Halt(halt));
     }
 
-    /// The reason to stop when `leader` has another entry than the one that is committed here.
+    /// The reason to halt if the log of `leader` has the entry `found`, and this node has committed another
+    /// entry at this index.
     pub(super) fn contradicted(&self, leader: NodeId, found: EntryId) -> Halt {
         let committed = EntryId::new(self.terms.term_at(found.index).unwrap_or_default(), found.index);
         let term = self.hard_state.current_term;
@@ -129,34 +133,36 @@ impl Server {
     }
 
     pub(super) fn restart_election_timer(&mut self) {
-        // A node without room for new entries leaves the election to the others first.
+        // A node without room for new entries waits longer, so that another node can win the election first.
         let patience = if self.disk_is_full { self.options.election_timeout * 2 } else { Duration::ZERO };
         self.election_timer = ElectionTimer::started(self.now + patience, &self.options, &mut self.rng);
     }
 
-    /// Whether the term in memory would survive a crash.
+    /// Whether the current term is durable.
     pub(super) fn term_is_durable(&self) -> bool {
         self.writes.durable_hard_state().current_term == self.hard_state.current_term
     }
 
-    /// Whether term and vote in memory would survive a crash.
+    /// Whether the current term and vote are durable.
     pub(super) fn vote_is_durable(&self) -> bool {
         self.writes.durable_hard_state() == self.hard_state
     }
 
-    /// The first entry that is damaged, or missing at the end of the log.
+    /// The first entry that is damaged, or may be missing at the end of the log.
     pub(super) fn first_hole(&self) -> Option<LogIndex> {
         self.damage.first_hole(self.terms.last())
     }
 
-    /// Last entry through which everything is durable and can be read here.
-    pub(super) fn vouched_for(&self) -> LogIndex {
+    /// The last entry that this node may acknowledge, count for a commit, or apply. All entries through it
+    /// are durable and undamaged.
+    pub(super) fn intact_through(&self) -> LogIndex {
         let durable = self.writes.durable_last();
+        // Enforces no-ack-over-hole: the result is before the first lost entry.
         self.first_hole().map_or(durable, |hole| durable.min(hole.prev()))
     }
 
-    /// Whether a write has been waiting for an election timeout.
-    pub(super) fn disk_is_stuck(&self) -> bool {
+    /// Whether the disk hangs: for an election timeout, a write was pending and none was completed.
+    pub(super) fn disk_hangs(&self) -> bool {
         self.disk_lags(self.options.election_timeout)
     }
 

@@ -1,4 +1,4 @@
-//! How a node starts: from what its stores have recovered, or as the founder of a cluster.
+//! Starts a node from the state that its stores have recovered, and creates new clusters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,13 +26,16 @@ use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 impl Raft {
-    /// The consensus of node `id`, restarted from what its stores have recovered. A new node starts with
-    /// [`Recovered::default`] and [`SnapshotMeta::NONE`]. The election timeouts are random, and `seed` and the id determine them.
+    /// Creates the consensus of node `id` from the state that its stores have recovered. A new node starts
+    /// with [`Recovered::default`] and [`SnapshotMeta::NONE`]. The election timeouts are random, and depend
+    /// only on `seed` and `id`.
     ///
-    /// `snapshot` is the newest published one. The recovered log must hold its last entry, or start right after it.
+    /// `snapshot` is the newest published snapshot. The recovered log must contain the last entry of the
+    /// snapshot, or start right after it.
     ///
     /// # Errors
-    /// [`StartError`]: the options are invalid, or the stores contradict each other or have lost something.
+    /// [`StartError`]: the options are invalid, the stores contradict each other, or data is lost that no
+    /// other node can replace.
     pub fn new(
         id: NodeId,
         options: Options,
@@ -52,12 +55,14 @@ impl Raft {
             }
         }
         let hard_state = unless_half_founded(recovered.hard_state, terms.last(), recovered.floor);
-        // After a restart, assume that this node heard from a leader just now: that leader's lease may rely on it.
+        // Enforces promise-kept: before the restart, this node may have promised a leader to vote for no
+        // other candidate. The promise therefore holds for one more election timeout.
         let may_have_promised = hard_state.current_term > Term(0);
         let bound_until = if may_have_promised { now + options.election_timeout } else { Time::ZERO };
         let mut rng = Rng::new(Rng::new(seed).next_u64() ^ id.get());
         let mut server = Server {
             id,
+            // Enforces request-once: after a restart, the ids start at another random number.
             next_request: rng.next_u64(),
             disk_is_full: false,
             rng,
@@ -87,6 +92,7 @@ impl Raft {
         if server.damage.last_hole_through(server.snapshot.last.index).is_some() {
             server.compact(None);
         }
+        // The only voter campaigns at once, unless another leader may still rely on its promise.
         if !server.is_lone_voter() || server.may_have_followed() {
             server.restart_election_timer();
         }
@@ -97,7 +103,8 @@ impl Raft {
         Ok(Self { server, role: Role::Follower(Follower::new(None)) })
     }
 
-    /// Founds a cluster with this first configuration, on a node that belongs to none. Returns the identity of its entry.
+    /// Creates a cluster with this first configuration. The node must not belong to a cluster yet. Returns
+    /// the id of the entry that contains the configuration.
     ///
     /// # Errors
     /// [`ProposeError`]: nothing has changed.
@@ -112,7 +119,7 @@ impl Raft {
         }
         let (id, joint) = (server.id, configuration.is_joint());
         if joint || !configuration.quorum().contains(id) {
-            return Err(ProposeError::CannotFound { id, joint });
+            return Err(ProposeError::InvalidFirstConfiguration { id, joint });
         }
         let payload = configuration.encoded();
         let (found, limit) = (payload.len(), server.options.max_entry_bytes);
@@ -132,24 +139,27 @@ impl Raft {
 }
 
 impl Server {
-    /// Whether this node may be bound by a promise to another leader. The only voter of a cluster is not, if the cluster never had
-    /// other members. Otherwise the member that removed the others may still lead, by a lease that relies on this node.
+    /// Whether another leader may still rely on a promise of this node, which is now the only voter. Such a
+    /// leader has removed itself from the configuration. If the first configuration is still in force, this
+    /// node has always been the only voter.
     fn may_have_followed(&self) -> bool {
         self.now < self.bound_until && self.configurations.latest_index() > LogIndex(1)
     }
 }
 
-/// A crash can cut the founding of a cluster short: its id is durable, and the entry that sets the members is not. No other node
-/// knows of that cluster, because the founder tells its id only once all of it is durable. So the node forgets it. A log that has
-/// lost entries is another case.
+/// Returns the hard state to start with. If the node crashed while it created a cluster, the id of the
+/// cluster can be durable without the first configuration. The node then forgets the cluster. This is safe,
+/// because a node tells other nodes the id only after the id and the configuration are durable. If the log
+/// had entries and has lost them, the node keeps its hard state.
 fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -> HardState {
     let never_written = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
     let is_half = never_written && hard_state.current_term == Term(1) && hard_state.voted_for.is_none();
     if is_half { HardState::default() } else { hard_state }
 }
 
-/// Invariant (stores-agree): the log holds the snapshot's last entry, and no entry is of a later term than the stored one. A
-/// leader's term is durable before its entries are, and before a snapshot from it is published.
+/// Invariant (stores-agree): the log contains the snapshot's last entry or starts right after it, and no
+/// entry has a later term than the stored one. A crash cannot break this invariant. A node stores the term of
+/// a leader before it stores entries from this leader, and before it publishes a snapshot from this leader.
 fn check_recovered(
     current_term: Term,
     terms: &LogTerms,

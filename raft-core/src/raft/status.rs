@@ -1,4 +1,4 @@
-//! What a node's consensus looks like from outside, for operators and tests.
+//! The status of a node, for operators and tests.
 
 use std::time::Duration;
 
@@ -8,92 +8,99 @@ use crate::raft::replication::progress::{Progress, ProgressState};
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
-/// A picture of one moment.
+/// The status of a node at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// This node.
+    /// The id of the node.
     pub id: NodeId,
-    /// Its role.
+    /// The role of the node.
     pub role: RoleName,
-    /// Who leads, as far as it knows.
+    /// The leader of the current term, if the node knows it.
     pub leader: Option<NodeId>,
-    /// Time since the present leader was last heard from. `None`: not since this node started, campaigned, or learned that
-    /// the leader's process is gone.
+    /// The time since the node last received a message from a leader. `None` if it has received none since it
+    /// started, campaigned, or learned that the leader's process has ended.
     pub leader_silent_for: Option<Duration>,
-    /// Term, vote, cluster.
+    /// The term, vote and cluster.
     pub hard_state: HardState,
     /// The entry before the first one in the log.
     pub base: EntryId,
-    /// Last entry appended.
+    /// The last entry of the log, which may not be durable yet.
     pub last: EntryId,
-    /// Last entry durable here.
+    /// The last entry that is durable on this node.
     pub durable_index: LogIndex,
-    /// Last entry known to be committed.
+    /// The last entry that is known to be committed.
     pub commit_index: LogIndex,
-    /// Last entry of the newest snapshot.
+    /// The last entry of the newest snapshot.
     pub snapshot: EntryId,
-    /// First entry of the own log that is damaged, or missing at its end. Until a leader has sent it again, this node does
-    /// not campaign, and neither acknowledges nor applies what comes after it.
+    /// The first entry that is damaged, or may be missing at the end of the log. Until the node has this
+    /// entry again, it does not campaign, and acknowledges and applies only earlier entries.
     pub first_hole: Option<LogIndex>,
-    /// Whether it may vote. If not, damage has removed entries that it cannot name, and it never votes again. Replace it by a new node.
+    /// Whether the node may vote. A node that may not vote has lost entries and does not know which ones.
+    /// Replace such a node by a new one.
     pub may_vote: bool,
-    /// The disk is full, or a write has been waiting for longer than an election timeout: this node does not campaign, and
-    /// hands leadership over.
-    pub disk_is_stuck: bool,
-    /// A leader's view of the other members; empty elsewhere.
+    /// Whether the disk is full, or hangs: for an election timeout, a write was pending and none was
+    /// completed. A leader in this state transfers leadership. A node whose disk hangs does not campaign, and
+    /// a node with a full disk campaigns later than others.
+    pub disk_is_blocked: bool,
+    /// What this node knows about the other members, if it is the leader. Otherwise empty.
     pub peers: Vec<PeerStatus>,
 }
 
-/// How one peer stands in its leader's eyes.
+/// What a leader knows about one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PeerStatus {
-    /// The peer.
+    /// The id of the peer.
     pub id: NodeId,
-    /// Last entry known to be durable there.
+    /// The last entry that is known to be durable on the peer.
     pub match_index: LogIndex,
-    /// Next entry to send.
+    /// The next entry that the leader sends to the peer.
     pub next_index: LogIndex,
-    /// `probe`, `replicate` or `snapshot`.
+    /// `probe` (the leader searches for the last entry that both logs share), `replicate` or `snapshot`.
     pub state: &'static str,
-    /// Whether it denies having entries that it has acknowledged: its disk lied, or its folder was put back from an old
-    /// copy. Entries that count on it may be gone; replace it by a fresh node.
+    /// Whether the peer lacks entries that it has acknowledged. Either its disk has lost durable writes, or
+    /// its folder was restored from an old copy. Committed entries may be lost, so replace the peer by a new
+    /// node.
     pub lost_acknowledged: bool,
-    /// It has said that entries of its log are damaged, and gets them again.
+    /// Whether the peer has reported damaged or missing entries. The leader sends these entries again.
     pub has_hole: bool,
-    /// Time since it was last heard from; until then, since this node leads it.
+    /// The time since the peer last answered. If it has not answered yet, the time since the leader started
+    /// to replicate to it.
     pub silent_for: Duration,
-    /// Whether it was heard from since this node leads it.
+    /// Whether the peer has answered since the leader started to replicate to it.
     pub was_heard: bool,
+    /// The time between the last answered heartbeat and its answer.
+    pub round_trip: Option<Duration>,
 }
 
 impl Raft {
-    /// When to tell the callers of this node's proposals that their outcomes are unknown. `None` while this node leads, and if it
-    /// has not led since its start.
+    /// The time at which the outcomes of this node's proposals become unknown. `None` if the node leads, or
+    /// has not led since it started.
     ///
-    /// A leader that hears no quorum steps down, and may not learn the outcomes for hours: they are unknown at once. After any
-    /// other end of its leadership it usually learns soon what the next leader commits, and waits for an election timeout.
+    /// A leader that has lost its quorum may not learn the outcomes for hours, so they become unknown as soon
+    /// as it steps down. In all other cases, the node waits for up to one election timeout, because it
+    /// usually learns the outcomes from the next leader.
     #[must_use]
     pub const fn outcomes_lapse_at(&self) -> Option<Time> {
         self.server.outcomes_lapse_at
     }
 
-    /// As a leader: the node to which it hands leadership over.
+    /// The successor, if this node leads and is transferring leadership.
     #[must_use]
     pub fn handing_over_to(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.transfer.map(|transfer| transfer.to)
     }
 
-    /// Whether this node leads and too few voters have room on their disks to commit new entries. Deletes and other small entries may
-    /// still fit.
+    /// Whether this node leads, and too few voters have room on their disks to commit new entries. Small
+    /// entries, such as deletes, may still fit.
     #[must_use]
     pub fn lacks_room(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.lacks_room(&self.server))
     }
 
-    /// A picture of this moment.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> Status {
         let server = &self.server;
@@ -111,7 +118,7 @@ impl Raft {
             snapshot: server.snapshot.last,
             first_hole: server.first_hole(),
             may_vote: server.damage.floor_above(last).is_some(),
-            disk_is_stuck: server.disk_is_full || server.disk_is_stuck(),
+            disk_is_blocked: server.disk_is_full || server.disk_hangs(),
             peers: self.peers(),
         }
     }
@@ -131,11 +138,12 @@ impl Raft {
             has_hole: progress.has_hole,
             silent_for: self.server.now.saturating_since(progress.heard_at),
             was_heard: progress.was_heard,
+            round_trip: progress.round_trip,
         };
         leader.progress.iter().map(peer).collect()
     }
 
-    /// As a leader: the last entry known to be durable at each peer.
+    /// The last entry that is known to be durable on each peer, if this node leads.
     #[cfg(feature = "testing")]
     pub(crate) fn match_indexes(&self) -> impl Iterator<Item = (NodeId, LogIndex)> {
         let leader = if let Role::Leader(leader) = &self.role { Some(leader) } else { None };

@@ -1,6 +1,7 @@
 //! Draws a run as an HTML page with a table: a row for each step, and a column for each node.
 //!
-//! A cell shows the state of the node after the step, if the step has changed it. The colour shows its role.
+//! If a step has changed the state of a node, the cell shows the new state. The colour of a cell shows the
+//! role of the node.
 
 #[cfg(test)]
 mod tests;
@@ -12,7 +13,7 @@ use super::replay::Player;
 use super::rules::guarded;
 use super::world::Recording;
 
-/// The page shows the end of longer runs.
+/// The maximum number of steps on the page. The page shows only the last steps of a longer run.
 const MAX_ROWS: usize = 400;
 
 const STYLE: &str = "body{font:13px system-ui,sans-serif;margin:24px} table{border-collapse:collapse} \
@@ -20,7 +21,7 @@ td,th{border:1px solid #d0d7de;padding:4px 8px;text-align:left;vertical-align:to
 .leader{background:#dafbe1} .candidate{background:#ffd8b5} .pre-candidate{background:#fff8c5} .down{background:#d0d7de} \
 .violation{background:#ffebe9;padding:10px}";
 
-/// Draws a run that leads to `violation`, or to none.
+/// Draws a run. `violation` is the violation at the end of the run, if there is one.
 #[must_use]
 pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option<&Violation>) -> String {
     let (mut rows, mut before) = (String::new(), Vec::new());
@@ -28,7 +29,7 @@ pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option
     let mut player = guarded(|| Player::new(setup.clone())).ok();
     for (number, step) in recording.steps.iter().enumerate() {
         let Some(player) = &mut player else { break };
-        // The last step can break a rule.
+        // The last step can break a rule. The page still shows the state after this step.
         drop(guarded(|| player.play(step)));
         if number < hidden {
             continue;

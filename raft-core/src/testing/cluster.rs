@@ -1,7 +1,8 @@
-//! A simulated cluster: the real [`Driver`] on simulated networks, disks and clocks.
+//! Runs a simulated cluster: the real [`Driver`] of each node with a simulated network, disks and clocks.
 //!
-//! The cluster performs one [`Action`] at a time and then checks all [rules](super::rules). It makes no choices itself. A random
-//! [run](super::world) or a recording decides which action comes next, and when.
+//! The cluster performs one [`Action`] at a time, and then checks all [rules](super::rules). The cluster
+//! makes no random choices. A random [run](super::world) or a recording determines the actions and their
+//! times.
 
 mod action;
 mod application;
@@ -14,14 +15,16 @@ mod node;
 mod observe;
 mod perform;
 mod real;
+mod service;
 mod settle;
 mod transfers;
 mod transport;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 pub use action::{Action, Command, Delivery, Loss, TransferStep};
-pub use application::{Application, REFUSED};
+pub use application::{Application, REFUSED, Request, Service, Started, View};
 use messages::digest;
 pub use messages::{kind, summary};
 pub use real::{Disks, OpenStores, OpenedStores, Stepped};
@@ -51,82 +54,85 @@ use transport::{NodeTransport, Outgoing};
 
 type SimDriver = Driver<SimLog, NodeTransport, NodeSnapshots, SimMachine>;
 
-/// The first ticket of requests by operators.
+/// The first ticket for requests of operators. Requests of clients have smaller tickets.
 const OPERATOR: Ticket = Ticket(1 << 63);
 
 /// The parameters of a cluster.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Number of voters.
+    /// The number of voters.
     pub voters: usize,
-    /// Number of learners.
+    /// The number of learners.
     pub learners: usize,
-    /// Whether every log starts with the configuration. Otherwise a node has to found the cluster.
+    /// Whether every log already contains the first configuration. Otherwise an operator must create the
+    /// cluster with [`Action::Initialize`].
     pub founded: bool,
-    /// Options of the nodes.
+    /// The options of all nodes.
     pub options: Options,
-    /// When nodes take snapshots.
+    /// The conditions under which nodes take snapshots.
     pub policy: SnapshotPolicy,
-    /// Seeds the first election timeouts.
+    /// The random seed of the first election timeouts.
     pub seed: u64,
-    /// Opens real stores for each node. Without it, the nodes use [`SimLog`] and [`SimSnapshots`](crate::testing::SimSnapshots).
+    /// Opens real stores for each node. If this is `None`, the nodes use [`SimLog`] and
+    /// [`SimSnapshots`](crate::testing::SimSnapshots).
     pub stores: Option<OpenStores>,
-    /// Runs on each node, beside the state machine of the simulator.
-    pub application: Option<Application>,
+    /// An application that each node runs in addition to the state machine of the simulator.
+    pub application: Option<Arc<dyn Application>>,
 }
 
 /// A message that a node has sent.
 #[derive(Clone)]
 pub(super) struct Sent {
-    /// Place of the sender.
+    /// The place of the sender: its position among the nodes, counted from 0.
     pub(super) from: usize,
-    /// Place of the receiver.
+    /// The place of the receiver.
     pub(super) to: usize,
-    /// Hash of the whole message.
+    /// The hash of the whole message.
     pub(super) digest: u64,
     pub(super) message: Message,
 }
 
-/// The answer to a client.
+/// The result of a client's request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Done,
-    /// Another node can help. Perhaps this one knows the leader.
+    /// The client must send the request to another node. Contains the id of the leader, if the node knows the
+    /// leader.
     NotLeader(Option<NodeId>),
     /// The client can retry later.
     Refused,
 }
 
-/// Counts of what has happened.
+/// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Inputs of all nodes.
+    /// The total number of inputs that the nodes have processed.
     pub events: u64,
-    /// Terms that had a leader.
+    /// The number of terms that had a leader.
     pub elections: u64,
-    /// Crashes.
+    /// The number of crashes.
     pub crashes: u64,
-    /// Committed entries.
+    /// The number of committed entries.
     pub committed: u64,
-    /// Proposals that succeeded.
+    /// The number of successful proposals of clients.
     pub acknowledged: u64,
-    /// Linearizable reads that succeeded.
+    /// The number of successful linearizable reads.
     pub reads: u64,
-    /// Changes of the members that succeeded.
+    /// The number of configurations that operators have set successfully.
     pub configurations: u64,
-    /// Snapshots that were transferred to a follower.
+    /// The number of snapshots that a follower has received completely.
     pub installs: u64,
-    /// Nodes, including those that joined later.
+    /// The number of nodes, including those that joined later.
     pub nodes: u64,
-    /// Hash of everything that happened. The same actions give the same hash in every process.
+    /// A hash of all actions and their results. The same actions give the same hash in every process.
     pub trace_hash: u64,
 }
 
-/// See the module.
+/// The nodes, the network and the checker of a simulated cluster.
 pub(super) struct Cluster {
     setup: Setup,
     founder: Configuration,
-    /// True time.
+    /// The true time. The clocks of the nodes can deviate from it.
     now: Time,
     nodes: Vec<SimNode>,
     transfers: Transfers,
@@ -140,7 +146,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster.
+    /// Creates a cluster and starts its nodes.
     pub(super) fn new(setup: Setup) -> Result<Self, Violation> {
         let founder = founder(setup.voters, setup.learners);
         let cluster_id = Some(founder.cluster_id());
@@ -188,7 +194,7 @@ impl Cluster {
         std::mem::take(&mut self.ended)
     }
 
-    /// Ticket of the last request.
+    /// The ticket of the last request.
     pub(super) const fn last_ticket(&self) -> Ticket {
         Ticket(self.last_ticket)
     }
@@ -203,7 +209,7 @@ impl Cluster {
         }
     }
 
-    /// Hash of everything that happened.
+    /// A hash of all actions and their results so far.
     pub(super) const fn trace_hash(&self) -> u64 {
         self.trace.value()
     }
@@ -213,13 +219,14 @@ impl Cluster {
         &self.nodes[place]
     }
 
-    /// Places of the members of the newest committed configuration.
+    /// The places of the members of the newest committed configuration.
     pub(super) fn members(&self) -> Vec<usize> {
         let members = self.checker.agreed().map_or(&self.founder, |agreed| agreed);
         members.members().iter().map(|member| place_of(member.id)).collect()
     }
 
-    /// Whether a configuration in the node's log has no other voter. No other node could repair its log then.
+    /// Whether a configuration in the node's log has this node as its only voter. No other node could repair
+    /// the log of such a node.
     pub(super) fn is_only_voter(&self, place: usize) -> bool {
         self.checker.is_only_voter(place)
     }
@@ -229,7 +236,7 @@ impl Cluster {
         self.checker.agreed().is_some_and(|members| members.is_joint())
     }
 
-    /// Whether a node leads that is not a voter.
+    /// Whether the leader is not a voter of its configuration.
     pub(super) fn is_led_from_outside(&self) -> bool {
         let mut leaders = self.rafts().filter(|raft| raft.role() == RoleName::Leader);
         leaders.any(|raft| raft.configuration().is_none_or(|members| !members.quorum().contains(raft.id())))
@@ -239,25 +246,30 @@ impl Cluster {
         self.nodes.iter().filter_map(SimNode::raft)
     }
 
-    /// Learners that any configuration promotes as soon as they have caught up.
+    /// The learners that become voters when they have caught up. The list includes the learners of all
+    /// configurations that are committed or can still be committed.
     pub(super) fn promotable(&self) -> Vec<usize> {
         promotable(self.checker.in_play().flat_map(|members| members.members()))
     }
 
-    /// Learners that the newest committed configuration promotes as soon as they have caught up.
+    /// The learners of the newest committed configuration that become voters when they have caught up.
     pub(super) fn awaiting_promotion(&self) -> Vec<usize> {
         promotable(self.checker.agreed().into_iter().flat_map(|members| members.members()))
     }
 
-    /// Whether the nodes for which `is_in` is true are a quorum of every configuration that is in force or can still be committed.
+    /// Whether the nodes for which `is_in` is `true` are a quorum of every configuration that is committed or
+    /// can still be committed.
     pub(super) fn is_quorum(&self, is_in: impl Fn(usize) -> bool) -> bool {
         let wins = |members: &Configuration| quorum::is_quorum(members.quorum(), |id| is_in(place_of(id)));
         let mut in_play = self.checker.in_play().peekable();
         if in_play.peek().is_none() { wins(&self.founder) } else { in_play.all(|members| wins(members)) }
     }
 
-    /// Whether these nodes can elect one of them: it needs a vote in its newest configuration or the one before, and its log must be
-    /// as long as those of a quorum.
+    /// Whether the nodes for which `is_in` is `true` can elect a leader among themselves. The leader must be
+    /// a voter of one of the newest two configurations in its log. The newest configuration must have a
+    /// quorum of nodes whose last entry is not later than that of the leader.
+    ///
+    /// If no configuration is committed yet, the function returns `true`.
     pub(super) fn could_elect(&self, is_in: impl Fn(usize) -> bool) -> bool {
         let last = |place: usize| self.nodes[place].last_entry();
         let grants = |id: NodeId, own: EntryId| is_in(place_of(id)) && last(place_of(id)) <= own;
@@ -273,22 +285,24 @@ impl Cluster {
             || (0..self.nodes.len()).filter(|place| is_in(*place)).any(is_electable)
     }
 
-    /// State of the snapshot transfer on a link.
+    /// The state of the snapshot transfer from one node to another.
     pub(super) fn transfer(&self, from: usize, to: usize) -> Option<&TransferState> {
         self.transfers.by_link.get(&(from, to)).map(|transfer| &transfer.state)
     }
 
-    /// Requests that running members have not answered. A removed node may never learn the outcome of its last proposals.
+    /// The number of requests that running members have not answered. Removed nodes do not count, because
+    /// they may never learn the outcome of their last proposals.
     pub(super) fn unanswered(&self) -> usize {
         self.members().into_iter().map(|member| self.node(member).unanswered()).sum()
     }
 
-    /// The last entry that any node has applied, and the last one that a client knows to be applied.
+    /// The index of the last entry that any node has applied, and of the last entry that a client knows to be
+    /// applied.
     pub(super) fn last_applied(&self) -> (LogIndex, LogIndex) {
         (self.checker.last_applied(), self.checker.acknowledged_through)
     }
 
-    /// Checks that members that have applied the same entries are in the same state.
+    /// Checks that members with the same last applied entry have the same state.
     pub(super) fn check_states(&self) -> Result<(), Violation> {
         let mut states = BTreeMap::new();
         for place in self.members() {
@@ -320,14 +334,14 @@ fn promotable<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<usize> {
     promotable.map(|member| place_of(member.id)).collect()
 }
 
-/// The first configuration of a cluster.
+/// The first configuration of a cluster. The voters come before the learners.
 pub(super) fn founder(voters: usize, learners: usize) -> Configuration {
     let role = |place| if place < voters { MemberRole::Voter } else { MemberRole::Learner };
     let members = (0..voters + learners).map(|place| member(place, role(place)));
     Configuration::new(1, members.collect()).expect("distinct ids and names, and at least one voter")
 }
 
-/// The node at `place` as a member.
+/// Describes the node at `place` as a member of a configuration.
 pub(super) fn member(place: usize, role: MemberRole) -> Member {
     Member {
         id: node_id(place),
@@ -339,7 +353,8 @@ pub(super) fn member(place: usize, role: MemberRole) -> Member {
     }
 }
 
-/// A disk whose log has the first configuration, and then a no-op for each further term.
+/// The disk of a node. `terms` contains the term of each log entry. The first entry sets `configuration`, and
+/// all other entries are no-ops.
 pub(super) fn disk(hard_state: HardState, configuration: &Configuration, terms: &[u64]) -> LogImage {
     let mut append = Vec::new();
     for (index, &term) in (1..).zip(terms) {

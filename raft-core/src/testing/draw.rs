@@ -1,25 +1,25 @@
-//! Random numbers by counter. A draw depends only on its seed, its stream and its number, not on earlier draws.
+//! Random numbers that depend only on a seed, a stream and a counter, and not on earlier random numbers.
 //!
-//! So a change in one part of a run does not change the choices in other parts.
+//! A change in one part of a run therefore does not change the random choices in other parts.
 
 use std::time::Duration;
 
 use crate::rng::Rng;
 
-/// Draw number `counter` of `stream` under `seed`.
+/// Random number `counter` of `stream`, for this seed.
 #[must_use]
 pub const fn draw(seed: u64, stream: u64, counter: u64) -> u64 {
     let stream = Rng::new(seed ^ stream.rotate_left(32)).next_u64();
     Rng::new(stream ^ counter).next_u64()
 }
 
-/// As [`draw`], scaled to `0..bound`; zero when `bound` is zero.
+/// The same as [`draw`], scaled to `0..bound`. The result is 0 if `bound` is 0.
 #[must_use]
 pub const fn draw_below(seed: u64, stream: u64, counter: u64, bound: u64) -> u64 {
     ((draw(seed, stream, counter) as u128 * bound as u128) >> 64) as u64
 }
 
-/// The draws of one stream, in order.
+/// The random numbers of one stream, in order.
 #[derive(Clone, Debug, Default)]
 pub struct Dice {
     seed: u64,
@@ -28,29 +28,29 @@ pub struct Dice {
 }
 
 impl Dice {
-    /// Stream `stream` under `seed`, from its first draw on.
+    /// Starts at the first random number of `stream`.
     #[must_use]
     pub const fn new(seed: u64, stream: u64) -> Self {
         Self { seed, stream, counter: 0 }
     }
 
-    /// The next 64 bits.
+    /// The next random number, with 64 bits.
     pub const fn next_u64(&mut self) -> u64 {
         self.counter += 1;
         draw(self.seed, self.stream, self.counter)
     }
 
-    /// A number in `0..bound`; zero when `bound` is zero.
+    /// A random number in `0..bound`. The result is 0 if `bound` is 0.
     pub const fn below(&mut self, bound: u64) -> u64 {
         ((self.next_u64() as u128 * bound as u128) >> 64) as u64
     }
 
-    /// A place in a list of `count`.
+    /// A position in a list of `count` elements.
     pub const fn place(&mut self, count: usize) -> usize {
         self.below(count as u64) as usize
     }
 
-    /// True in `permille` of 1000 cases.
+    /// `true` with a probability of `permille` / 1000.
     pub const fn chance(&mut self, permille: u64) -> bool {
         self.below(1000) < permille
     }
@@ -58,7 +58,7 @@ impl Dice {
     /// One of `choices`.
     ///
     /// # Panics
-    /// If there are none.
+    /// If `choices` is empty.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.place(choices.len())]
     }

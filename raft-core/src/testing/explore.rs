@@ -1,15 +1,23 @@
-//! State exploration: a breadth-first search through all states of a small cluster.
+//! Searches all states that a small cluster can reach, breadth first, for violations of the
+//! [rules](super::rules).
 //!
-//! The simulator follows one history of a large cluster at a time. The exploration follows all histories of a small one within
-//! [`Bounds`]. The nodes are the real [`Raft`](crate::Raft), each with a simple disk, and the network is a set of messages in flight.
-//! In each state the search tries every possible action: a message arrives, early, late, twice or never; a timer fires; a write
-//! becomes durable; a node crashes and keeps any prefix of its pending writes; a client or an operator sends a request. After each
-//! action it checks the [rules](super::rules).
+//! The simulator follows one history of a large cluster at a time. The exploration follows all histories of a
+//! small cluster within [`Bounds`]. The exploration runs the real [`Raft`](crate::Raft) of each node with a
+//! simulated disk. The network is a set of messages in flight.
 //!
-//! States with equal [fingerprints](crate::Raft::fingerprint) have the same future, so the search follows one of them. The first
-//! violation that a breadth-first search finds is one of the shortest.
+//! In each state, the search tries every possible action, and checks the rules after it:
 //!
-//! The exploration leaves out leases, snapshots, damage and transfers of leadership.
+//! * A message arrives early, late, twice or never.
+//! * A timer fires.
+//! * A write becomes durable.
+//! * A node crashes. Its disk keeps any prefix of the pending writes.
+//! * A client or an operator sends a request.
+//!
+//! States with equal [fingerprints](crate::Raft::fingerprint) have the same future, so the search continues
+//! from only one of them. The search finds a shortest sequence of actions that breaks a rule, because it is
+//! breadth first.
+//!
+//! The exploration does not cover leases, snapshots, damaged disks and leadership transfers.
 
 mod action;
 mod bounds;
@@ -33,26 +41,26 @@ use trail::Trail;
 /// The progress of an exploration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Different states found.
+    /// The number of different states found.
     pub states: u64,
-    /// Actions tried.
+    /// The number of actions tried.
     pub actions: u64,
-    /// Actions between the first state and the newest ones.
+    /// The number of actions from the first state to the newest states.
     pub depth: u32,
-    /// States at that depth.
+    /// The number of states that are `depth` actions away from the first state.
     pub newest: u64,
     /// Whether all states within the bounds are explored.
     pub is_complete: bool,
-    /// Different states of single nodes.
+    /// The number of different states of single nodes.
     pub local_states: usize,
-    /// Different messages.
+    /// The number of different messages.
     pub messages: usize,
 }
 
 /// Explores all states within `bounds`, and calls `watch` after each level.
 ///
 /// # Errors
-/// A shortest way to break a rule.
+/// A shortest sequence of actions that breaks a rule.
 pub fn explore(bounds: &Bounds, mut watch: impl FnMut(&Report)) -> Result<Report, Box<Counterexample>> {
     let mut search = Search::begin(bounds)?;
     while !search.level.is_empty() && search.report.states < bounds.states {
@@ -65,11 +73,12 @@ pub fn explore(bounds: &Bounds, mut watch: impl FnMut(&Report)) -> Result<Report
 
 struct Search {
     model: Model,
-    /// Fingerprints of the states that were found. A collision hides a state. Among n states, n² / 2⁶⁵ collisions are expected: one in
-    /// 3,700 runs with 100 million states.
+    /// The fingerprints of all states found. If two different states have the same fingerprint by chance, the
+    /// search misses one of them. Among n states, n² / 2⁶⁵ such collisions are expected: one in 3,700 runs
+    /// with 100 million states.
     seen: Set<u64>,
     trail: Trail,
-    /// The newest states, in the order of the trail.
+    /// The states at the current depth, in the order of `trail`.
     level: Vec<State>,
     report: Report,
 }
@@ -109,7 +118,8 @@ impl Search {
         Ok(())
     }
 
-    /// Returns whether the messages that the action sends fit.
+    /// Applies `action` to `state`. `number` is the number of `state` in the trail. Returns `false` if the
+    /// messages that the action sends would exceed the limit.
     fn try_action(
         &mut self,
         state: &State,

@@ -1,9 +1,10 @@
-//! A power failure between two effects of a node.
+//! Simulates a power failure between two effects of a node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Once armed, it lets a given number of effects through and stops all later ones. The stores and the transport of a node share it.
+/// Once armed, the fuse allows a given number of effects and prevents all later ones. The stores and the
+/// transport of the node share one fuse.
 #[derive(Clone, Debug)]
 pub(super) struct Fuse(Arc<AtomicU32>);
 
@@ -20,12 +21,12 @@ impl Fuse {
         self.0.store(effects, Ordering::Relaxed);
     }
 
-    /// Whether it stops all effects now.
+    /// Whether the fuse prevents all effects now.
     pub(super) fn is_burnt(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether the next effect gets through.
+    /// Whether the next effect happens. Each call counts as one effect.
     pub(super) fn admits(&self) -> bool {
         let left = self.0.load(Ordering::Relaxed);
         if !matches!(left, 0 | Self::WHOLE) {

@@ -1,8 +1,9 @@
-//! A fast hash for traces and fingerprints. It gives the same result on every machine. It does not resist attacks.
+//! A fast hash for traces and fingerprints. The hash gives the same result on every machine. An attacker can
+//! easily find two inputs with the same hash.
 
 use std::hash::Hasher;
 
-/// See the module.
+/// The hash of a sequence of numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TraceHash(u64);
 

@@ -1,8 +1,9 @@
-//! The conformance suite of [`LogStore`]. It tests each sentence of the contract.
+//! Tests an implementation of [`LogStore`] against each sentence of its contract.
 //!
-//! An implementer writes a [`LogHarness`], which opens, runs, crashes and damages the store, and calls [`check_log_store`]. The suite
-//! compares what the store reports, answers and recovers with a model. It crashes the store at every operation, with different outcomes.
-//! After each crash the store must continue to work.
+//! An implementer writes a [`LogHarness`], which opens, runs, crashes and damages the store, and calls
+//! [`check_log_store`]. The suite compares the events, the answers and the recovered data of the store with a
+//! model. The suite crashes the store at every operation, with different outcomes. After each crash, the
+//! store must continue to work.
 
 mod crashes;
 mod faults;
@@ -19,12 +20,13 @@ use super::suite::{Crash, Passed, SuiteFailure};
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{LogEvent, LogStore, Recovered, StoreError};
 
-/// A medium that is empty at first. The suite needs many of them.
+/// A medium for the store. A new medium is empty. The suite creates a new harness for each check.
 pub trait LogHarness {
     /// The implementation.
     type Store: LogStore;
 
-    /// Opens the store on the medium, with the newest published snapshot. No other store is open.
+    /// Opens the store on the medium. `floor` describes the newest published snapshot. The suite closes a
+    /// store before it opens the next one.
     ///
     /// # Errors
     /// The store refuses to open.
@@ -38,28 +40,31 @@ pub trait LogHarness {
         drop(store);
     }
 
-    /// Runs the store as [`run`](Self::run) does. After `crash.after` operations on the medium, the process ends, and the medium holds what
-    /// `crash.leaves` specifies. Returns the events before the crash. `None` if the harness does not support crashes: the suite then skips
-    /// these checks.
+    /// Runs the store like [`run`](Self::run), but the process crashes after `crash.after` operations on the
+    /// medium. Afterwards the medium contains the writes that `crash.leaves` selects.
+    ///
+    /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
+    /// skips these checks.
     fn crash(&mut self, store: Self::Store, crash: Crash) -> Option<Vec<LogEvent>> {
         let _ = (store, crash);
         None
     }
 
-    /// Makes the next sync of the medium fail. Returns `false` if the harness does not support it.
+    /// Makes the next sync of the medium fail. Returns `false` if the harness does not support this.
     fn fail_next_sync(&mut self, store: &mut Self::Store) -> bool {
         let _ = store;
         false
     }
 
-    /// Fills the disk, or makes room again. A crash or a restart does not change this. Returns `false` if the harness does not support it.
+    /// Sets whether the disk is full. A crash or a restart does not change this. Returns `false` if the
+    /// harness does not support full disks.
     fn set_full(&mut self, is_full: bool) -> bool {
         let _ = is_full;
         false
     }
 
-    /// Flips a bit in every copy of `pattern` on the medium, while no store is open. Returns the number of copies, or `None` if the harness
-    /// does not support it.
+    /// Flips a bit in every copy of `pattern` on the medium, while no store is open. Returns the number of
+    /// copies, or `None` if the harness does not support this.
     fn damage(&mut self, pattern: &[u8]) -> Option<usize> {
         let _ = pattern;
         None
@@ -73,29 +78,29 @@ sentences! {
         Durable: "Durable never names a write that could be lost, nor one after such a write",
         Cumulative: "Durable is cumulative and in the order of submit, and in the end names every write",
         HardStateFirst: "the hard state is durable before any entry of the write can survive a crash",
-        Prefix: "of writes not yet durable a crash leaves what amounts to a prefix of the queue",
+        Prefix: "after a crash, the log contains a prefix of the writes that were not durable yet",
         Recovered: "opening reports hard state, base, last entry, term runs, configurations and damage",
         Poisoned: "a failed write or sync is reported once, and nothing is durable after it",
         Reads: "a read is answered once, with the durable entries of its range, contiguous from `from`",
         MaxBytes: "an answer stops before the block that would exceed max_bytes, but is never empty",
         Verified: "the payloads in an answer are verified",
         Damage: "a damaged entry stops neither the store nor the reads of other entries",
-        Full: "on a full disk, the store reports it, writes wait in order, none is lost, and votes become durable",
+        Full: "the store reports a full disk; writes wait in order, and votes become durable anyway",
         Fills: "a durable fill replaces the damaged entry, also after a restart, and changes no other",
         Compacted: "a read before the log's start is answered by Compacted with the first entry there",
-        Compaction: "compaction drops entries through the given index, and no other",
+        Compaction: "compaction removes the entries through the given index, and no others",
     }
 }
 
-/// What the suite found wrong.
+/// A sentence of the contract that the store breaks.
 pub type LogFailure = SuiteFailure<LogSentence>;
 
 type Checked = Result<(), LogFailure>;
 
-/// Runs the whole suite. `fresh` makes a harness with an empty medium.
+/// Runs the whole suite. `fresh` creates a harness with an empty medium.
 ///
 /// # Errors
-/// The first sentence that the store breaks.
+/// The first violation that the suite finds.
 pub fn check_log_store<H: LogHarness>(
     mut fresh: impl FnMut() -> H,
 ) -> Result<Passed<LogSentence>, LogFailure> {

@@ -1,11 +1,14 @@
 //! Replays a recorded run, or a part of it.
 //!
-//! Every message that was sent stays available, so it can be delivered twice. A delivery names its message by link and content. If the
-//! run has changed so that no message has exactly this content, the player delivers one that differs only in clocks and read
-//! rounds, or else the oldest one of the same kind that has not arrived. It skips impossible actions.
+//! A recorded delivery identifies its message by the link and the content. If steps were removed from the
+//! run, the nodes may not send exactly this message. The replay then delivers a message of the same link that
+//! differs only in clock readings and read rounds. If there is no such message, the replay delivers the
+//! oldest message of the same kind that has not arrived.
 //!
-//! Invariant (same steps, same run): all steps of a run, in order, give the same run again. [`retrace`] proves it by the trace hash
-//! after each step.
+//! All sent messages stay available, so that a message can arrive twice. The replay skips impossible steps.
+//!
+//! Invariant (same steps, same run): the steps of a complete run, in order, repeat this run exactly.
+//! [`retrace`] checks this by the trace hash after each step.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,16 +17,17 @@ use super::rules::guarded;
 use super::world::{Recording, Step};
 use crate::raft::message::Message;
 
-/// A cluster that replays; see the module.
+/// A cluster that performs recorded steps.
 pub(super) struct Player {
     cluster: Cluster,
-    /// By sender and receiver.
+    /// The links, by the places of sender and receiver.
     links: BTreeMap<(usize, usize), Link>,
-    /// The message that the last step delivered: its link, and its place among all messages of the link.
+    /// The message that the last step has delivered: its link, and its position among all messages of the
+    /// link.
     delivered: Option<((usize, usize), usize)>,
 }
 
-/// All messages that were ever sent on a link.
+/// All messages that were sent on a link.
 #[derive(Default)]
 struct Link {
     messages: Vec<Sent>,
@@ -45,13 +49,13 @@ impl Player {
         &self.cluster
     }
 
-    /// The message that the last step delivered.
+    /// The message that the last step has delivered.
     pub(super) fn delivered(&self) -> Option<&Message> {
         let (link, place) = self.delivered?;
         self.links.get(&link)?.messages.get(place).map(|sent| &sent.message)
     }
 
-    /// Performs a step. Returns whether it was possible.
+    /// Performs a step. Returns `false` if the step was not possible.
     pub(super) fn play(&mut self, step: &Step) -> Result<bool, Violation> {
         self.delivered = None;
         if step.node >= self.cluster.node_count() && !matches!(step.action, Action::Join(_)) {
@@ -109,11 +113,11 @@ impl Link {
 /// The result of a replay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replayed {
-    /// The broken rule, and the place of the step that broke it.
+    /// The first violation, and the index of the step that caused it.
     pub violation: Option<(usize, Violation)>,
-    /// For each step up to there: whether it was possible.
+    /// For each step through the violation, whether it was possible.
     pub happened: Vec<bool>,
-    /// The trace hash after each of these steps.
+    /// The trace hash after each step through the violation.
     pub traces: Vec<u64>,
 }
 
@@ -137,27 +141,28 @@ pub fn replay(setup: &Setup, steps: &[Step]) -> Replayed {
     replayed
 }
 
-/// A replay differs from its run.
+/// The error if a replay differs from the recorded run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("step {step} of {of} ({action}): the trace hash is {found:016x} (in the run {expected:016x})")]
 pub struct Diverged {
     /// The first step that differs, counted from 1.
     pub step: usize,
-    /// Steps of the run.
+    /// The number of steps in the run.
     pub of: usize,
-    /// The step.
+    /// The step that differs.
     pub action: Step,
-    /// The trace hash after it in the run.
+    /// The trace hash after this step in the recorded run.
     pub expected: u64,
-    /// The trace hash after it in the replay.
+    /// The trace hash after this step in the replay.
     pub found: u64,
 }
 
-/// Replays a whole run, and proves that it is the same run after each step. Returns the violation at the end, except one that only a
-/// whole run can show.
+/// Replays a complete run, and checks after each step that the replay equals the run. Returns the violation
+/// at the end. A replay does not find violations of the rules for which
+/// [`needs_world`](super::rules::Rule::needs_world) is `true`.
 ///
 /// # Errors
-/// [`Diverged`] at the first difference.
+/// [`Diverged`] describes the first difference.
 pub fn retrace(setup: &Setup, recording: &Recording) -> Result<Option<Violation>, Diverged> {
     let Replayed { violation, traces, .. } = replay(setup, &recording.steps);
     let of = recording.steps.len();

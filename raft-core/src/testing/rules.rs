@@ -1,6 +1,6 @@
-//! The safety rules that the simulator and the state exploration check. `[Raft Figure 3]`
+//! The safety rules that the simulator and the exploration check. `[Raft Figure 3]`
 //!
-//! Each caller observes its own nodes and passes what a rule needs. A broken rule is a [`Violation`].
+//! The callers observe their nodes and pass the observations to these checks.
 
 pub(super) mod durability;
 pub(super) mod history;
@@ -24,24 +24,26 @@ sentences! {
         LeaderCompleteness: "A committed entry never changes, and every later leader has it. [Raft §5.4]",
         CommitQuorum: "When an entry is committed, it is durable on a quorum. [Raft §5.3]",
         CommitNeverFalls: "The commit index of a running node never falls.",
-        Durability: "A node only acts on what a power failure cannot undo. [Raft Figure 2]",
+        Durability: "A node acts only on durable terms, votes and entries. [Raft Figure 2]",
         MatchIndex: "A leader's match index for a peer covers only entries that the peer has on disk. [Raft §5.3]",
-        ForcedVote: "A node campaigns despite a live leader only if that leader asked for it. [Ongaro §3.10, §6.4.1]",
-        QuorumsOverlap: "Each quorum of a new configuration overlaps each quorum of the one before. [Raft §6]",
+        ForcedVote: "A node campaigns despite a live leader only if that leader ordered it to. [Ongaro §3.10, §6.4.1]",
+        QuorumsOverlap: "Each quorum of a configuration and each quorum of the next one have a voter in common. [Raft §6]",
         LinearizableReads: "A read sees every entry that was committed before the read began. [Ongaro §6.4]",
-        TruthfulAnswers: "A request gets one answer, and the answer is true.",
+        TruthfulAnswers: "Each request gets exactly one answer, and the answer is correct.",
         StateMachineSafety: "All nodes apply the same entries in the same order, with the same results. [Raft Figure 3]",
-        ExactlyOnce: "A command that a client sends several times takes effect once. [Ongaro §6.3]",
+        ExactlyOnce: "A command that a client sends several times is executed once. [Ongaro §6.3]",
+        Application: "The application under test keeps its own rules.",
         Halted: "A node halts only if its disk fails.",
-        Restart: "A node can start from what a power failure leaves on its disk.",
+        Restart: "After a power failure, a node can start with the data on its disk.",
         NoPanic: "The library never panics.",
-        StableLeadership: "A healthy leader keeps its term while no other node can serve better. [Ongaro §4.2.3, §9.6]",
+        StableLeadership: "A healthy leader is not replaced without a reason. [Ongaro §4.2.3, §9.6]",
         Recovery: "A cluster with a healthy quorum serves requests within a bounded time.",
     }
 }
 
 impl Rule {
-    /// Whether only a whole run can break the rule. A replay of its actions does not know when the faults have ended.
+    /// Whether only a complete run can find a violation of this rule. A replay of the same actions does not
+    /// know when the faults have ended.
     #[must_use]
     pub const fn needs_world(self) -> bool {
         matches!(self, Self::StableLeadership | Self::Recovery)
@@ -54,7 +56,7 @@ impl Rule {
 pub struct Violation {
     /// The rule.
     pub rule: Rule,
-    /// What happened instead.
+    /// A description of what happened.
     pub what: String,
 }
 
@@ -64,7 +66,7 @@ impl Violation {
     }
 }
 
-/// Nodes have small numbers as ids here.
+/// The name of a node in error texts.
 pub(super) fn name(id: NodeId) -> String {
     format!("node {}", id.get())
 }
@@ -78,10 +80,12 @@ pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T
     })
 }
 
-/// Checks a read that is served as of entry `index`. `floor` was committed on some node when the read began.
+/// Checks a read that `node` serves at entry `index`. Entry `floor` was committed on some node before the
+/// read began.
 ///
-/// Linearizability asks only for what was acknowledged. The protocol delivers more: a deposed leader cannot confirm a read, and
-/// a new leader serves reads only after it has committed an entry of its own term.
+/// Linearizability only requires the entries that were acknowledged before the read. Raft guarantees more: a
+/// deposed leader cannot confirm a read, and a new leader serves reads only after it has committed an entry
+/// of its own term.
 pub(super) fn check_read(node: NodeId, index: LogIndex, floor: LogIndex) -> Result<(), Violation> {
     if index >= floor {
         return Ok(());
@@ -93,16 +97,17 @@ pub(super) fn check_read(node: NodeId, index: LogIndex, floor: LogIndex) -> Resu
     Err(Violation::new(Rule::LinearizableReads, what))
 }
 
-/// What the index and the term of an entry determine. By induction they determine the whole log before it. `[Raft §5.3]`
+/// The properties that must be equal for all entries with the same index and term, in all logs. By induction,
+/// all earlier entries are then equal too. `[Raft §5.3]`
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Content {
-    /// Term of the entry before it.
+    /// The term of the previous entry.
     pub(super) previous: Term,
     pub(super) kind: EntryKind,
     pub(super) crc: u32,
 }
 
-/// Compares `entry` in the log of `node` with the same entry in another log.
+/// Compares `entry` in the log of `node` with the entry of the same index and term in another log.
 pub(super) fn check_matching(
     node: NodeId,
     entry: EntryId,

@@ -1,8 +1,11 @@
-//! Shortens a failing run to few steps that still break the same rule.
+//! Reduces a failing run to a few steps that still break the same rule.
 //!
-//! The shrinker first removes all steps of a node and all steps of a kind, and then ever smaller parts of the list (delta debugging),
-//! until it needs every single step. It also removes the steps that a replay skips, and those after the violation. If a long run
-//! remains, [`search`] tries very short random runs instead: many rules can be broken within a hundred steps.
+//! The shrinker first tries to remove all steps of a node, and all steps of a kind. Then the shrinker tries
+//! to remove ever smaller parts of the list (delta debugging), until every remaining step is necessary. The
+//! shrinker also removes steps that a replay skips, and steps after the violation.
+//!
+//! If the run is still long, [`search`] tries very short random runs instead. A hundred steps are enough to
+//! break many rules.
 
 use std::mem::{Discriminant, discriminant};
 
@@ -14,13 +17,13 @@ use super::world::{Plan, Recorded, Recording, Step, record_faults};
 /// A short failing run.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The cluster.
+    /// The parameters of the cluster.
     pub setup: Setup,
-    /// Its actions.
+    /// The actions of the run.
     pub recording: Recording,
-    /// The broken rule.
+    /// The violation at the end of the run.
     pub violation: Violation,
-    /// The number of replays.
+    /// The number of replays that the reduction took.
     pub replays: u64,
 }
 
@@ -30,15 +33,15 @@ struct Shrinker<'a> {
     traces: Vec<u64>,
     violation: Violation,
     replays: u64,
-    /// Steps that the shrinker can still replay.
+    /// The number of steps that the shrinker can still replay.
     budget: u64,
 }
 
-/// Shortens a run that leads to `violation`, with replays of about `budget` steps in all. `None` if a replay does not lead to it,
-/// because only the whole run can break the rule.
+/// Reduces a run that leads to `violation`. All replays together have about `budget` steps. Returns `None` if
+/// a replay does not find the violation, because only a complete run can find it.
 ///
 /// # Errors
-/// [`Diverged`] if the replay of the whole run is a different run.
+/// [`Diverged`] if a replay of the complete run differs from it.
 pub fn shrink(
     setup: &Setup,
     recording: Recording,
@@ -64,10 +67,11 @@ pub fn shrink(
     Ok(Some(Shrunk { setup: setup.clone(), recording: Recording { steps, traces }, violation, replays }))
 }
 
-/// Searches `attempts` very short random runs for one that breaks the same rule in at most `wanted` steps. Returns the shortest.
+/// Tries up to `attempts` very short random runs, until one of them breaks the same rule in at most `wanted`
+/// steps. Returns the shortest run that breaks the rule.
 ///
 /// # Errors
-/// [`Diverged`] if a replay is a different run.
+/// [`Diverged`] if a replay differs from its run.
 pub fn search(
     seed: u64,
     violation: &Violation,
@@ -93,19 +97,20 @@ pub fn search(
     Ok(shortest)
 }
 
-/// The number of steps. No run counts as the longest.
+/// The number of steps. `None` counts as longer than any run.
 #[must_use]
 pub fn length(shrunk: Option<&Shrunk>) -> usize {
     shrunk.map_or(usize::MAX, |shrunk| shrunk.recording.steps.len())
 }
 
-/// Steps to replay for each short run that fails.
+/// The maximum number of steps that the shrinker replays to reduce a short failing run.
 const SEARCH_BUDGET: u64 = 400_000;
 
 const STREAM: u64 = 4;
 
 impl Shrinker<'_> {
-    /// Keeps `steps` if they break the same rule: the possible ones, up to the violation.
+    /// Replays `steps`. If they break the same rule, keeps the possible steps through the violation, and
+    /// returns `true`.
     fn try_with(&mut self, steps: Vec<Step>) -> bool {
         if self.budget == 0 {
             return false;
@@ -130,7 +135,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Removes all steps of a node, and all steps of a kind.
+    /// Tries to remove all steps of each node, and all steps of each kind.
     fn drop_kinds(&mut self) {
         let nodes = self.steps.iter().map(|step| step.node).max().unwrap_or(0);
         for node in 0..=nodes {
@@ -144,7 +149,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Removes parts of the list, from halves down to single steps.
+    /// Tries to remove parts of the list. The parts start with half of the steps, and end with single steps.
     fn drop_parts(&mut self) {
         let mut length = self.steps.len().div_ceil(2);
         while length > 0 && self.budget > 0 {
@@ -161,7 +166,7 @@ impl Shrinker<'_> {
     }
 }
 
-/// The kind of an action, and of its message.
+/// The kind of an action. For a delivery, also the kind of the message.
 fn kind_of(action: &Action) -> (Discriminant<Action>, Option<&'static str>) {
     let message = if let Action::Deliver(Delivery { kind, .. }) = action { Some(*kind) } else { None };
     (discriminant(action), message)

@@ -1,18 +1,24 @@
-//! A file system in memory. A power cut loses what was not synced, and operations fail where a test plans it.
+//! A simulated file system in memory. A power failure removes data that was not synced, and a test can make
+//! single operations fail.
 //!
-//! The model is what POSIX guarantees:
-//! * Bytes go to a cache. Since the last sync of a file, each changed sector of 512 bytes survives a power cut independently: whole, not at
-//!   all, or in part. The length of the file survives independently too.
-//! * A name that was created, moved or removed survives independently until its folder is synced. A moved file has its old name or its new
-//!   one. A synced file without a synced name can be gone, and a folder too.
-//! * A failed sync makes nothing durable. The next sync succeeds, and does not make it durable either.
+//! The simulation guarantees only what POSIX guarantees:
 //!
-//! A test runs a program once to count its [`operations`](SimFs::operations). Then it runs the program again for each of them, with
-//! [`crash_at`](SimFs::crash_at), and recovers after each of [`power_losses`](SimFs::power_losses). With
-//! [`suppress_sync`](SimFs::suppress_sync) it shows that every sync in the code is needed.
+//! * A write changes only the cache. After a power failure, each sector of 512 bytes that has changed since
+//!   the last sync has its new bytes, its old bytes, or some of both. The sectors are independent of each
+//!   other and of the length of the file.
+//! * A name that was created, moved or removed can survive or not, until its folder is synced. After a power
+//!   failure, a moved file has its old name or its new one. If the name of a file or folder was not synced,
+//!   the file or folder can be missing after a power failure, even if the contents were synced.
+//! * A failed sync makes nothing durable. The next sync succeeds, but does not make this data durable either.
 //!
-//! The model leaves out: two writes to one sector of which only the first survives, sparse files, `..` in paths, and moved or removed
-//! folders. A move to another folder is durable when both folders are synced.
+//! A test first runs a program to count its [`operations`](SimFs::operations). Then it runs the program again
+//! for each operation, with [`crash_at`](SimFs::crash_at), and checks the recovery after each of the
+//! [`power_losses`](SimFs::power_losses). With [`suppress_sync`](SimFs::suppress_sync), a test shows that
+//! each sync in the code is necessary.
+//!
+//! The simulation does not cover sparse files, `..` in paths, and moved or removed folders. After two writes
+//! to the same sector, a real disk can keep only the first one, but the simulation never does this. A move to
+//! another folder is durable when both folders are synced.
 
 mod disk;
 mod faults;
@@ -38,22 +44,26 @@ use self::names::Node;
 use super::suite::Leaves;
 use crate::fs::{File, Fs};
 
-/// A call of [`File::sync_data`] or [`Fs::sync_dir`] in the code under test: file, line and column.
+/// The place in the code under test that calls [`File::sync_data`] or [`Fs::sync_dir`]: file, line and
+/// column.
 pub type SyncSite = &'static Location<'static>;
 
-/// The sites that were reached, and whether their syncs are left out.
+/// The places that have called a sync, and whether their syncs are suppressed.
 type SyncSites = Arc<Mutex<BTreeMap<SyncSite, bool>>>;
 
-/// A handle to a simulated disk. Clones share the disk. A power cut or a crash gives a new disk, and leaves the old one as it is.
+/// A handle to a simulated disk. Clones share the disk. A power failure or a crash creates a new disk, and
+/// does not change the old one.
 #[derive(Clone)]
 pub struct SimFs {
     disk: Arc<Mutex<Disk>>,
-    /// Sites belong to the code. All disks that come from one another share them.
+    /// All disks that were created from the same disk share the sync sites, because the sites belong to the
+    /// code.
     sites: SyncSites,
 }
 
 impl SimFs {
-    /// An empty disk with a root folder `/`. `seed` determines what power cuts and broken writes leave.
+    /// Creates an empty disk with a root folder `/`. `seed` determines the data that survives power failures
+    /// and failed writes.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::over(Disk::new(seed), Arc::default())
@@ -67,52 +77,56 @@ impl SimFs {
         lock(&self.disk)
     }
 
-    /// Number of operations so far, without reads.
+    /// The number of operations so far. Reads do not count.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.disk().faults.log.len() as u64
     }
 
-    /// The operations so far, without reads.
+    /// The operations so far. Reads are not included.
     #[must_use]
     pub fn operation_log(&self) -> Vec<Operation> {
         self.disk().faults.log.clone()
     }
 
-    /// The process ends before operation `number`, counted from 0: this and all later calls fail with [`Crashed`].
+    /// Ends the process before operation `number`, counted from 0. The call of this operation and all later
+    /// calls fail with [`Crashed`].
     pub fn crash_at(&self, number: u64) {
         let faults = &mut self.disk().faults;
         (faults.crash_at, faults.cuts_write) = (Some(number), false);
     }
 
-    /// As [`crash_at`](Self::crash_at), but if the operation is a write, some of its first bytes are in the cache.
+    /// The same as [`crash_at`](Self::crash_at), but a write at this operation first writes some of its bytes
+    /// to the cache.
     pub fn crash_during(&self, number: u64) {
         let faults = &mut self.disk().faults;
         (faults.crash_at, faults.cuts_write) = (Some(number), true);
     }
 
-    /// The crash that was planned, if it has happened.
+    /// The simulated crash, if it has happened.
     #[must_use]
     pub fn crashed(&self) -> Option<Crashed> {
         self.disk().faults.crashed
     }
 
-    /// Operation `number`, counted from 0, fails with `EIO`. A write leaves some of its first bytes. Later operations work.
+    /// Makes operation `number`, counted from 0, fail with `EIO`. If it is a write, some of its first bytes
+    /// are written. Later operations succeed.
     pub fn fail_at(&self, number: u64) {
         self.disk().faults.fail_at.insert(number);
     }
 
-    /// As [`fail_at`](Self::fail_at), but the error is that of a full disk.
+    /// The same as [`fail_at`](Self::fail_at), but with the error of a full disk.
     pub fn full_at(&self, number: u64) {
         self.disk().faults.full_at.insert(number);
     }
 
-    /// As [`fail_at`](Self::fail_at), where `number` counts only the syncs of files and folders.
+    /// The same as [`fail_at`](Self::fail_at), but `number` counts only the syncs of files and folders.
     pub fn fail_sync_at(&self, number: u64) {
         self.disk().faults.fail_sync_at.insert(number);
     }
 
-    /// Limits the bytes of all files together. The write that exceeds the limit is cut and fails. The limit survives crashes.
+    /// Limits the total size of all files in bytes. A write that exceeds the limit writes only the bytes that
+    /// fit, and then fails. The limit remains after crashes.
     pub fn set_capacity(&self, bytes: Option<usize>) {
         self.disk().faults.capacity = bytes;
     }
@@ -123,42 +137,46 @@ impl SimFs {
         disk.faults.capacity = Some(disk.used());
     }
 
-    /// The disk after a power cut, without planned faults and locks.
+    /// The disk after a power failure. `choice` determines the data that survives. The new disk has no
+    /// planned faults and no locks.
     #[must_use]
     pub fn power_loss(&self, choice: PowerLoss) -> Self {
         Self::over(self.disk().after_power_cut(choice), self.sites.clone())
     }
 
-    /// The [choices](PowerLoss::choices) that cover a power cut now.
+    /// The [choices](PowerLoss::choices) that a test should try for a power failure at this moment.
     #[must_use]
     pub fn power_losses(&self) -> Vec<PowerLoss> {
         let disk = self.disk();
         PowerLoss::choices(disk.unsynced(), disk.seed)
     }
 
-    /// The disk after the end of the process, without planned faults and locks. The cache is complete, and its bytes are still not synced.
+    /// The disk after the process has ended without a power failure. All writes survive, but the unsynced
+    /// ones are still not durable. The new disk has no planned faults and no locks.
     #[must_use]
     pub fn kill(&self) -> Self {
         Self::over(self.disk().after_kill(), self.sites.clone())
     }
 
-    /// Makes everything durable, as an idle machine does. This is not an operation.
+    /// Makes all data durable, as the operating system does after some time. This call does not count as an
+    /// operation.
     pub fn settle(&self) {
         self.disk().settle();
     }
 
-    /// The calls of `sync_data` and `sync_dir` so far, on this disk and all related ones.
+    /// The places that have called `sync_data` or `sync_dir` so far, on this disk and on all disks that were
+    /// created from the same one.
     #[must_use]
     pub fn sync_sites(&self) -> Vec<SyncSite> {
         lock(&self.sites).keys().copied().collect()
     }
 
-    /// From now on, syncs at `site` return `Ok` and do nothing, on all these disks.
+    /// Makes all later syncs at `site` return `Ok` without an effect, on all disks that share the sites.
     pub fn suppress_sync(&self, site: SyncSite) {
         lock(&self.sites).insert(site, true);
     }
 
-    /// The bytes of a file. This is not an operation, so no fault applies.
+    /// The bytes of a file. This call does not count as an operation, so no planned fault applies.
     ///
     /// # Errors
     /// There is no such file.
@@ -166,7 +184,7 @@ impl SimFs {
         Ok(self.disk().contents(path.as_ref())?.to_vec())
     }
 
-    /// Gives an existing file other bytes, on the medium and in the cache.
+    /// Replaces the bytes of an existing file, on the medium and in the cache.
     ///
     /// # Errors
     /// There is no such file.
@@ -184,12 +202,13 @@ impl SimFs {
         self.set_contents(path, bytes)
     }
 
-    /// Flips a bit in every copy of `pattern` in every file, on the medium and in the cache. Returns the number of copies.
+    /// Flips a bit in every copy of `pattern` in every file, on the medium and in the cache. Returns the
+    /// number of copies.
     pub fn damage(&self, pattern: &[u8]) -> usize {
         self.disk().damage(pattern)
     }
 
-    /// The disk as a [`Crash`](super::suite::Crash) of a conformance suite leaves it.
+    /// The disk after a [`Crash`](super::suite::Crash) in a conformance suite.
     #[must_use]
     pub fn after_crash(&self, leaves: Leaves) -> Self {
         match leaves {
@@ -198,7 +217,7 @@ impl SimFs {
         }
     }
 
-    /// The bytes of every file below a folder, by path relative to the folder.
+    /// The bytes of each file below a folder. The keys are the paths relative to the folder.
     ///
     /// # Errors
     /// There is no such folder.
@@ -324,7 +343,7 @@ impl Drop for SimLock {
     }
 }
 
-/// A panic never leaves the disk in an invalid state.
+/// Locks a mutex. A panic never leaves the data invalid, so a poisoned lock is still usable.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

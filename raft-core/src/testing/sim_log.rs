@@ -1,7 +1,8 @@
-//! A log store in memory.
+//! A simulated log store in memory.
 //!
-//! The driver submits writes and reads, which wait in queues. The simulator completes them, one or several at a time. At a crash it chooses
-//! which of the waiting writes survive, and opens the next store on the surviving [`LogImage`].
+//! Submitted writes and reads wait in queues. The simulator completes one or several requests at a time. At a
+//! crash, the simulator chooses the waiting writes that survive. The next store opens on the surviving
+//! [`LogImage`].
 
 mod image;
 #[cfg(test)]
@@ -28,25 +29,25 @@ struct State {
     durable: LogImage,
     writes: VecDeque<Write>,
     reads: VecDeque<ReadRequest>,
-    /// No write becomes durable any more, and the store takes no further writes.
+    /// Whether the disk has failed. No write becomes durable after that, and the store ignores new writes.
     poisoned: bool,
-    /// No entries become durable for now.
+    /// Whether the disk is full. In this case, only writes that consist of a hard state become durable.
     full: bool,
     sink: Sink<LogEvent>,
     fuse: Fuse,
 }
 
-/// The waiting writes that survive a crash.
+/// The part of the waiting writes that survives a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Survivors {
-    /// This many whole writes, oldest first.
+    /// The number of complete writes that survive, oldest first.
     pub writes: usize,
-    /// This part of the next write.
+    /// The part of the next write that survives.
     pub part: Part,
 }
 
 impl Survivors {
-    /// Chooses among `pending` writes by `seed`.
+    /// Chooses the survivors of `pending` writes at random. `seed` determines the choice.
     #[must_use]
     pub const fn choose(pending: usize, seed: u64) -> Self {
         let writes = draw_below(seed, 4, 0, pending as u64 + 1) as usize;
@@ -60,7 +61,7 @@ impl Survivors {
 }
 
 impl SimLog {
-    /// Opens the log in `image`. `sink` gets the events, during the calls of the simulator.
+    /// Opens a store on `image`. `sink` receives the events while the simulator calls a method of the store.
     #[must_use]
     pub fn open(image: LogImage, sink: Sink<LogEvent>) -> (Self, Recovered) {
         let recovered = image.recovered();
@@ -69,30 +70,30 @@ impl SimLog {
         (Self { state: Arc::new(Mutex::new(state)) }, recovered)
     }
 
-    /// From now on, `fuse` can stop the calls of the node.
+    /// Sets the fuse. When the fuse has burnt, the log ignores the calls of the node.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
         self.state().fuse = fuse.clone();
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid.
+        // A panic never leaves the state invalid, so a poisoned lock is still usable.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Number of writes that are not durable.
+    /// The number of writes that are not durable.
     #[must_use]
     pub fn pending_writes(&self) -> usize {
         self.state().writes.len()
     }
 
-    /// Number of reads without an answer.
+    /// The number of reads without an answer.
     #[must_use]
     pub fn pending_reads(&self) -> usize {
         self.state().reads.len()
     }
 
-    /// Makes up to `count` writes durable, oldest first, and reports the newest of them, as one sync does. Returns that write. On a full
-    /// disk it stops before the first write that needs room.
+    /// Makes up to `count` writes durable, oldest first. Reports only the newest of these writes, as after
+    /// one sync, and returns its id. On a full disk, stops before the first write that needs space.
     pub fn complete_writes(&self, count: usize) -> Option<WriteId> {
         let state = self.state();
         let needs_room = |write: &Write| {
@@ -111,7 +112,8 @@ impl SimLog {
         Some(newest)
     }
 
-    /// Reports an event to the node. Moves the writes that it reports durable from the queue to the medium.
+    /// Reports an event to the node. If the event reports writes as durable, first applies them to the
+    /// medium.
     pub(in crate::testing) fn report(&self, event: LogEvent) {
         let mut guard = self.state();
         let State { writes, durable, sink, .. } = &mut *guard;
@@ -125,7 +127,7 @@ impl SimLog {
         sink(event);
     }
 
-    /// Answers the oldest read. Returns whether there was one.
+    /// Answers the oldest read. Returns `false` if no read is waiting.
     pub fn answer_read(&self) -> bool {
         let mut state = self.state();
         let Some(request) = state.reads.pop_front() else { return false };
@@ -135,7 +137,7 @@ impl SimLog {
         true
     }
 
-    /// Takes all reads. The caller answers them.
+    /// Removes and returns all waiting reads. The caller must answer these reads.
     pub(in crate::testing) fn take_reads(&self) -> VecDeque<ReadRequest> {
         std::mem::take(&mut self.state().reads)
     }
@@ -146,7 +148,7 @@ impl SimLog {
         while self.answer_read() {}
     }
 
-    /// A write or sync fails. The log reports this once, and still answers reads.
+    /// Makes the disk fail. The log reports this once, and still answers reads.
     pub fn fail(&self, reason: StoreError) {
         let was_poisoned = std::mem::replace(&mut self.state().poisoned, true);
         if !was_poisoned {
@@ -154,7 +156,7 @@ impl SimLog {
         }
     }
 
-    /// The disk is full, or has room again. The log reports each change.
+    /// Sets whether the disk is full. The log reports each change.
     pub fn set_full(&self, full: bool) {
         let was_full = std::mem::replace(&mut self.state().full, full);
         if was_full != full {
@@ -168,7 +170,7 @@ impl SimLog {
         self.state().full
     }
 
-    /// What a crash leaves. The store does not work afterwards.
+    /// Crashes the store, and returns the surviving log. The store does not work afterwards.
     #[must_use]
     pub fn crash(&self, survivors: Survivors) -> LogImage {
         let mut state = self.state();
@@ -183,8 +185,11 @@ impl SimLog {
         image
     }
 
-    /// What a crash leaves if a real log then recovers `found`, next to a snapshot that ends at `floor`. If the contract of [`LogStore`]
-    /// does not allow `found`, this is what was durable. The store does not work afterwards.
+    /// Crashes the store, and returns the surviving log. A real log store has recovered `found` from the same
+    /// writes, with a snapshot that ends at `floor`. The surviving log is the one that `found` describes. If
+    /// the contract of [`LogStore`] does not allow `found`, only the durable writes survive.
+    ///
+    /// The store does not work afterwards.
     pub(in crate::testing) fn crash_as(&self, found: &Recovered, floor: EntryId) -> LogImage {
         let writes = self.state().writes.clone();
         let durable = self.crash(Survivors::default());
@@ -202,19 +207,19 @@ impl SimLog {
         recovered.unwrap_or(durable)
     }
 
-    /// Calls `look` with the waiting writes after write `after`, oldest first.
+    /// Calls `look` with each waiting write that was submitted after write `after`, oldest first.
     pub fn with_submitted_after(&self, after: WriteId, look: impl FnMut(&Write)) {
         let state = self.state();
         let newest = state.writes.iter().rev().take_while(|write| write.id > after).count();
         state.writes.range(state.writes.len() - newest..).for_each(look);
     }
 
-    /// Calls `look` with what is durable.
+    /// Calls `look` with the durable log.
     pub fn with_durable<T>(&self, look: impl FnOnce(&LogImage) -> T) -> T {
         look(&self.state().durable)
     }
 
-    /// As [`LogImage::damage`].
+    /// Damages a durable entry, see [`LogImage::damage`].
     pub fn damage(&self, index: LogIndex) -> bool {
         self.state().durable.damage(index)
     }

@@ -1,8 +1,11 @@
-//! A snapshot store in memory.
+//! A simulated snapshot store in memory.
 //!
-//! The driver submits jobs, which create or publish snapshots. The simulator completes or fails them one by one. At a crash it chooses
-//! whether the oldest job takes effect, and opens the next store on the surviving [`SnapshotImage`]. A crash loses received snapshots
-//! that are not published. Without a crash their transfer resumes. The store keeps only the newest received snapshot.
+//! The driver submits jobs that create or publish snapshots. The simulator completes these jobs, or lets them
+//! fail, one at a time. At a crash, the simulator chooses whether the oldest job still takes effect. The next
+//! store opens on the surviving [`SnapshotImage`].
+//!
+//! The store keeps only the newest received snapshot. An interrupted transfer can resume until the node
+//! crashes. A crash removes received snapshots that are not published.
 
 mod image;
 
@@ -37,13 +40,13 @@ struct State {
     fuse: Fuse,
 }
 
-/// Work that waits until the world lets it happen.
+/// A job that waits until the simulator completes it.
 pub(in crate::testing) enum Job {
     Create { meta: SnapshotMeta, view: Box<dyn SnapshotView> },
     Publish { info: SnapshotInfo },
 }
 
-/// A snapshot that is being received.
+/// A snapshot that the store receives, or has received and not yet published.
 struct Received {
     info: SnapshotInfo,
     bytes: Vec<u8>,
@@ -89,7 +92,8 @@ impl State {
 }
 
 impl SimSnapshots {
-    /// Opens the store in `image`. Also returns the snapshots that failed verification, which the store sets aside. `sink` gets the events.
+    /// Opens a store on `image`. Also returns the snapshots that fail verification, which the store does not
+    /// use. `sink` receives the events.
     #[must_use]
     pub fn open(mut image: SnapshotImage, sink: Sink<SnapshotEvent>) -> (Self, Vec<SnapshotInfo>) {
         let set_aside = image.set_aside_damaged();
@@ -98,23 +102,23 @@ impl SimSnapshots {
         (Self { state: Arc::new(Mutex::new(state)) }, set_aside)
     }
 
-    /// From now on, `fuse` can stop the calls of the node.
+    /// Sets the fuse. When the fuse has burnt, the store ignores new jobs.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
         lock(&self.state).fuse = fuse.clone();
     }
 
-    /// Number of jobs.
+    /// The number of waiting jobs.
     #[must_use]
     pub fn pending(&self) -> usize {
         lock(&self.state).jobs.len()
     }
 
-    /// Completes the oldest job. Returns whether there was one.
+    /// Completes the oldest job. Returns `false` if no job is waiting.
     pub fn complete_next(&self) -> bool {
         self.next_job(Job::carry_out)
     }
 
-    /// Fails the oldest job. Returns whether there was one.
+    /// Makes the oldest job fail. Returns `false` if no job is waiting.
     pub fn fail_next(&self, reason: StoreError) -> bool {
         self.next_job(|job, _| {
             let (last, received) = job.subject();
@@ -122,7 +126,7 @@ impl SimSnapshots {
         })
     }
 
-    /// Lets the caller do the oldest job. Returns whether there was one.
+    /// Removes the oldest job, and calls `work` to do it. Returns `false` if no job is waiting.
     pub(in crate::testing) fn let_do(&self, work: impl FnOnce(Job) -> SnapshotEvent) -> bool {
         self.next_job(|job, _| work(job))
     }
@@ -142,15 +146,16 @@ impl SimSnapshots {
         while self.complete_next() {}
     }
 
-    /// What a crash leaves. If `completes`, the oldest job takes effect before it. The store does not work afterwards.
+    /// Crashes the store, and returns the surviving snapshots. If `completes` is set, the oldest job takes
+    /// effect before the crash. The store does not work afterwards.
     #[must_use]
     pub fn crash(&self, completes: bool) -> SnapshotImage {
         let mut state = lock(&self.state);
         if let Some(job) = state.jobs.pop_front().filter(|_| completes) {
-            // The result of the job shows only in the image.
+            // The event is not necessary, because the image already contains the result of the job.
             drop(job.carry_out(&mut state));
         }
-        // Sinks fail from now on, and the store takes no job.
+        // From now on, sinks fail and the store ignores new jobs.
         state.fuse.arm(0);
         state.jobs.clear();
         state.received = None;
@@ -219,14 +224,15 @@ impl ChunkSource for SimSource {
     }
 }
 
-/// Receives a snapshot.
+/// Receives the chunks of a snapshot.
 struct SimSink {
     state: Shared,
     info: SnapshotInfo,
 }
 
 impl SimSink {
-    /// Calls `work` with the received part of this snapshot. [`ChunkSink::have`] creates it.
+    /// Calls `work` with the received part of this snapshot. Fails before the first call of
+    /// [`ChunkSink::have`], or if the store has begun to receive another snapshot.
     fn with_received<T>(&self, work: impl FnOnce(&mut Received) -> io::Result<T>) -> io::Result<T> {
         let mut state = lock(&self.state);
         let received = state.received.as_mut().filter(|received| received.info == self.info);
@@ -269,7 +275,7 @@ impl ChunkSink for SimSink {
             }
             let file = SnapshotFile { info: received.info.clone(), bytes: received.bytes.clone().into() };
             if let Err(error) = file.verify() {
-                // The wrong chunk is unknown, so a later sink starts again.
+                // The wrong chunk is unknown, so the next sink must receive all chunks again.
                 received.have = ChunkSet::default();
                 return Err(error);
             }
@@ -279,7 +285,7 @@ impl ChunkSink for SimSink {
     }
 }
 
-/// A panic never leaves the state invalid.
+/// Locks the state. A panic never leaves the state invalid, so a poisoned lock is still usable.
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,8 +1,8 @@
-//! The conformance suite of [`SnapshotStore`]. It tests each sentence of the contract.
+//! Tests an implementation of [`SnapshotStore`] against each sentence of its contract.
 //!
 //! An implementer writes a [`SnapshotHarness`], which opens, runs, crashes and damages the store, and calls
-//! [`check_snapshot_store`]. The suite crashes the store at every operation, with different outcomes. After each crash the store must
-//! have the old snapshot or the new one, and continue to work.
+//! [`check_snapshot_store`]. The suite crashes the store at every operation, with different outcomes. After
+//! each crash, the store must have the old snapshots or the new ones, and must continue to work.
 
 mod crashes;
 mod creating;
@@ -13,14 +13,15 @@ mod session;
 use super::suite::{Crash, Passed, SuiteFailure};
 use crate::storage::{SnapshotEvent, SnapshotStore, StoreError};
 
-/// A medium that is empty at first. The suite needs many of them.
+/// A medium for the store. A new medium is empty. The suite creates a new harness for each check.
 ///
-/// The snapshots of the suite have about 10 KiB, so the store needs chunks of at most 2 KiB.
+/// The snapshots of the suite have about 10 KiB, and must consist of several chunks. The store therefore
+/// needs chunks of at most 2 KiB.
 pub trait SnapshotHarness {
     /// The implementation.
     type Store: SnapshotStore;
 
-    /// Opens the store on the medium. No other store is open.
+    /// Opens the store on the medium. The suite closes a store before it opens the next one.
     ///
     /// # Errors
     /// The store refuses to open.
@@ -34,9 +35,12 @@ pub trait SnapshotHarness {
         drop(store);
     }
 
-    /// Calls `work`, and runs the store as [`run`](Self::run) does. After `crash.after` operations on the medium, including those in
-    /// `work`, the process ends, and the medium holds what `crash.leaves` specifies. Returns the events before the crash. `None` if the
-    /// harness does not support crashes: the suite then skips these checks.
+    /// Calls `work`, and then runs the store like [`run`](Self::run). The process crashes after `crash.after`
+    /// operations on the medium, including the operations of `work`. Afterwards the medium contains the
+    /// writes that `crash.leaves` selects.
+    ///
+    /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
+    /// skips these checks.
     fn crash(
         &mut self,
         store: Self::Store,
@@ -47,20 +51,20 @@ pub trait SnapshotHarness {
         None
     }
 
-    /// Makes the next sync of the medium fail. Returns `false` if the harness does not support it.
+    /// Makes the next sync of the medium fail. Returns `false` if the harness does not support this.
     fn fail_next_sync(&mut self, store: &mut Self::Store) -> bool {
         let _ = store;
         false
     }
 
-    /// Flips a bit in every copy of `pattern` on the medium, while no store is open. Returns the number of copies, or `None` if the
-    /// harness does not support it.
+    /// Flips a bit in every copy of `pattern` on the medium, while no store is open. Returns the number of
+    /// copies, or `None` if the harness does not support this.
     fn damage(&mut self, pattern: &[u8]) -> Option<usize> {
         let _ = pattern;
         None
     }
 
-    /// Whether the store can resume a transfer. If not, the suite skips that check.
+    /// Whether the store can resume a transfer. If not, the suite does not test this.
     fn resumes(&self) -> bool {
         true
     }
@@ -73,9 +77,9 @@ sentences! {
         Served: "latest, source and reader give the newest published snapshot as it was written",
         Canonical: "the same index gives the same bytes on every node",
         DurableFirst: "Created and Published come after the file and its name are durable",
-        Atomic: "a crash at any moment leaves the old set or the new one, and nothing that fails verification",
+        Atomic: "a crash at any moment leaves the old snapshots or the new ones, and all of them are valid",
         Retention: "the newest two are kept, and an older one is removed only after a newer one is published",
-        NothingLost: "errors never lose a published snapshot, and never publish one",
+        NothingLost: "an error neither removes a published snapshot nor publishes one",
         SetAside: "a snapshot that fails verification at opening is set aside and never loaded",
         ChunkRefused: "write_chunk refuses a wrong length or number as invalid data",
         FinishRefused: "finish refuses missing chunks and a wrong digest as invalid data",
@@ -84,18 +88,18 @@ sentences! {
     }
 }
 
-/// What the suite found wrong.
+/// A sentence of the contract that the store breaks.
 pub type SnapshotFailure = SuiteFailure<SnapshotSentence>;
 
 type Checked = Result<(), SnapshotFailure>;
 
-/// Runs the whole suite. `fresh` makes a harness with an empty medium.
+/// Runs the whole suite. `fresh` creates a harness with an empty medium.
 ///
 /// # Errors
-/// The first sentence that the store breaks.
+/// The first violation that the suite finds.
 ///
 /// # Panics
-/// If the store's chunks are too large for the suite.
+/// If the store uses chunks that are too large for the suite.
 pub fn check_snapshot_store<H: SnapshotHarness>(
     mut fresh: impl FnMut() -> H,
 ) -> Result<Passed<SnapshotSentence>, SnapshotFailure> {

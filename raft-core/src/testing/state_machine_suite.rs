@@ -1,7 +1,8 @@
-//! The conformance suite of [`StateMachine`]. It tests each sentence of the contract.
+//! Tests an implementation of [`StateMachine`] against each sentence of its contract.
 //!
-//! An implementer calls [`check_state_machine`] with functions that make new machines and valid commands. The suite applies a log of
-//! commands, no-ops and configurations to several machines, in different batches, and compares replies and snapshots.
+//! An implementer calls [`check_state_machine`] with functions that create state machines and valid commands.
+//! The suite applies one log of commands, no-ops and configurations to several machines, in different
+//! batches. Then the suite compares the replies and snapshots of the machines.
 
 use std::fmt;
 use std::io;
@@ -12,7 +13,7 @@ use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Term};
 
-/// Entries in the log of the suite.
+/// The number of entries in the log of the suite.
 const ENTRIES: u64 = 240;
 
 sentences! {
@@ -23,21 +24,22 @@ sentences! {
         BatchesDoNotMatter: "the division of entries into blocks and batches changes nothing",
         Frozen: "freeze gives a frozen copy: entries that are applied later do not change it",
         Restored: "restore replaces any state by the one in the snapshot",
-        GoesOn: "after restore, the entries after the snapshot have the same effect as without it",
+        GoesOn: "after restore, later entries have the same effect as in a machine that was not restored",
         NoError: "apply answers a refused command with a reply, and restore loads the machine's own snapshots",
     }
 }
 
-/// What the suite found wrong.
+/// A sentence of the contract that the state machine breaks.
 pub type MachineFailure = SuiteFailure<MachineSentence>;
 
 type Checked<T = ()> = Result<T, MachineFailure>;
 
-/// Runs the whole suite. `fresh` makes a machine to which nothing was applied. `command` makes the payload of the n-th command. Commands
-/// should change the state in many ways and get different replies.
+/// Runs the whole suite. `fresh` creates a machine to which no entry was applied. `command` creates the
+/// payload of the entry at the given index. Commands should change the state in many ways and get different
+/// replies.
 ///
 /// # Errors
-/// The first sentence that the machine breaks.
+/// The first violation that the suite finds.
 pub fn check_state_machine<M>(
     fresh: impl FnMut() -> M,
     command: impl FnMut(u64) -> Vec<u8>,
@@ -53,7 +55,7 @@ where
     suite.restored(&straight)
 }
 
-/// One machine after the whole log.
+/// The replies and the final state of one machine.
 struct Run<M: StateMachine> {
     replies: Vec<M::Reply>,
     state: Vec<u8>,
@@ -69,7 +71,7 @@ where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
     F: FnMut() -> M,
 {
-    /// Applies the entries `from..=through` in batches of `size(first index)` entries.
+    /// Applies the entries `from..=through`. A batch that starts at entry `first` has `size(first)` entries.
     fn apply(
         &self,
         check: &str,
@@ -108,7 +110,8 @@ where
 
     fn deterministic(&mut self, straight: &Run<M>) -> Checked {
         let check = "the same entries again";
-        // Another machine exists in between, as on another node.
+        // Creates an extra machine first. A machine whose result depends on other machines in the process
+        // then fails the check.
         drop((self.fresh)());
         let again = self.applied(check, |_| 1)?;
         compare(MachineSentence::Deterministic, check, straight, &again)
@@ -124,7 +127,8 @@ where
         Ok(())
     }
 
-    /// A frozen copy gives the same bytes before and after the rest of the log is applied.
+    /// Checks that a frozen copy gives the same bytes before and after the machine applies the rest of the
+    /// log.
     fn frozen(&mut self, straight: &Run<M>) -> Checked {
         for at in [0, 1, ENTRIES / 3, ENTRIES - 1] {
             let check = format!("freezing after entry {at}");
@@ -154,7 +158,7 @@ where
         Ok(())
     }
 
-    /// Restores snapshots into new and used machines, and applies the rest of the log.
+    /// Restores snapshots into new and used machines, applies the rest of the log, and compares the results.
     fn restored(&mut self, straight: &Run<M>) -> Checked {
         for at in [1, ENTRIES / 3, ENTRIES / 2, ENTRIES - 1] {
             let mut origin = (self.fresh)();
@@ -190,7 +194,7 @@ fn expect(is_kept: bool, sentence: MachineSentence, check: &str, found: &str) ->
     if is_kept { Ok(()) } else { Err(failure(sentence, check, found)) }
 }
 
-/// Compares a run with another one, or with its end.
+/// Compares the final states of two runs, and all replies of `end` with the last replies of `whole`.
 fn compare<M>(sentence: MachineSentence, check: &str, whole: &Run<M>, end: &Run<M>) -> Checked
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
@@ -213,7 +217,7 @@ fn written(check: &str, machine: &impl StateMachine) -> Checked<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The reader returns a few bytes at a time, as files and sockets can.
+/// Restores a snapshot from a reader that returns a few bytes at a time, as files and sockets can.
 fn restore(check: &str, machine: &mut impl StateMachine, snapshot: &[u8]) -> Checked {
     machine.restore(&mut Trickle(snapshot)).map_err(|error| {
         failure(MachineSentence::NoError, check, format!("the machine's own snapshot is refused: {error}"))
@@ -231,7 +235,7 @@ impl io::Read for Trickle<'_> {
     }
 }
 
-/// The payloads of the log: a configuration, and then commands, no-ops and configurations.
+/// The payloads of the log.
 fn log(mut command: impl FnMut(u64) -> Vec<u8>) -> Vec<Vec<u8>> {
     (1..=ENTRIES)
         .map(|index| match kind(index) {
@@ -242,7 +246,8 @@ fn log(mut command: impl FnMut(u64) -> Vec<u8>) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Each term starts with a no-op, and every other term changes the members.
+/// The kind of the entry at `index`. Each term after the first starts with a no-op, and every other term
+/// changes the members.
 const fn kind(index: u64) -> EntryKind {
     match index {
         1 => EntryKind::Configuration,
@@ -262,7 +267,7 @@ fn configuration() -> Vec<u8> {
     bytes
 }
 
-/// Entries `from..=through`, in blocks of up to four that end where terms do.
+/// The entries `from..=through`, in blocks of at most four entries of one term.
 fn batch(log: &[Vec<u8>], from: u64, through: u64) -> Vec<Block> {
     let indexes: Vec<u64> = (from..=through).collect();
     let blocks = indexes.chunk_by(|one, next| term(*one) == term(*next) && next % 4 != 0).map(|block| {

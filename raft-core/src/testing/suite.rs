@@ -1,4 +1,4 @@
-//! Common parts of the conformance suites.
+//! Types and functions that all conformance suites share.
 
 use std::fmt;
 
@@ -7,26 +7,26 @@ use super::sim_fs::PowerLoss;
 use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::types::NodeId;
 
-/// A crash during a check.
+/// The moment at which a process crashes during a check, and the writes that survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Crash {
-    /// The store completes this many more operations on its medium. The next one does not return.
+    /// The store completes this many more operations on its medium. The next operation does not return.
     pub after: u64,
-    /// What the next process finds.
+    /// The writes that survive.
     pub leaves: Leaves,
 }
 
-/// What a crash leaves.
+/// The writes that survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaves {
-    /// All writes: the process has ended, but the machine still runs.
+    /// All writes. The process has ended, but the machine still runs.
     Cache,
-    /// All durable writes, and a part of the others.
+    /// All durable writes, and a part of the other writes.
     Medium(PowerLoss),
 }
 
 impl Leaves {
-    /// The outcomes that a suite tries at every crash point. The random ones differ between points.
+    /// The outcomes that a suite tries at each crash point. The random outcomes differ between the points.
     pub(super) const fn all(point: u64) -> [Self; 8] {
         [
             Self::Cache,
@@ -41,11 +41,14 @@ impl Leaves {
     }
 }
 
-/// More operations than any store needs for the few writes of a check.
+/// The maximum number of crash points. No store needs this many operations for the few writes of a check.
 const MAX_POINTS: u64 = 10_000;
 
-/// Calls `crash` for each operation of a store and each outcome, until the store finishes its work before the crash. `crash` returns
-/// whether it did, or `None` if the harness does not support crashes. Returns whether the harness does.
+/// Calls `crash` for each outcome at each crash point, until the store finishes its work before the crash in
+/// all outcomes. `crash` returns whether the store has finished, or `None` if the harness does not support
+/// crashes.
+///
+/// Returns whether the harness supports crashes.
 pub(super) fn crash_everywhere<F>(
     mut crash: impl FnMut(Crash) -> Result<Option<bool>, F>,
 ) -> Result<bool, F> {
@@ -76,7 +79,7 @@ pub(super) fn configuration(voters: u64) -> Configuration {
 }
 
 impl Crash {
-    /// The power fails, and nothing survives that was not synced.
+    /// A power failure. Only synced data survives.
     pub(super) const POWER_CUT: Self = Self { after: 0, leaves: Leaves::Medium(PowerLoss::NothingUnsynced) };
 }
 
@@ -86,12 +89,12 @@ impl fmt::Display for Crash {
     }
 }
 
-/// An implementation breaks its contract.
+/// A violation of a contract by an implementation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SuiteFailure<S> {
-    /// The sentence of the contract.
+    /// The sentence of the contract that the implementation breaks.
     pub sentence: S,
-    /// The check of the suite.
+    /// The name of the check that has failed.
     pub check: String,
     /// What was found, and what was expected.
     pub found: String,
@@ -106,9 +109,9 @@ impl<S: fmt::Display> fmt::Display for SuiteFailure<S> {
 
 impl<S: fmt::Debug + fmt::Display> std::error::Error for SuiteFailure<S> {}
 
-/// An implementation passes the suite.
+/// The result for an implementation that keeps its contract.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Passed<S> {
-    /// Sentences that the harness cannot test.
+    /// The sentences of the contract that the harness cannot test.
     pub skipped: Vec<S>,
 }

@@ -1,7 +1,8 @@
-//! The conformance suite of [`Transport`]. It tests each sentence of the contract.
+//! Tests an implementation of [`Transport`] against each sentence of its contract.
 //!
-//! An implementer writes a [`TransportHarness`], which starts nodes, cuts links and collects events, and calls [`check_transport`]. The
-//! suite sends messages and snapshots between up to three nodes, and checks what arrives.
+//! An implementer writes a [`TransportHarness`], which starts nodes, cuts links and collects events. The
+//! implementer then calls [`check_transport`], which sends messages and snapshots between up to three nodes,
+//! and checks what arrives.
 
 mod files;
 mod messages;
@@ -17,21 +18,24 @@ use crate::transport::{SendError, Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 use crate::{BlockBuilder, EntryKind};
 
-/// A network without nodes at first. The suite needs many of them.
+/// A network that the suite tests. A new network has no nodes. The suite creates a new harness for each
+/// check.
 pub trait TransportHarness {
     /// The implementation.
     type Transport: Transport;
 
-    /// Starts node `number`, 1 to 3, of this cluster, or of none. It has no configuration yet.
+    /// Starts node `number` (1 to 3) as a member of this cluster, or as a node that belongs to no cluster.
+    /// The new node has no configuration yet.
     fn start(&mut self, number: u64, cluster_id: Option<ClusterId>);
 
     /// The name, the peer address and the client address of node `number`.
     fn addresses(&self, number: u64) -> [String; 3];
 
-    /// The transport of node `number`, which runs.
+    /// The transport of node `number`. The suite calls this only for nodes that it has started.
     fn transport(&mut self, number: u64) -> &mut Self::Transport;
 
-    /// Runs until connections are open, queues are empty, transfers have ended, and all messages have arrived that can.
+    /// Runs the network until nothing more happens: connections are open, queues are empty, transfers have
+    /// ended, and all messages that can arrive have arrived.
     fn run(&mut self);
 
     /// The events of node `number` since the last call, in order.
@@ -45,14 +49,14 @@ sentences! {
     /// A sentence of the contract of [`Transport`].
     TransportSentence {
         Unaltered: "a message is never altered",
-        Sender: "a message is never delivered under the name of another sender",
+        Sender: "each message is delivered with the id of its sender",
         OtherCluster: "a message is never delivered from another cluster",
         Arrives: "messages between connected members arrive",
         Bounded: "queues are bounded",
-        Told: "SendError or Unreachable reports messages that do not fit or cannot arrive",
-        Lanes: "votes, heartbeats and answers do not queue behind entries",
-        UnknownPeer: "a peer without a known address is UnknownPeer",
-        Greeted: "a node without a cluster is greeted before it receives anything else",
+        Told: "SendError or Unreachable reports messages that do not fit into the queue, or cannot arrive",
+        Lanes: "votes, heartbeats and answers do not wait for entries",
+        UnknownPeer: "a message to a peer without a known address is refused with UnknownPeer",
+        Greeted: "the first message to a node without a cluster is a greeting",
         FileArrives: "an accepted transfer sends what the peer lacks, and finishes the sink",
         EndsOnce: "exactly one SnapshotSent follows each send_snapshot, and one SnapshotReceived each accept_snapshot",
         TruthfulEnd: "complete means that the sink has the whole file and has finished",
@@ -60,15 +64,15 @@ sentences! {
     }
 }
 
-/// What the suite found wrong.
+/// A sentence of the contract that the transport breaks.
 pub type TransportFailure = SuiteFailure<TransportSentence>;
 
 type Checked = Result<(), TransportFailure>;
 
-/// Runs the whole suite. `fresh` makes a harness with an empty network.
+/// Runs the whole suite. `fresh` creates a harness with an empty network.
 ///
 /// # Errors
-/// The first sentence that the transport breaks.
+/// The first violation that the suite finds.
 pub fn check_transport<H: TransportHarness>(mut fresh: impl FnMut() -> H) -> Result<(), TransportFailure> {
     messages::check(&mut fresh)?;
     snapshots::check(&mut fresh)
@@ -81,7 +85,7 @@ fn id(number: u64) -> NodeId {
     NodeId::new(number).expect("nodes are numbered from 1")
 }
 
-/// A network under test.
+/// A check of the suite, with its network.
 struct Session<H> {
     name: String,
     harness: H,
@@ -109,7 +113,7 @@ impl<H: TransportHarness> Session<H> {
         TransportFailure { sentence, check: self.name.clone(), found: found.into() }
     }
 
-    /// Gives node `number` a configuration with these members.
+    /// Gives node `number` a configuration with `members` as voters.
     fn configure(&mut self, number: u64, members: impl IntoIterator<Item = u64>) {
         let members = members.into_iter().map(|number| {
             let [name, peer_address, client_address] = self.harness.addresses(number);
@@ -124,7 +128,7 @@ impl<H: TransportHarness> Session<H> {
         self.harness.transport(from).send(id(to), message)
     }
 
-    /// Sends a message that must fit.
+    /// Sends a message that the transport must accept.
     fn must_send(&mut self, from: u64, to: u64, message: Message) -> Checked {
         self.send(from, to, message).map_err(|error| {
             let found = format!("node {from} cannot send to node {to} over an idle connection: {error}");
@@ -132,7 +136,7 @@ impl<H: TransportHarness> Session<H> {
         })
     }
 
-    /// Runs the network, and drops all events.
+    /// Runs the network, and ignores all events.
     fn quiet(&mut self) {
         self.harness.run();
         for number in 1..=3 {
@@ -140,7 +144,7 @@ impl<H: TransportHarness> Session<H> {
         }
     }
 
-    /// Sends a heartbeat with this number, which must arrive.
+    /// Checks that node `to` receives a heartbeat of node `from`. `number` identifies the heartbeat.
     fn talks(&mut self, from: u64, to: u64, number: u64) -> Checked {
         self.must_send(from, to, heartbeat(number))?;
         let got = messages(&self.told(to));
@@ -151,20 +155,21 @@ impl<H: TransportHarness> Session<H> {
         Err(self.failure(TransportSentence::Arrives, found))
     }
 
-    /// Runs the network. Returns the events of node `number`.
+    /// Runs the network. Returns the events of node `number` since the last call.
     fn told(&mut self, number: u64) -> Vec<TransportEvent> {
         self.harness.run();
         self.harness.events(number)
     }
 }
 
-/// A message of the control lane with this number.
+/// A heartbeat that `number` identifies.
 const fn heartbeat(number: u64) -> Message {
     let (term, leader_commit, sent_at) = (Term(7), LogIndex(number), Time::ZERO);
     Message::Heartbeat(Heartbeat { term, leader_commit, read_seq: number, sent_at })
 }
 
-/// A message with entries in two blocks and two terms.
+/// An append message with two blocks of different terms. Each block has a no-op and a command of `bytes` + 8
+/// bytes.
 fn append(number: u64, bytes: usize) -> Message {
     let payload: Vec<u8> = (0..bytes).map(|at| (at as u64 * 31 + number) as u8).collect();
     let block = |first: u64, term: u64| {
@@ -183,7 +188,7 @@ fn append(number: u64, bytes: usize) -> Message {
     })
 }
 
-/// The messages among these events, with their senders.
+/// The messages among `events`, with their senders.
 fn messages(events: &[TransportEvent]) -> Vec<(u64, Message)> {
     let messages = events.iter().filter_map(|event| match event {
         TransportEvent::Message { from, message } => Some((from.get(), message.clone())),

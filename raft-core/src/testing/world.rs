@@ -1,11 +1,13 @@
-//! A random run of a simulated cluster.
+//! Runs a simulated cluster at random.
 //!
-//! A heap orders future events by simulated time. Every choice is a draw from the seed (see [`super::draw`]), so a seed is a run.
-//! A run has three phases:
+//! A queue orders the future events by their simulated time. All random choices depend only on the seed (see
+//! [`super::draw`]), so a seed determines the whole run. A run has three phases:
 //!
-//! 1. Faults strike.
-//! 2. A random quorum is healed while all other nodes stay broken. It must serve requests within a bounded time.
-//! 3. All nodes are healed. They must reach the same state, and keep their leader while only harmless things happen.
+//! 1. Faults occur.
+//! 2. A random quorum is repaired, and each other node gets a lasting fault. The quorum must serve requests
+//!    within a bounded time.
+//! 3. All nodes are repaired, and must reach the same state. Then the leader must keep its term during
+//!    harmless events.
 
 mod clients;
 mod focus;
@@ -38,39 +40,40 @@ use queue::{Event, Job, Queue};
 /// The result of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Counts of what happened.
+    /// The statistics of the run.
     pub tally: Tally,
-    /// Simulated time.
+    /// The simulated time that the run took.
     pub simulated: Duration,
-    /// Time until the healed quorum served requests, in thousandths of an election timeout. `None` if no quorum was left to heal.
+    /// The time until the repaired quorum served requests, in thousandths of an election timeout. `None` if
+    /// no quorum could be repaired.
     pub recovered_in: Option<u64>,
 }
 
-/// What the world knows of a node besides its state.
+/// The data that a random run needs for each node, in addition to the state of the node itself.
 #[derive(Default)]
 struct Site {
     dice: Dice,
     incarnation: u64,
-    /// When its timer event is scheduled.
+    /// The time of the node's scheduled timer event.
     timer: Option<Time>,
-    /// Jobs under way, by [`Job`].
+    /// For each [`Job`], whether it is in progress.
     busy: [bool; 4],
     is_restarting: bool,
     is_down: bool,
-    /// After its next crash it restarts at once.
+    /// Whether the node restarts soon after its next crash.
     reboots: bool,
-    /// Its disk starts no job before this time.
+    /// The disks of the node start no jobs before this time.
     stalled_until: Time,
-    /// Its log starts no sync.
+    /// Whether the log's disk hangs, so that no sync starts.
     is_stuck: bool,
-    /// It stays down.
+    /// Whether the node stays down after a crash.
     is_abandoned: bool,
 }
 
 const SITE_STREAM: u64 = 3 << 32;
 const WORLD_STREAM: u64 = 2;
 
-/// See the module.
+/// A simulated cluster, with the future events that act on it.
 pub(super) struct World {
     seed: u64,
     plan: Plan,
@@ -79,24 +82,24 @@ pub(super) struct World {
     queue: Queue,
     network: Network,
     clients: Vec<Client>,
-    /// By ticket: the client that waits for the answer.
+    /// The client that waits for the answer to each ticket.
     tickets: BTreeMap<Ticket, u16>,
-    /// Nodes that clients know.
+    /// The nodes to which the clients can send requests.
     endpoints: Vec<usize>,
     sites: Vec<Site>,
     dice: Dice,
     partitions: u32,
-    /// No fault strikes before this time.
+    /// No faults occur before this time.
     calm_until: Time,
-    /// An operator waits for a leader to change the members.
+    /// Whether an operator waits for a leader, to change the members.
     has_operator: bool,
-    /// Clients start no new request.
+    /// Whether the clients start no new requests.
     is_closing: bool,
     recording: Option<Recording>,
 }
 
 impl World {
-    /// Prepares the run of `seed`.
+    /// Prepares the run that `seed` and `plan` determine.
     pub(super) fn new(seed: u64, plan: Plan) -> Result<Self, Violation> {
         let cluster = Cluster::new(plan.setup.clone())?;
         let count = cluster.node_count();
@@ -130,14 +133,14 @@ impl World {
         Ok(world)
     }
 
-    /// Records all actions from now on.
+    /// Starts to record all actions.
     pub(super) fn record(&mut self) {
         self.recording = Some(Recording::default());
     }
 
     pub(super) fn take_recording(&mut self) -> Recording {
         let mut recording = self.recording.take().unwrap_or_default();
-        // A violation interrupts the last action.
+        // A violation interrupts the last action, so this action has no trace hash yet.
         if recording.traces.len() < recording.steps.len() {
             recording.traces.push(self.cluster.trace_hash());
         }
@@ -214,7 +217,7 @@ impl World {
         }
     }
 
-    /// Whether the node is still the process for which something was scheduled.
+    /// Whether the node is up, and `incarnation` is still the number of its last start.
     fn is_same_process(&self, node: usize, incarnation: u64) -> bool {
         self.sites[node].incarnation == incarnation && self.cluster.node(node).is_up()
     }
@@ -251,7 +254,7 @@ impl World {
         self.act(node, Action::Restart(seed))
     }
 
-    /// The process of `peer` has ended. `node` notices it if it can reach the machine.
+    /// Reports to `node` that the process of `peer` has ended, if `node` can reach the machine of `peer`.
     fn notice_end(&mut self, node: usize, peer: usize) -> Result<(), Violation> {
         let is_cut = self.network.is_cut(node, peer) || self.network.is_cut(peer, node);
         if is_cut || self.cluster.node(peer).is_up() {
@@ -260,7 +263,7 @@ impl World {
         self.act(node, Action::Gone(peer))
     }
 
-    /// An operator founds the cluster, and retries if the first node has lost the founding in a crash.
+    /// Creates the cluster through its first node. Retries if the node has lost the new cluster in a crash.
     fn initialize(&mut self) -> Result<(), Violation> {
         if self.plan.setup.founded {
             return Ok(());
@@ -299,7 +302,7 @@ impl World {
         self.schedule_in(wait, Event::Transfer { from, to });
     }
 
-    /// Schedules what follows from an action on `node`.
+    /// Schedules the events that follow from an action on `node`.
     fn follow_up(&mut self, node: usize) {
         if let Some(recording) = &mut self.recording {
             recording.traces.push(self.cluster.trace_hash());
@@ -343,7 +346,7 @@ impl World {
         }
     }
 
-    /// Schedules the next timer and disk jobs of a node, or its restart.
+    /// Schedules the next timer event and disk jobs of a node. If the node is down, schedules its restart.
     fn schedule_node(&mut self, node: usize) {
         let view = self.cluster.node(node);
         let site = &mut self.sites[node];
@@ -378,11 +381,13 @@ impl World {
         }
     }
 
-    /// A node is down. Peers may notice it, and it restarts unless it is to stay down.
+    /// Schedules the restart of a node that is down, unless the node must stay down. In half of the cases,
+    /// the peers detect that the process has ended.
     fn schedule_restart(&mut self, node: usize) {
         let site = &mut self.sites[node];
         let ends = !std::mem::replace(&mut site.is_down, true);
-        // Peers notice the end of a process, but not a power failure: that machine refuses no connection.
+        // Peers detect the end of a process, because its machine refuses connections. Peers do not detect a
+        // power failure.
         if ends && site.dice.chance(500) {
             let Range { min, max } = self.plan.network.delay;
             for other in (0..self.cluster.node_count()).filter(|other| *other != node) {
@@ -400,14 +405,14 @@ impl World {
         }
     }
 
-    /// Schedules the next request of a client that has its answer.
+    /// Schedules the next request of a client that has received the answer to its last request.
     fn think(&mut self, client: u16) {
         let Range { min, max } = self.plan.clients.think;
         let wait = self.clients[usize::from(client)].dice.between(min, max);
         self.schedule_in(wait, Event::Client { client });
     }
 
-    /// A client sends a request.
+    /// Sends the next request of a client, or its last request again.
     fn request(&mut self, number: u16) -> Result<(), Violation> {
         let client = &mut self.clients[usize::from(number)];
         if self.is_closing && client.request.is_none() {
@@ -459,7 +464,7 @@ impl World {
 }
 
 impl Site {
-    /// A new process has started.
+    /// Resets the data that belongs to the previous process.
     const fn start(&mut self, incarnation: u64) {
         self.incarnation = incarnation;
         self.timer = None;

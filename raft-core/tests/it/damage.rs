@@ -1,5 +1,5 @@
-//! Invariant (no-ack-over-hole): Log entries become unreadable after the node has acknowledged them. It then
-//! acknowledges only the entries before them.
+//! Tests nodes whose log entries become unreadable after they were acknowledged.
+//! Invariant (no-ack-over-hole): such a node acknowledges only the entries before the first unreadable one.
 
 use raft_core::message::{AppendEntriesResponse, AppendOutcome};
 use raft_core::snapshot::SnapshotMeta;
@@ -15,7 +15,8 @@ use crate::support::{
     pre_vote_answer, request_vote, timeout_now, vote, voters,
 };
 
-/// Node 1 with a damaged entry at `index`. The node had acknowledged the entry before, so it may be committed.
+/// Node 1 with a damaged entry at `index`. The node had acknowledged the entry before, so it may be
+/// committed.
 fn damaged_at(terms: &[u64], index: u64) -> Peer {
     let mut node = Peer::with_log(terms);
     assert!(node.disk.log.damage(LogIndex(index)));
@@ -24,8 +25,8 @@ fn damaged_at(terms: &[u64], index: u64) -> Peer {
     node
 }
 
-/// A follower acknowledges and applies entries only up to the first damaged one, and reports its index to the
-/// leader.
+/// A follower acknowledges and applies only the entries before the first damaged one. The follower reports
+/// the index of the damaged entry to the leader.
 #[test]
 fn nothing_after_a_damaged_entry_is_acknowledged_or_applied() {
     let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
@@ -35,7 +36,8 @@ fn nothing_after_a_damaged_entry_is_acknowledged_or_applied() {
     assert_eq!((node.commit(), node.last_applied()), (5, LogIndex(2)));
 }
 
-/// The leader sends a damaged entry again. Once it is durable, the follower acknowledges all entries after it too.
+/// The leader sends a damaged entry again. When the entry is durable, the follower also acknowledges all
+/// entries after it.
 #[test]
 fn a_damaged_entry_is_repaired_when_it_arrives_again() {
     let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
@@ -52,8 +54,8 @@ fn a_damaged_entry_is_repaired_when_it_arrives_again() {
     assert_eq!(node.raft.durable().1, LogIndex(5));
 }
 
-/// A node with a damaged entry cannot lead, so it neither campaigns nor accepts leadership. It still votes, and
-/// compares candidates with its complete log.
+/// A node with a damaged entry cannot lead, so it neither campaigns nor accepts leadership. Such a node still
+/// votes, and compares candidates with its whole log.
 #[test]
 fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
     let mut node = damaged_at(&[1, 1, 1, 1], 2);
@@ -69,8 +71,8 @@ fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
     assert_eq!(node.sent_to(3), [vote(3, false), vote(4, true)]);
 }
 
-/// A node has lost the last entries of its log, but knows how far the log reached. It votes only for candidates
-/// that have all lost entries, because those entries may be committed.
+/// A node that has lost the last entries of its log may know how far the log reached. Such a node votes only
+/// for candidates that have all lost entries, because those entries may be committed.
 #[test]
 fn a_node_with_a_lost_tail_votes_only_for_candidates_that_have_it() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -93,8 +95,8 @@ fn a_node_with_a_lost_tail_votes_only_for_candidates_that_have_it() {
     assert_eq!(node.role(), RoleName::PreCandidate);
 }
 
-/// A node that does not know which entries it has acknowledged grants no votes. A candidate without those entries
-/// could win with its vote.
+/// A node that does not know which entries it has acknowledged grants no votes. With its vote, a candidate
+/// without those entries could win.
 #[test]
 fn a_node_that_does_not_know_what_it_acknowledged_does_not_vote() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -108,7 +110,7 @@ fn a_node_that_does_not_know_what_it_acknowledged_does_not_vote() {
     assert_eq!(node.role(), RoleName::Follower);
 }
 
-/// The leader sends damaged entries again, although the follower had already acknowledged them.
+/// The leader sends damaged entries again, even if the follower acknowledged them before.
 #[test]
 fn the_leader_repairs_damaged_entries_of_a_follower() {
     let mut net = Network::of(3);
@@ -131,8 +133,8 @@ fn the_leader_repairs_damaged_entries_of_a_follower() {
     assert_eq!(net.node(2).applied().len(), net.node(1).applied().len());
 }
 
-/// A follower has lost the last entries of its log, and the leader sends them again. This also works when the
-/// follower does not know how many it has lost.
+/// If a follower has lost the last entries of its log, the leader sends them again. The follower need not
+/// know how many entries it has lost.
 #[test]
 fn the_leader_sends_a_lost_tail_again() {
     for known in [true, false] {
@@ -150,8 +152,8 @@ fn the_leader_sends_a_lost_tail_again() {
     }
 }
 
-/// A node has lost all entries of its log, and knows it. It keeps its term and its cluster, unlike a node whose
-/// first start was interrupted.
+/// A node that knows that it has lost all log entries keeps its term and its cluster. A node forgets its term
+/// and its cluster only if the creation of its cluster was interrupted.
 #[test]
 fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
     let mut net = Network::of(3);
@@ -163,8 +165,8 @@ fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
     assert!(net.node(2).raft.hard_state().cluster_id.is_some());
 }
 
-/// The damaged entry is no longer in the leader's log. A snapshot replaces it, and the entries after the snapshot
-/// remain.
+/// If the leader has removed the entry that is damaged on a follower, a snapshot replaces the entry. The
+/// entries after the snapshot remain in the log.
 #[test]
 fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
     let mut node = damaged_at(&[1, 1, 1, 1], 2).following_2_in(2);
@@ -176,8 +178,8 @@ fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((5, None)));
 }
 
-/// A snapshot covers a damaged entry and entries of an earlier leader that the disk still has to truncate. The log
-/// must not start at one of those entries, also after a power failure.
+/// A snapshot can cover entries of an earlier leader that the disk still has to truncate. The log must not
+/// start at such an entry, even after a power failure.
 #[test]
 fn a_snapshot_does_not_move_the_start_of_the_log_to_an_entry_that_will_be_truncated() {
     for power_fails in [false, true] {
@@ -200,7 +202,8 @@ fn a_snapshot_does_not_move_the_start_of_the_log_to_an_entry_that_will_be_trunca
     }
 }
 
-/// A single-node cluster has no other copy of a damaged entry, so the node refuses to start.
+/// The only node of a cluster refuses to start with a damaged entry, because there is no other copy of the
+/// entry.
 #[test]
 fn a_single_node_with_a_damaged_entry_does_not_start() {
     let mut log = Disk::with_log(&voters([1]), &[1, 1]).log;
@@ -208,11 +211,11 @@ fn a_single_node_with_a_damaged_entry_does_not_start() {
     let (_, recovered) = SimLog::open(log, Arc::new(|_| {}));
     let refused = Raft::new(id(1), options(), 1, Time::ZERO, recovered, SnapshotMeta::NONE);
     let Err(StartError::DamagedAlone { index }) = refused else { panic!("{refused:?}") };
-    assert_eq!((index, Term(1)), (LogIndex(2), Term(1)));
+    assert_eq!(index, LogIndex(2));
 }
 
-/// The leader finds that an entry is damaged when it reads it for a slow follower. It transfers leadership, and
-/// the new leader repairs both logs.
+/// If a leader finds that one of its own entries is damaged, it transfers leadership. The new leader then
+/// repairs the entry.
 #[test]
 fn a_damaged_entry_of_the_leader_is_repaired_by_its_successor() {
     let options = Options { cache_bytes: 1, ..options() };
@@ -242,7 +245,7 @@ fn a_damaged_entry_of_the_leader_is_repaired_by_its_successor() {
     assert_eq!(net.node(1).role(), RoleName::PreCandidate, "it may lead again");
 }
 
-/// The new leader overwrites the damaged entry, so nothing remains to repair.
+/// If a new leader overwrites a damaged entry, the follower no longer reports damage.
 #[test]
 fn an_overwritten_entry_is_not_damaged_any_more() {
     let mut node = damaged_at(&[1, 1, 1, 1], 4).following_2_in(2);
@@ -251,7 +254,7 @@ fn an_overwritten_entry_is_not_damaged_any_more() {
     assert_eq!(node.log_on_disk(), [1, 1, 2, 2, 2]);
 }
 
-/// A node crashes before the repaired entry is durable. After the restart the entry is still damaged.
+/// If a node crashes before a repaired entry is durable, the entry is still damaged after the restart.
 #[test]
 fn an_entry_stays_damaged_if_the_node_crashes_before_its_repair_is_durable() {
     let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
@@ -265,8 +268,8 @@ fn an_entry_stays_damaged_if_the_node_crashes_before_its_repair_is_durable() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((4, None)));
 }
 
-/// The damaged entry sets new members. Until it is repaired, the node uses the previous members and does not
-/// campaign. Afterwards it uses the new members.
+/// If a damaged entry sets new members, the node uses the previous members until the entry is repaired. The
+/// node does not campaign during this time.
 #[test]
 fn a_damaged_configuration_takes_effect_when_it_is_repaired() {
     let grown = configuration_block(entry(1, 2), &voters(1..=5));
@@ -291,7 +294,8 @@ fn a_damaged_configuration_takes_effect_when_it_is_repaired() {
     assert_eq!(node.sent_to(5), [pre_vote(3, entry(1, 2))]);
 }
 
-/// Two of three nodes have a damaged entry, at different indexes. The third node becomes leader and repairs both.
+/// If two of three nodes have damaged entries at different indexes, the third node becomes the leader and
+/// repairs both logs.
 #[test]
 fn damaged_entries_on_two_nodes_are_repaired_by_the_third() {
     let mut net = Network::of(3);
@@ -312,14 +316,15 @@ fn damaged_entries_on_two_nodes_are_repaired_by_the_third() {
     }
 }
 
-/// A leader with 21 entries. Its memory holds only the last of them, so it reads the others from disk.
+/// A leader with 21 entries. Only the last entry is in memory, so the leader reads all other entries from
+/// disk.
 fn leader_with_a_small_cache() -> Peer {
     let options = Options { cache_bytes: 1, max_message_bytes: 64, ..options() };
     Peer::with_log(&[1; 20]).with_options(options).elected()
 }
 
-/// A leader finds one of its own entries damaged. It no longer counts itself in the majority for that entry and
-/// all entries after it.
+/// If one of the leader's own entries is damaged, the leader does not count its own copies of that entry and
+/// of all later ones.
 #[test]
 fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
     let mut node = leader_with_a_small_cache();
@@ -331,7 +336,8 @@ fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
     assert_eq!(node.commit(), 21, "both followers have the entries");
 }
 
-/// An applied entry is damaged, and an older snapshot repairs it. The state machine keeps its newer state.
+/// If an applied entry is damaged, an older snapshot can repair the log. The state machine keeps its newer
+/// state.
 #[test]
 fn a_snapshot_that_repairs_the_log_does_not_reset_the_state() {
     let mut node = leader_with_a_small_cache();
@@ -348,8 +354,8 @@ fn a_snapshot_that_repairs_the_log_does_not_reset_the_state() {
     assert_eq!(node.last_applied(), LogIndex(22));
 }
 
-/// The log removes an entry while a read of it is still running. The read then reports damage, which no longer
-/// matters.
+/// A read of the log can report damage in an entry that the log has removed meanwhile. The node ignores this
+/// damage.
 #[test]
 fn damage_in_a_removed_entry_is_ignored() {
     let mut node = leader_with_a_small_cache();
@@ -366,8 +372,8 @@ fn damage_in_a_removed_entry_is_ignored() {
     assert_eq!(node.last_applied(), LogIndex(22));
 }
 
-/// The disk of a follower is slow, and the leader sends the damaged entry several times. The follower writes it
-/// only once.
+/// If a follower's disk is slow, the leader may send a damaged entry several times. The follower writes the
+/// entry only once.
 #[test]
 fn a_damaged_entry_is_written_only_once() {
     let mut net = Network::of(3);
@@ -385,8 +391,8 @@ fn a_damaged_entry_is_written_only_once() {
     assert_eq!(net.node(2).disk.log, whole);
 }
 
-/// One batch repairs an entry and also truncates it. The write must not contain the repaired entry, because the
-/// log ends before it.
+/// If the messages of one batch first repair an entry and then remove it, the write to the log must not
+/// contain the repaired entry.
 #[test]
 fn a_truncated_entry_is_not_repaired() {
     let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
@@ -401,7 +407,7 @@ fn a_truncated_entry_is_not_repaired() {
     assert_eq!(node.log_on_disk(), [1, 1, 3]);
 }
 
-/// A node with a damaged entry would decline to campaign. The leader therefore chooses another successor.
+/// A leader does not choose a successor with a damaged entry, because that node would not campaign.
 #[test]
 fn a_node_with_a_damaged_entry_is_no_successor() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]).elected();
@@ -418,8 +424,8 @@ fn a_node_with_a_damaged_entry_is_no_successor() {
     assert_eq!(node.hands_over_to(None), Ok(id(2)));
 }
 
-/// A node has acknowledged an entry of a term that is missing from its stored state. It may have voted in that
-/// term too, so it refuses to start.
+/// A node refuses to start if it has acknowledged an entry of a later term than the stored one. The node has
+/// lost that term, and may have voted in it.
 #[test]
 fn a_node_that_has_lost_its_term_does_not_start() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -428,8 +434,8 @@ fn a_node_that_has_lost_its_term_does_not_start() {
     assert!(matches!(refused, Err(StartError::TermLost { .. })), "{refused:?}");
 }
 
-/// Node 1 leads, and only its log has all committed entries. One of them is damaged. Node 2 lacks this entry and
-/// all later ones. Node 3 is down.
+/// Creates a network in which only node 1, the leader, has all committed entries. One of these entries is
+/// damaged on its disk. Node 2 lacks the damaged entry and all later ones. Node 3 is down.
 fn led_by_the_only_complete_log() -> Network {
     let small = Options { cache_bytes: 0, ..options() };
     let mut net = Network::with_options(&small, &[&[1], &[1], &[1]]);
@@ -447,8 +453,8 @@ fn led_by_the_only_complete_log() -> Network {
     net
 }
 
-/// An operator chooses a successor that lacks committed entries. The leader stays, because that node cannot win an
-/// election.
+/// If an operator chooses a successor that lacks committed entries, the leader stays, because that node
+/// cannot win an election.
 #[test]
 fn an_operator_cannot_depose_the_only_node_that_can_lead() {
     let mut net = led_by_the_only_complete_log();
@@ -457,9 +463,9 @@ fn an_operator_cannot_depose_the_only_node_that_can_lead() {
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
 }
 
-/// The leader finds a damaged entry that it has already applied. The only other live voter lacks this entry, so no
-/// other node can win, and the leader stays. A snapshot of the leader's state repairs its log and updates the
-/// follower.
+/// A leader finds a damaged entry that it has already applied. The only other running voter lacks this entry
+/// and cannot win an election, so the leader stays. A snapshot of the leader's state repairs its log and
+/// updates the follower.
 #[test]
 fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
     let mut net = led_by_the_only_complete_log();
@@ -475,8 +481,8 @@ fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
     assert_eq!((net.node(1).commit(), net.node(2).commit()), (7, 7));
 }
 
-/// The leader has a damaged entry that is not committed, and later entries. The follower cannot get these entries,
-/// and cannot win without the leader's vote. The leader therefore stays and serves reads.
+/// A leader has a damaged entry that is not committed, and later entries. The only running follower cannot
+/// get these entries, and cannot win without the leader's vote. The leader therefore stays and serves reads.
 #[test]
 fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed() {
     let small = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
@@ -499,8 +505,9 @@ fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed
     assert!(matches!(net.node(1).outcome(read), Some(Ok(_))));
 }
 
-/// Committed entries of the leader are damaged. Node 3 has them, but its answers were lost, and node 2 is down. The leader asks node 3 for
-/// the entries instead of sending them, finds that node 3 has everything, and hands over. The new leader heals the log.
+/// Committed entries of the leader are damaged. Node 3 has these entries, but its acknowledgements were lost,
+/// and node 2 is down. The leader probes node 3, finds that it has all entries, and transfers leadership to
+/// it. The new leader repairs the log of the old one.
 #[test]
 fn a_leader_finds_a_successor_that_has_the_damaged_entries() {
     for count in [1, 2, 3, 50] {
@@ -531,8 +538,9 @@ fn a_leader_finds_a_successor_that_has_the_damaged_entries() {
     }
 }
 
-/// Only the leader has the last entry, and it is damaged. The followers match through the entry before it, so the leader can hand over,
-/// and the cluster writes on.
+/// Only the leader has the last entry, and the entry is damaged. The logs of the followers equal the leader's
+/// log through the entry before the damaged one. The leader can therefore transfer leadership, and the
+/// cluster still accepts writes.
 #[test]
 fn a_damaged_entry_that_only_the_leader_has_stops_no_writes() {
     let mut net = Network::with_logs(&[&[1, 1, 1], &[1, 1], &[1, 1]]);
@@ -541,7 +549,8 @@ fn a_damaged_entry_that_only_the_leader_has_stops_no_writes() {
     assert!(writes_within(&mut net, 10));
 }
 
-/// The leader cannot read entry 4. Only node 2 could replace it, whose log ends with old entries that this leader cannot replace.
+/// The leader cannot read entry 4, so it cannot replace the old entries at the end of node 2's log. Node 2 is
+/// still a possible successor, and the cluster accepts writes.
 #[test]
 fn a_successor_may_have_old_entries_after_the_damaged_one() {
     let mut net = Network::with_logs(&[&[1, 1, 1, 2, 2], &[1, 1, 1, 1, 1, 1, 1], &[1, 1, 1]]);
@@ -550,20 +559,21 @@ fn a_successor_may_have_old_entries_after_the_damaged_one() {
     assert!(writes_within(&mut net, 10));
 }
 
-/// Whether a new entry is committed within so many heartbeats.
+/// Whether a new entry is committed within this number of heartbeats.
 fn writes_within(net: &mut Network, heartbeats: usize) -> bool {
     let before = net.commits().into_iter().max();
     for _ in 0..heartbeats {
         let leader = net.numbers().find(|&number| net.node(number).role() == RoleName::Leader);
         let Some(leader) = leader else { return false };
-        // The leader refuses proposals while it hands over.
+        // The leader refuses proposals while it transfers leadership.
         let _ = net.node(leader).proposes("x");
         net.heartbeats(leader, 1);
     }
     net.commits().into_iter().max() > before
 }
 
-/// The leader and its only live follower have lost the same entry. They exchange a few messages at each heartbeat, not more.
+/// If the leader and its only running follower have lost the same entry, they exchange only a few messages at
+/// each heartbeat.
 #[test]
 fn two_nodes_that_have_lost_the_same_entry_do_not_keep_asking() {
     let small = Options { cache_bytes: 0, ..options() };

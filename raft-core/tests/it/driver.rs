@@ -1,5 +1,5 @@
-//! [`Driver`](raft_core::Driver) with simulated stores: outcomes of proposals and reads, snapshots, and failures
-//! that stop a node.
+//! Tests [`Driver`](raft_core::Driver) with simulated stores: the outcomes of proposals and reads, and
+//! failures that stop a node.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::support::cluster::{Cluster, Machine, Settings};
 use crate::support::ledger::{MUTE, POISON};
 use crate::support::{Disk, ELECTION_TIMEOUT, append, entry, heartbeat, id, options, voters};
 
-// Proposals.
+// The following tests check proposals.
 
 /// The caller of a proposal gets the reply of the state machine once the entry is committed and applied.
 #[test]
@@ -92,8 +92,8 @@ fn a_proposal_that_reaches_a_follower_names_the_leader() {
     }
 }
 
-/// When too many bytes wait to be committed, the leader refuses all new proposals at once. It accepts proposals
-/// again after the commit.
+/// When too many bytes wait to be committed, the leader refuses all new proposals at once. The leader accepts
+/// proposals again after the commit.
 #[test]
 fn proposals_beyond_the_limit_are_refused_as_busy() {
     let limited = Options { max_uncommitted_bytes: 1_000, ..options() };
@@ -114,7 +114,7 @@ fn proposals_beyond_the_limit_are_refused_as_busy() {
     assert_eq!(cluster.node(1).outcome(again), Some(Ok(2)));
 }
 
-/// A new leader has overwritten the entry of a proposal. The caller learns that its command was not applied, and
+/// If a new leader overwrites the entry of a proposal, the caller learns that its command was not applied and
 /// never will be.
 #[test]
 fn an_overwritten_proposal_ends_as_not_applied() {
@@ -137,8 +137,8 @@ fn an_overwritten_proposal_ends_as_not_applied() {
     assert_eq!(cluster.node(1).commands(), ["kept"]);
 }
 
-/// The new leader commits an entry at an index before those of the old proposals. Entries of an earlier term can
-/// never follow it, so the proposals end as not applied.
+/// A proposal ends as not applied as soon as an entry of a later term is committed before the proposal's
+/// index. Entries of earlier terms can never follow that entry.
 #[test]
 fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
     let mut cluster = Cluster::of(3);
@@ -155,7 +155,8 @@ fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
     }
 }
 
-/// The next leader has the entry of an old proposal and commits it. The old leader's caller still gets its reply.
+/// The next leader may commit a proposal of the old leader. The caller at the old leader still gets its
+/// reply.
 #[test]
 fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
     let mut cluster = Cluster::of(3);
@@ -175,8 +176,8 @@ fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
     assert_eq!(cluster.node(3).commands(), ["kept"]);
 }
 
-/// Known bug C21 (openraft#1761): The old leader installs a snapshot that covers the index of a proposal. It
-/// cannot tell whether the command was applied, so the caller gets an unknown outcome.
+/// Regression test for openraft#1761: if the old leader installs a snapshot that covers the index of a
+/// proposal, it cannot tell whether the command was applied. The caller gets an unknown outcome.
 #[test]
 fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
     let mut cluster = Cluster::of(3);
@@ -208,8 +209,8 @@ fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
     assert_eq!((cluster.node(2).outcome(next), cluster.node(1).commands().len()), (Some(Ok(4)), 4));
 }
 
-/// Leaders change 12 times, and each old leader is partitioned. Every proposal ends exactly once. It ends with a
-/// reply if and only if the state machine has applied it.
+/// Every proposal has exactly one outcome, even if leaders change often and are partitioned. The outcome is a
+/// reply if and only if the state machine has applied the command.
 #[test]
 fn every_proposal_ends_exactly_once_with_its_true_outcome() {
     let mut cluster = Cluster::of(3);
@@ -273,7 +274,7 @@ fn creating_a_cluster_ends_when_the_configuration_is_applied() {
     assert!(matches!(node.outcome(again), Some(Err(ProposeError::AlreadyInitialized { .. }))));
 }
 
-/// A proposal and the creation of a cluster arrive in one batch. Each caller gets its own outcome.
+/// If a proposal and the creation of a cluster arrive in one batch, each caller gets its own outcome.
 #[test]
 fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes() {
     let mut node = Machine::start(1, &Settings::default(), Disk::blank().log, SnapshotImage::default());
@@ -285,10 +286,10 @@ fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes(
     assert_eq!(node.outcome(founding), Some(Ok(0)));
 }
 
-// Reads.
+// The following tests check reads.
 
-/// A read is served once a quorum has confirmed the leader *and* the leader has applied the entries through the
-/// read's index.
+/// A leader serves a read after two events. A quorum has confirmed that the leader still leads, and the
+/// leader has applied all entries through the index of the read.
 #[test]
 fn a_read_is_served_only_after_its_index_is_applied() {
     let mut cluster = Cluster::of(3);
@@ -325,7 +326,7 @@ fn a_read_on_an_idle_cluster_costs_one_round() {
     assert_eq!(cluster.node(1).read_outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// A node without a leader refuses reads. A leader that loses its office refuses the reads that still wait.
+/// A node without a leader refuses reads. A leader that is replaced refuses the reads that still wait.
 #[test]
 fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
     let mut cluster = Cluster::of(3);
@@ -342,8 +343,8 @@ fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
     assert_eq!(cluster.node(1).read_outcome(deposed), not_leader(None));
 }
 
-/// A follower asks its leader for a read index. It serves the read once it has applied the entries through that
-/// index.
+/// A follower asks its leader for a read index. The follower serves the read once it has applied the entries
+/// through that index.
 #[test]
 fn a_follower_serves_a_read_after_it_has_applied_the_read_index() {
     let mut cluster = Cluster::of(3);
@@ -375,9 +376,9 @@ fn invalid_options_are_refused() {
     assert!(matches!(refused[1], Some(StartError::Options(OptionsError::Heartbeat { .. }))));
 }
 
-// The network.
+// The following tests check messages that the transport cannot deliver.
 
-/// The transport's queue is full, so the leader cannot send new entries. It sends them again with the next
+/// If the queues of the transport are full, the leader sends the refused entries again with the next
 /// heartbeats.
 #[test]
 fn entries_that_could_not_be_queued_are_sent_again() {
@@ -392,7 +393,7 @@ fn entries_that_could_not_be_queued_are_sent_again() {
     assert_eq!(cluster.node(1).outcome(ticket), Some(Ok(1)));
 }
 
-/// The transport reports a broken connection. The leader then sends the lost entries again.
+/// If the transport reports a broken connection, the leader sends the lost entries again.
 #[test]
 fn messages_lost_with_a_connection_are_sent_again() {
     let mut cluster = Cluster::of(3);
@@ -407,14 +408,14 @@ fn messages_lost_with_a_connection_are_sent_again() {
     assert_eq!(cluster.node(1).outcome(ticket), Some(Ok(1)));
 }
 
-// What stops a node.
+// The following tests check what stops a node.
 
 fn hears(node: &mut Machine, from: u64, message: Message) {
     node.takes(Event::Transport(TransportEvent::Message { from: id(from), message }));
 }
 
-/// Known bug C24 (openraft#1816): The state machine returns too few replies for a batch. Each later caller would
-/// get the reply to another command, so the node stops.
+/// Regression test for openraft#1816: a node stops if its state machine returns too few replies for a batch.
+/// Otherwise each later caller would get the reply to another command.
 #[test]
 fn a_missing_reply_stops_the_node() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -426,8 +427,8 @@ fn a_missing_reply_stops_the_node() {
     assert_eq!((node.outcome(mute), node.outcome(after)), (None, None));
 }
 
-/// The state machine cannot apply an entry, so the node stops. It applies, acknowledges and sends nothing
-/// afterwards.
+/// A node stops if its state machine cannot apply an entry. After that, the node applies, acknowledges and
+/// sends nothing.
 #[test]
 fn an_entry_that_cannot_be_applied_stops_the_node() {
     let mut cluster = Cluster::of(3);
@@ -465,8 +466,8 @@ fn an_entry_that_cannot_be_applied_stops_the_node() {
     assert!(!matches!(node.read_outcome(read), Some(Ok(index)) if index > LogIndex(3)));
 }
 
-/// Known bug A10 (convex#168): The log reports an error, so the node stops. It writes nothing more to the log, and
-/// acknowledges no later entries.
+/// Regression test for convex#168: a node stops if its log reports an error. After that, the node writes
+/// nothing to the log and acknowledges no entries.
 #[test]
 fn a_failed_log_stops_the_node() {
     let mut cluster = Cluster::of(3);
@@ -489,7 +490,7 @@ fn a_failed_log_stops_the_node() {
     assert_eq!((node.sent(), node.log.pending_writes(), node.applied()), (vec![], 1, 2));
 }
 
-/// The core finds that a leader contradicts a committed entry. The driver stops too.
+/// If `Raft` halts because a leader contradicts a committed entry, the driver stops too.
 #[test]
 fn a_halt_of_the_core_stops_the_driver() {
     let mut cluster = Cluster::of(3);
@@ -501,10 +502,10 @@ fn a_halt_of_the_core_stops_the_driver() {
     assert!(matches!(node.driver.halt(), Some(Halt::CommittedEntryContradicted { .. })));
 }
 
-// Turns.
+// The following tests check long replays after a restart, and leaders that cannot continue.
 
-/// After a restart the driver applies old entries in steps of a few MiB, so that heartbeats are not delayed. It
-/// starts each next step without a new event.
+/// After a restart the driver applies old entries in steps of a few MiB, so that heartbeats are not delayed.
+/// The driver starts each next step without a new event.
 #[test]
 fn a_long_replay_is_split_into_steps() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -549,8 +550,8 @@ fn a_long_replay_of_small_entries_is_split_into_steps() {
     assert_eq!((node.applied(), steps.iter().max()), (5_003, Some(&1024)), "{steps:?}");
 }
 
-/// A leader without a quorum may be partitioned for hours. It steps down, and its callers get an unknown outcome,
-/// so that they can ask another node.
+/// A leader without a quorum may be partitioned for hours. The leader therefore steps down and ends its
+/// proposals with an unknown outcome, so that the callers can ask another node.
 #[test]
 fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
     let mut cluster = Cluster::of(3);
@@ -565,8 +566,8 @@ fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
     assert_eq!(cluster.node(1).outcome(proposal), Some(Err(ProposeError::Unknown)));
 }
 
-/// The disk of the leader hangs, so it transfers leadership. The new leader commits the old proposal. The old
-/// leader cannot apply it, so its caller gets an unknown outcome.
+/// If the leader's disk hangs, the next leader may commit the waiting proposals. The old leader cannot apply
+/// these proposals, so their callers get an unknown outcome after an election timeout.
 #[test]
 fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() {
     let mut cluster = Cluster::of(3);
@@ -584,8 +585,8 @@ fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() 
     assert_eq!(cluster.node(1).outcome(proposal), Some(Err(ProposeError::Unknown)));
 }
 
-/// The leader finds a damaged entry that it has already applied, and takes a snapshot. The log then starts after
-/// the damaged entry. A follower that lacks the entry gets the snapshot instead.
+/// If a leader finds a damaged entry that it has already applied, it takes a snapshot and removes the entry
+/// from its log. A follower that lacks the entry gets the snapshot instead.
 #[test]
 fn a_leader_takes_a_snapshot_to_heal_a_damaged_entry_that_it_has_applied() {
     let options = Options { cache_bytes: 0, ..options() };

@@ -1,4 +1,4 @@
-//! [`Driver`](raft_core::Driver) and snapshots: when a node takes them, sends them and loads them.
+//! Tests when a [`Driver`](raft_core::Driver) takes, sends and loads snapshots.
 
 use std::io;
 use std::sync::Arc;
@@ -10,15 +10,16 @@ use raft_core::testing::sim_log::LogImage;
 use crate::support::cluster::{Cluster, Machine, Settings};
 use crate::support::{Disk, entry, voters};
 
-// Snapshots that a node takes of its own state.
+// The following tests check snapshots that a node takes of its own state.
 
-/// Settings that request a snapshot after `every_bytes`, at an index that is a multiple of `alignment`.
+/// Settings with which a node takes a snapshot after it has applied `every_bytes` bytes of entries, at the
+/// next index that is a multiple of `alignment`.
 fn snapshots_every(every_bytes: usize, alignment: u64) -> Settings {
     Settings { policy: SnapshotPolicy { every_bytes, alignment }, ..Settings::default() }
 }
 
-/// Each node takes its snapshots at multiples of the alignment, however its entries were batched. All nodes
-/// therefore have identical snapshot files.
+/// All nodes take snapshots at multiples of the alignment, even if they apply the entries in different
+/// batches. Their snapshot files are therefore identical.
 #[test]
 fn snapshots_are_taken_at_aligned_indexes_and_are_the_same_everywhere() {
     let mut cluster = Cluster::with_settings(3, snapshots_every(200, 8));
@@ -45,8 +46,8 @@ fn snapshots_are_taken_at_aligned_indexes_and_are_the_same_everywhere() {
     assert_eq!(on_disk, files[0][0].info.meta.last, "the log keeps what only the newest one covers");
 }
 
-/// Known bug F9 (databend#10873): The node applies entries while a snapshot is written. It takes the next snapshot
-/// only after the current one is complete.
+/// Regression test for databend#10873: a node continues to apply entries while a snapshot is written. The
+/// node takes the next snapshot only after the current one is complete.
 #[test]
 fn applying_goes_on_while_a_snapshot_is_written() {
     let mut cluster = Cluster::alone(snapshots_every(100, 4));
@@ -67,8 +68,8 @@ fn applying_goes_on_while_a_snapshot_is_written() {
     assert_eq!(cluster.node(1).driver.raft().snapshot().last.index, LogIndex(44));
 }
 
-/// An operator can request a snapshot at any index. The request has no effect if nothing was applied since the
-/// last snapshot.
+/// An operator can request a snapshot at any index. The request has no effect if nothing was applied since
+/// the last snapshot.
 #[test]
 fn a_snapshot_can_be_triggered() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -90,8 +91,9 @@ fn a_snapshot_can_be_triggered() {
     );
 }
 
-/// Known bug F6 (openraft#1829): An operator requests a snapshot while another one is being written. The node
-/// takes it afterwards, if it has applied more entries since.
+/// Regression test for openraft#1829: if an operator requests a snapshot while another one is being written,
+/// the node takes the requested snapshot afterwards. The second snapshot is only taken if the node has
+/// applied more entries since.
 #[test]
 fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -117,8 +119,8 @@ fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
     );
 }
 
-/// The disk is full, so a snapshot fails. The node reports the failure once, continues, and takes another snapshot
-/// after the next `every_bytes`.
+/// If a snapshot fails, the node reports the failure once and continues. The node takes another snapshot
+/// after it has applied another `every_bytes` bytes of entries.
 #[test]
 fn a_snapshot_that_fails_is_reported_and_tried_again() {
     let mut cluster = Cluster::alone(snapshots_every(200, 4));
@@ -141,8 +143,8 @@ fn a_snapshot_that_fails_is_reported_and_tried_again() {
     assert!(cluster.node(1).driver.raft().snapshot().last.index > LogIndex(8));
 }
 
-/// Snapshots fail, because the disk has no room for them. The next one holds everything since the newest stored snapshot, so it needs more
-/// room after each failure, and not less.
+/// A snapshot contains everything that was applied since the newest stored snapshot. After a failed snapshot,
+/// the expected size of the next one therefore does not shrink.
 #[test]
 fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -168,8 +170,8 @@ fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
     assert_eq!(cluster.node(1).driver.next_snapshot_bytes(), stored);
 }
 
-/// Known bug F7 (dragonboat#369): After a restart the node loads its newest snapshot, and then applies the entries
-/// after it.
+/// Regression test for dragonboat#369: after a restart, a node loads its newest snapshot, and then applies
+/// the entries after it.
 #[test]
 fn a_restart_loads_the_snapshot_and_applies_the_rest() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -190,7 +192,7 @@ fn a_restart_loads_the_snapshot_and_applies_the_rest() {
     assert_eq!(cluster.node(1).commands(), ["a", "b", "c"]);
 }
 
-/// Known bug B15 (openraft#607): A node without a snapshot applies its whole log after each restart.
+/// Regression test for openraft#607: a node without a snapshot applies its whole log after each restart.
 #[test]
 fn a_restart_without_a_snapshot_applies_everything_again() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -207,9 +209,9 @@ fn a_restart_without_a_snapshot_applies_everything_again() {
     }
 }
 
-// Snapshots that a leader sends.
+// The following tests check snapshots that a leader sends.
 
-/// A cluster in which node 3 lacks entries that the leader has already removed from its log.
+/// Creates a cluster in which node 3 lacks entries that the leader has removed from its log.
 fn cluster_with_an_outdated_node() -> Cluster {
     let mut cluster = Cluster::of(3);
     cluster.elect(1);
@@ -226,8 +228,8 @@ fn cluster_with_an_outdated_node() -> Cluster {
     cluster
 }
 
-/// A follower lacks entries that the leader has removed. It receives a snapshot, loads it, and then receives the
-/// later entries.
+/// If a follower lacks entries that the leader has removed, it receives a snapshot, loads it, and then
+/// receives the later entries.
 #[test]
 fn an_outdated_follower_gets_a_snapshot_and_the_entries_after_it() {
     let mut cluster = cluster_with_an_outdated_node();
@@ -240,8 +242,8 @@ fn an_outdated_follower_gets_a_snapshot_and_the_entries_after_it() {
     assert_eq!(cluster.node(3).applied(), installed.index.0, "the snapshot is still there after a restart");
 }
 
-/// A follower loads a snapshot in the background. Meanwhile it serves no reads and applies nothing, but it still
-/// acknowledges entries and can become leader.
+/// While a follower loads a snapshot in the background, it serves no reads and applies no entries. The
+/// follower still acknowledges entries, and can become the leader.
 #[test]
 fn a_node_takes_part_in_consensus_while_it_loads_a_snapshot() {
     let mut cluster = cluster_with_an_outdated_node();
@@ -273,7 +275,7 @@ fn a_node_takes_part_in_consensus_while_it_loads_a_snapshot() {
     assert_eq!(cluster.node(3).commands().last().map(String::as_str), Some("meanwhile"));
 }
 
-/// A follower cannot store a received snapshot, because its disk is full. The leader sends the snapshot again.
+/// If a follower cannot store a received snapshot, the leader sends the snapshot again.
 #[test]
 fn a_snapshot_that_cannot_be_stored_is_sent_again() {
     let mut cluster = cluster_with_an_outdated_node();
@@ -291,8 +293,8 @@ fn a_snapshot_that_cannot_be_stored_is_sent_again() {
     assert_eq!(cluster.node(3).commands().len(), 41);
 }
 
-/// The state machine cannot load a received snapshot. The node stops, because it cannot follow the others without
-/// this state.
+/// A node stops if its state machine cannot load a received snapshot, because the node cannot follow the
+/// others without this state.
 #[test]
 fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
     let mut cluster = Cluster::of(3);
@@ -312,7 +314,7 @@ fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
     let refused = refused.map(|error| error.to_string());
     assert_eq!(
         refused.as_deref(),
-        Some("snapshot 3@2 cannot be loaded into the state machine"),
+        Some("the state machine cannot load snapshot 3@2"),
         "the same snapshot also prevents a start"
     );
 }

@@ -1,8 +1,8 @@
-//! Which effects wait for the disk, and which do not.
+//! Tests which effects wait for the disk, and which do not.
 //!
-//! The paper requires that term, vote and log are "updated on stable storage before responding to RPCs" `[Raft
-//! Figure 2, State]`. In this library each effect is safe to carry out as soon as `Raft` returns it. `Raft` holds
-//! back every message that depends on an unfinished write.
+//! The paper requires that term, vote and log are "updated on stable storage before responding to RPCs"
+//! `[Raft Figure 2, State]`. In this library each effect is safe to carry out as soon as `Raft` returns it.
+//! `Raft` holds back every message that depends on an unfinished write.
 
 use raft_core::message::AppendEntries;
 use raft_core::storage::Write;
@@ -16,10 +16,11 @@ use crate::support::{
     options, pre_vote, pre_vote_answer, request_vote, timeout_now, vote, voters,
 };
 
-// Votes.
+// The following tests check votes.
 
-/// Known bug A6 (etcd#12589), Invariant (one-vote): A node sends its vote only after the vote is durable.
-/// Otherwise it could crash, forget the vote, and vote for another candidate in the same term.
+/// Regression test for etcd#12589, Invariant (one-vote): a node sends its vote only after the vote is
+/// durable. Otherwise the node could forget the vote in a crash, and vote for another candidate in the same
+/// term.
 #[test]
 fn a_vote_is_granted_only_when_it_is_durable() {
     let mut node = Peer::with_log(&[1]);
@@ -30,8 +31,8 @@ fn a_vote_is_granted_only_when_it_is_durable() {
     assert_eq!(node.sent(), [(2, vote(2, true))]);
 }
 
-/// Known bug A6: The candidate repeats its request while the vote is being written. The node still answers only
-/// once, after the write.
+/// If a candidate repeats its request while the vote is being written, the node still answers only once,
+/// after the write.
 #[test]
 fn a_repeated_vote_request_is_answered_only_after_the_write() {
     let mut node = Peer::with_log(&[1]);
@@ -46,8 +47,8 @@ fn a_repeated_vote_request_is_answered_only_after_the_write() {
     assert_eq!(node.sent(), [(2, vote(2, true))], "three requests get one answer");
 }
 
-/// Power fails while a new cluster is being stored. The disk holds the id of the cluster, but not its members. No
-/// other node knows this cluster yet, so an operator can create it again.
+/// If the power fails while a new cluster is being stored, the disk can hold the id of the cluster without
+/// its members. No other node knows this cluster yet, so an operator can create it again.
 #[test]
 fn a_cluster_whose_creation_was_interrupted_can_be_created_again() {
     let configuration = voters(1..=3);
@@ -62,8 +63,8 @@ fn a_cluster_whose_creation_was_interrupted_can_be_created_again() {
     assert_eq!(node.voters(), [1, 2, 3]);
 }
 
-/// A node crashes before its vote is durable. The candidate never received the vote, so the node may vote for
-/// another candidate in the same term.
+/// If a node crashes before its vote is durable, the candidate has never received the vote. The node can
+/// therefore vote for another candidate in the same term.
 #[test]
 fn a_vote_that_is_lost_in_a_crash_was_never_sent() {
     let mut node = Peer::with_log(&[1]);
@@ -76,8 +77,8 @@ fn a_vote_that_is_lost_in_a_crash_was_never_sent() {
     assert_eq!(node.sent(), [(3, vote(2, true))]);
 }
 
-/// Known bug A8 (tikv#8381): A new node with an empty log stores the id of its cluster and its vote before it
-/// answers a candidate.
+/// Regression test for tikv#8381: a new node with an empty log stores the id of its cluster and its vote
+/// before it answers a candidate.
 #[test]
 fn a_new_node_stores_its_cluster_and_its_vote_before_it_votes() {
     let cluster_id = voters(1..=3).cluster_id();
@@ -96,9 +97,9 @@ fn a_new_node_stores_its_cluster_and_its_vote_before_it_votes() {
     assert_eq!(node.sent(), [(3, vote(2, false))]);
 }
 
-/// Known bug B20 (etcd's asynchronous storage writes), Invariant (vote-requests-are-durable): A candidate sends
-/// vote requests only after its own vote is durable. Otherwise it could win, crash, and vote for another candidate
-/// in the same term. That term would then have two leaders.
+/// Regression test for etcd's asynchronous storage writes, Invariant (vote-requests-are-durable): a candidate
+/// sends vote requests only after its own vote is durable. Otherwise the candidate could win, crash, and vote
+/// for another candidate in the same term. That term would then have two leaders.
 #[test]
 fn a_candidate_sends_vote_requests_only_after_its_own_vote_is_durable() {
     let mut node = Peer::with_log(&[1]);
@@ -116,8 +117,8 @@ fn a_candidate_sends_vote_requests_only_after_its_own_vote_is_durable() {
     );
 }
 
-/// Known bug B20: A candidate crashes before its own vote is durable. It has sent no requests, so it may vote for
-/// another candidate in the same term.
+/// If a candidate crashes before its own vote is durable, it has sent no vote requests. After a restart, the
+/// node can therefore vote for another candidate in the same term.
 #[test]
 fn a_candidate_that_crashes_before_its_vote_is_durable_has_sent_no_requests() {
     let mut node = Peer::with_log(&[1]);
@@ -131,7 +132,7 @@ fn a_candidate_that_crashes_before_its_vote_is_durable_has_sent_no_requests() {
     assert_eq!(node.sent(), [(3, vote(2, true))]);
 }
 
-/// Known bug A1: A candidate counts its own vote only after the vote is durable.
+/// Regression test for etcd#14370: a candidate counts its own vote only after the vote is durable.
 #[test]
 fn a_candidates_own_vote_counts_only_when_it_is_durable() {
     let mut node = Peer::member_of(&voters([1]), &[1]);
@@ -142,8 +143,8 @@ fn a_candidates_own_vote_counts_only_when_it_is_durable() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// Known bug B5 (TestCandidateSelfVoteAfterLostElection): A candidate loses the election before its own vote is
-/// durable. When the write completes, the vote no longer counts.
+/// Like `TestCandidateSelfVoteAfterLostElection` of etcd/raft: a candidate loses the election before its own
+/// vote is durable. When the write of that vote completes, the vote does not count.
 #[test]
 fn an_own_vote_that_becomes_durable_after_a_lost_election_does_not_count() {
     let mut node = Peer::member_of(&voters([1, 2]), &[1]);
@@ -157,8 +158,8 @@ fn an_own_vote_that_becomes_durable_after_a_lost_election_does_not_count() {
     assert_eq!((node.role(), node.leader(), node.term()), (RoleName::Follower, Some(2), 3));
 }
 
-/// Known bug B5: The own vote of an earlier campaign becomes durable during the next campaign. It does not count
-/// there.
+/// If a candidate's own vote becomes durable only during its next campaign, the vote does not count in that
+/// campaign.
 #[test]
 fn an_own_vote_of_an_earlier_campaign_does_not_count() {
     let mut node = Peer::member_of(&voters([1]), &[1]);
@@ -174,8 +175,8 @@ fn an_own_vote_of_an_earlier_campaign_does_not_count() {
     assert_eq!((node.role(), node.term()), (RoleName::Leader, 4));
 }
 
-/// Known bug B10 (openraft 558e1b94): The disk needs longer than the election timeout. The candidate waits for it,
-/// because a campaign in another term would need another write.
+/// Regression test for openraft commit 558e1b94: if a candidate's disk needs longer than the election
+/// timeout, the candidate waits for its disk. A campaign in another term would only need another write.
 #[test]
 fn a_candidate_whose_disk_is_slow_does_not_campaign_again() {
     let mut node = Peer::with_log(&[1]);
@@ -193,8 +194,7 @@ fn a_candidate_whose_disk_is_slow_does_not_campaign_again() {
     assert_eq!(node.role(), RoleName::PreCandidate, "the disk works again, so the node campaigns again");
 }
 
-/// A vote waits for the disk, and meanwhile the node enters a later term. The node drops the old vote, because the
-/// old term is over.
+/// If a node enters a later term before its vote is durable, it does not send the vote. The old term is over.
 #[test]
 fn a_waiting_message_is_dropped_when_the_term_changes() {
     let mut node = Peer::with_log(&[1]);
@@ -205,10 +205,10 @@ fn a_waiting_message_is_dropped_when_the_term_changes() {
     assert_eq!(node.sent(), [(3, vote(3, true))]);
 }
 
-// Acknowledgements.
+// The following tests check acknowledgements.
 
-/// Known bug A6 (openraft ee460f37), Invariant (ack-durable): A follower acknowledges entries only after they are
-/// durable, because the leader counts each acknowledgement as a stored copy.
+/// Regression test for openraft commit ee460f37, Invariant (ack-durable): a follower acknowledges entries
+/// only after they are durable, because the leader counts each acknowledgement as a stored copy.
 #[test]
 fn entries_are_acknowledged_only_when_they_are_durable() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -221,8 +221,9 @@ fn entries_are_acknowledged_only_when_they_are_durable() {
     assert_eq!(node.sent(), [(2, matched(2, 4))]);
 }
 
-/// Invariant (ack-durable): A follower already has the entries, but the leader's new term is not durable yet. It
-/// must not acknowledge them. After a crash it could accept other entries from the leader of an earlier term.
+/// Invariant (ack-durable): a follower acknowledges no entries before the leader's new term is durable, even
+/// if it already has these entries. Otherwise the follower could crash and then accept other entries from the
+/// leader of an earlier term.
 #[test]
 fn nothing_is_acknowledged_before_the_leaders_term_is_durable() {
     let mut node = Peer::with_log(&[1, 1, 1]);
@@ -233,7 +234,8 @@ fn nothing_is_acknowledged_before_the_leaders_term_is_durable() {
     assert_eq!(node.sent(), [(2, matched(2, 3))]);
 }
 
-/// Several writes are waiting. After each of them the follower acknowledges the entries that are durable so far.
+/// If several writes are waiting, the follower acknowledges after each write only the entries that are
+/// durable so far.
 #[test]
 fn an_acknowledgement_covers_only_durable_entries() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -248,7 +250,7 @@ fn an_acknowledgement_covers_only_durable_entries() {
     }
 }
 
-/// One sync stores several appended batches. The follower acknowledges all of them with one message.
+/// If one sync stores several batches of entries, the follower acknowledges all of them with one message.
 #[test]
 fn one_sync_gives_one_acknowledgement() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -262,8 +264,8 @@ fn one_sync_gives_one_acknowledgement() {
     assert_eq!(node.sent(), [(2, matched(2, 9))]);
 }
 
-/// Messages that promise nothing do not wait for the disk. Otherwise a node with a slow disk would look like a
-/// node that is down.
+/// Answers that depend on no write are sent even if the disk hangs. Otherwise a node with a slow disk would
+/// look like a node that is down.
 #[test]
 fn refusals_heartbeats_and_pre_votes_are_answered_while_the_disk_is_stuck() {
     let mut node = Peer::with_log(&[1]);
@@ -287,8 +289,8 @@ fn refusals_heartbeats_and_pre_votes_are_answered_while_the_disk_is_stuck() {
     assert_eq!(node.said(), [(3, heartbeat_answer(6, 0))]);
 }
 
-/// Known bug A4 (etcd/raft#8, aba_race.txt): A follower overwrites entries whose write is still running. When that
-/// write completes, the follower must not acknowledge the new entries.
+/// Regression test for etcd/raft#8: a follower overwrites entries whose write is still running. When that
+/// write completes, the follower does not acknowledge the new entries.
 #[test]
 fn the_write_of_overwritten_entries_does_not_acknowledge_the_new_ones() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -303,8 +305,8 @@ fn the_write_of_overwritten_entries_does_not_acknowledge_the_new_ones() {
     assert_eq!((node.log_on_disk(), node.sent()), (vec![1, 3, 3, 3], vec![(3, matched(3, 4))]));
 }
 
-/// Known bug A4: An entry is written, overwritten, and written again. It is durable only after the last of these
-/// three writes.
+/// If an entry is written, overwritten, and written again, it is durable only after the last of these three
+/// writes.
 #[test]
 fn an_entry_that_is_written_twice_is_durable_after_its_last_write() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -320,8 +322,8 @@ fn an_entry_that_is_written_twice_is_durable_after_its_last_write() {
     assert_eq!(node.sent(), [(2, matched(4, 3))]);
 }
 
-/// Known bug A5 (openraft#1960): A completed write implies that all earlier writes are complete. The node ignores
-/// reports of older or unknown writes.
+/// Regression test for openraft#1960: a completed write implies that all earlier writes are complete. The
+/// node ignores reports of older or unknown writes.
 #[test]
 fn completions_are_cumulative_and_never_go_back() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -340,8 +342,8 @@ fn completions_are_cumulative_and_never_go_back() {
     assert_eq!((node.raft.durable().1, node.sent()), (LogIndex(4), vec![]));
 }
 
-/// Known bug A3 (openraft io_ordering.md): A write never contains an entry of a term that is not stored before it
-/// or with it. A crash may leave a term without its entries, but no entry without its term.
+/// Regression test for openraft (io_ordering.md): a write never contains an entry of a term that is not
+/// stored before it or with it. A crash may leave a term without its entries, but no entry without its term.
 #[test]
 fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
     let mut net = Network::of(3);
@@ -372,8 +374,8 @@ fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
     }
 }
 
-/// Known bug A3: A crash leaves the new term on the disk, but not its entry. After the restart the node refuses
-/// entries from the leader of an earlier term.
+/// A crash can leave a new term on the disk without its entries. After the restart, the node refuses entries
+/// from leaders of earlier terms.
 #[test]
 fn a_restart_in_a_later_term_refuses_the_leader_of_an_earlier_one() {
     let mut node = Peer::with_log(&[1]).following_2_in(1);
@@ -389,10 +391,9 @@ fn a_restart_in_a_later_term_refuses_the_leader_of_an_earlier_one() {
     assert_eq!((node.log(), node.said()), (vec![1], vec![(2, heartbeat_answer(5, 0))]));
 }
 
-// Commits and applying.
+// The following tests check when entries are committed and applied.
 
-/// Known bug A1 (etcd#14370): A cluster of one node commits an entry only after it is durable. The same code runs
-/// for clusters of any size.
+/// Regression test for etcd#14370: a cluster of one node commits an entry only after the entry is durable.
 #[test]
 fn a_lone_voter_commits_only_what_is_durable() {
     let mut node = Peer::member_of(&voters([1]), &[1]);
@@ -404,7 +405,7 @@ fn a_lone_voter_commits_only_what_is_durable() {
     assert_eq!((node.commit(), node.last_applied()), (3, LogIndex(3)));
 }
 
-/// Known bug A1: The leader counts its own copy of an entry only after the entry is durable on its disk.
+/// A leader counts its own copy of an entry only after the entry is durable on its disk.
 #[test]
 fn a_leader_counts_its_own_copy_only_when_it_is_durable() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
@@ -420,8 +421,8 @@ fn a_leader_counts_its_own_copy_only_when_it_is_durable() {
     assert_eq!(node.commit(), 3);
 }
 
-/// Invariant (apply-durable): An entry can be committed before it is durable on the leader's own disk. The leader
-/// applies it only after it is durable there. Otherwise a crash would leave a state that is newer than the log.
+/// Invariant (apply-durable): a leader applies a committed entry only after the entry is durable on its own
+/// disk. Otherwise a crash could leave a state that is newer than the log.
 #[test]
 fn an_entry_is_applied_only_when_it_is_committed_and_durable_locally() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -435,8 +436,7 @@ fn an_entry_is_applied_only_when_it_is_committed_and_durable_locally() {
     assert_eq!(node.last_applied(), LogIndex(3));
 }
 
-/// A follower can learn that an entry is committed before its own disk has stored it. It applies the entry only
-/// after the write.
+/// A follower applies a committed entry only after the entry is durable on its own disk.
 #[test]
 fn a_follower_applies_only_entries_that_are_durable_locally() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -448,8 +448,9 @@ fn a_follower_applies_only_entries_that_are_durable_locally() {
     assert_eq!(node.last_applied(), LogIndex(3));
 }
 
-/// Known bug C22 (TestLeaderMsgAppSelfAckAfterTermChange): A node leads, loses its office, and leads again. Writes
-/// from its first term complete only then. They must not count as copies of the entries of its second term.
+/// Like `TestLeaderMsgAppSelfAckAfterTermChange` of etcd/raft: a node loses its leadership and wins it again.
+/// If writes of its first term complete after that, they do not count as copies of the entries of the later
+/// term.
 #[test]
 fn a_completion_of_an_earlier_leadership_commits_nothing_in_a_later_one() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -458,11 +459,12 @@ fn a_completion_of_an_earlier_leadership_commits_nothing_in_a_later_one() {
     node.proposes_all(&["a", "b", "c"]).unwrap();
     node.receives(3, append(3, entry(2, 2), &[3], 2));
     node.receives(3, timeout_now(3));
-    // This write holds "a", "b" and "c". The next one holds the entry of term 3 that overwrote them.
+    // This write holds "a", "b" and "c". The next write holds the entry of term 3 that overwrote these
+    // entries.
     node.disk_completes_one();
     assert_eq!(node.raft.durable().1, LogIndex(2));
     node.disk_completes_one();
-    // This write holds the own vote in term 4. The candidate waits for it.
+    // This write holds the candidate's own vote in term 4. The candidate waits for this vote.
     node.disk_completes_one();
     node.receives(2, vote(4, true));
     assert_eq!((node.role(), node.log()), (RoleName::Leader, vec![1, 2, 3, 4]));
@@ -477,8 +479,8 @@ fn a_completion_of_an_earlier_leadership_commits_nothing_in_a_later_one() {
     assert_eq!(node.commit(), 4);
 }
 
-/// Entries that are not durable stay in memory, even if the cache is full. The leader could not read them from
-/// disk.
+/// Entries that are not durable stay in memory, even if the cache is full, because the leader cannot read
+/// them from disk.
 #[test]
 fn entries_that_are_not_durable_stay_in_memory() {
     let mut node = Peer::with_log(&[1]).with_options(Options { cache_bytes: 0, ..options() }).elected();
@@ -500,10 +502,10 @@ fn entries_that_are_not_durable_stay_in_memory() {
     assert_eq!(reads.count(), 0);
 }
 
-// The order of effects.
+// The following tests check the order of effects.
 
-/// Invariant (safe-when-emitted): Power may fail after any effect of a batch, and no promise is broken. Messages
-/// that leave before the write therefore depend only on earlier writes.
+/// Invariant (safe-when-emitted): a node breaks no promise if the power fails between two effects of a batch.
+/// A message that leaves before a write therefore depends only on earlier writes.
 #[test]
 fn effects_of_a_batch_leave_in_a_safe_order() {
     let mut node = Peer::with_log(&[1, 1]).elected();
@@ -524,7 +526,7 @@ fn name(effect: &Effect) -> &'static str {
     }
 }
 
-/// A node that finds a contradiction in its log stops. It returns one `Halt` effect, and no effects afterwards.
+/// A node that has to stop returns one `Halt` effect, and no effects afterwards.
 #[test]
 fn a_stopped_node_is_silent() {
     let mut node = Peer::with_log(&[1]);

@@ -1,4 +1,5 @@
-//! Examines every state that a small cluster can reach. The example `explore` does the same for larger clusters.
+//! Examines every state that a small cluster can reach, and checks the safety rules in each state. The
+//! example `explore` does the same for larger clusters.
 
 use raft_core::testing::explore::{Bounds, explore};
 
@@ -7,7 +8,8 @@ fn small() -> Bounds {
     Bounds { messages: 2, entries: 0, heartbeats: false, ..Bounds::default() }
 }
 
-/// Examines all states within `bounds`. There must be more than `least` states.
+/// Examines all states within `bounds`. Fails if a state violates a rule, or if there are at most `least`
+/// states.
 fn holds_within(bounds: &Bounds, least: u64) {
     let report = explore(bounds, |_| {}).unwrap_or_else(|found| panic!("{found}"));
     assert!(report.is_complete, "{report:?}");

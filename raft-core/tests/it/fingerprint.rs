@@ -1,5 +1,5 @@
-//! [`Raft::fingerprint`](raft_core::Raft::fingerprint) is equal for two nodes if and only if they will behave the
-//! same.
+//! Tests that [`Raft::fingerprint`](raft_core::Raft::fingerprint) is equal for two nodes if and only if they
+//! will behave the same.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::support::{
     matched, member, offer, request_vote, vote,
 };
 
-/// Gives the node an input without new information, so that it notices the current time.
+/// Passes an input without new information, so that the node gets the current time.
 fn notices(peer: &mut Peer) {
     peer.step(Input::DiskFull(false));
 }
@@ -79,7 +79,8 @@ fn the_fingerprint_changes_when_a_probe_may_be_repeated() {
     assert_ne!(peer.raft.fingerprint(), waiting);
 }
 
-/// A description, and a node that matches it. The description completes the sentence "a node that …".
+/// A description of a node, and a function that creates the node. The description completes the sentence "a
+/// node that …".
 type Case = (&'static str, fn() -> Peer);
 
 fn following() -> Peer {

@@ -1,5 +1,6 @@
-//! Bugs of other Raft implementations that belong to no single section of the paper. Each comment names the id of
-//! a bug and the report about it.
+//! Regression tests for bugs of other Raft implementations. A reference such as `openraft#1723` names an
+//! issue or pull request of that project. Bugs that belong to one section of the paper have their tests in
+//! the file of that section.
 
 use raft_core::testing::sim_log::Part;
 use raft_core::{HardState, Input, LogIndex, Options, RoleName, Term};
@@ -9,8 +10,8 @@ use crate::support::{
     request_vote, timeout_now, vote, voters,
 };
 
-/// Known bug A2 (hashicorp#661): The term and the vote are stored together. After a crash the disk holds either
-/// the old pair or the new one. In the reported bug they were two separate writes.
+/// Regression test for hashicorp#661: a node stores its term and its vote in one write. After a crash, the
+/// disk holds either the old pair or the new one.
 #[test]
 fn term_and_vote_are_stored_together_or_not_at_all() {
     let before = |node: &Peer| node.disk.log.hard_state;
@@ -32,8 +33,8 @@ fn term_and_vote_are_stored_together_or_not_at_all() {
     assert_eq!(before(&node), new);
 }
 
-/// Known bugs B20, C22: A candidate crashes at any point of its campaign. Afterwards it must not vote for another
-/// candidate in a term that it has led.
+/// Regression test for etcd's asynchronous storage writes: a node must not vote for another candidate in a
+/// term that it has led, even after a crash. The test lets the node crash at each point of its campaign.
 #[test]
 fn a_candidate_that_crashes_does_not_give_its_term_to_another() {
     for writes in 0..4 {
@@ -45,22 +46,19 @@ fn a_candidate_that_crashes_does_not_give_its_term_to_another() {
         for _ in 0..writes.min(node.pending_writes().len()) {
             node.disk_completes_one();
         }
-        let led_term = (node.role() == RoleName::Leader).then(|| node.term());
-        let sent_requests = !node.sent_to(3).is_empty();
+        let has_led = node.role() == RoleName::Leader;
+        node.sent();
         node.restarts();
         node.time_passes(ELECTION_TIMEOUT);
         node.receives(3, request_vote(2, entry(1, 1)));
         let granted = node.sent_to(3) == [vote(2, true)];
-        assert!(
-            !(granted && led_term.is_some()),
-            "after {writes} writes the node led term 2, and voted for another node in term 2"
-        );
-        assert!(sent_requests || !granted || writes == 0, "{writes}");
+        // The first write contains the node's vote for itself.
+        assert_eq!((has_led, granted), (writes > 0, writes == 0), "after {writes} writes");
     }
 }
 
-/// Known bugs C18 (openraft#1810), F8 (openraft#808): One follower needs a snapshot and is not reachable. The
-/// leader still commits entries with the other follower, and offers the snapshot only from time to time.
+/// Regression test for openraft#1810 and openraft#808: an unreachable follower that needs a snapshot does not
+/// delay commits. The leader offers the snapshot to this follower about once per election timeout.
 #[test]
 fn an_unreachable_follower_that_needs_a_snapshot_delays_no_commit() {
     let mut net = Network::of(3);
@@ -86,8 +84,8 @@ fn an_unreachable_follower_that_needs_a_snapshot_delays_no_commit() {
     assert!((2..=5).contains(&offers), "{offers} offers in 20 heartbeats; expected one per election timeout");
 }
 
-/// Known bug C19 (openraft#1723): A follower was not reachable for a long time. With its first answer the leader
-/// sends entries at full speed again.
+/// Regression test for openraft#1723: a follower was unreachable for a long time. After its first answer, the
+/// leader sends all missing entries without waiting for more answers.
 #[test]
 fn a_follower_that_returns_gets_entries_at_full_speed() {
     let mut node = Peer::with_log(&[1]).with_options(Options { max_message_bytes: 1, ..options() }).elected();
@@ -113,8 +111,8 @@ fn a_follower_that_returns_gets_entries_at_full_speed() {
     );
 }
 
-/// Known bug B15 (openraft#607): A single node that restarts leads again. A leader that was removed from its
-/// cluster never leads again, also after a restart.
+/// Regression test for openraft#607: the only voter of a cluster leads again after a restart. A leader that
+/// was removed from its cluster does not lead again.
 #[test]
 fn a_single_node_leads_after_a_restart_and_a_removed_leader_does_not() {
     let mut alone = Peer::member_of(&voters([1]), &[1]);
@@ -137,8 +135,8 @@ fn a_single_node_leads_after_a_restart_and_a_removed_leader_does_not() {
     }
 }
 
-/// Known bug B14 (hashicorp#695): A proposal and a message from a later term arrive in one batch. The entry keeps
-/// the term in which it was proposed.
+/// Regression test for hashicorp#695: an entry keeps the term in which it was proposed, even if a message of
+/// a later term arrives in the same batch.
 #[test]
 fn a_proposal_keeps_its_term_if_a_later_term_arrives_in_the_same_batch() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -151,8 +149,8 @@ fn a_proposal_keeps_its_term_if_a_later_term_arrives_in_the_same_batch() {
     assert_eq!(node.appends_to(2), [], "a node that no longer leads sends no entries");
 }
 
-/// Known bug C15 (etcd/raft#11): A snapshot replaces entries that were waiting for their commit. The node must no
-/// longer count their bytes towards the limit for new proposals.
+/// Regression test for etcd/raft#11: if a snapshot replaces uncommitted entries, their bytes no longer count
+/// towards the limit for new proposals.
 #[test]
 fn a_snapshot_resets_the_size_of_uncommitted_entries() {
     let small = Options { max_uncommitted_bytes: 200, ..options() };
@@ -166,9 +164,10 @@ fn a_snapshot_resets_the_size_of_uncommitted_entries() {
     assert!(node.proposes("some twenty bytes or so").is_ok());
 }
 
-/// Known bugs A14, B17: A node with a full disk declines the leader's order to campaign, because other nodes may have room. If no other
-/// node becomes the leader, it campaigns two election timeouts later than usual: a cluster without room still needs a leader, for
-/// deletes.
+/// Regression test for etcd#13527, hashicorp#503 and dragonboat#223: a node with a full disk ignores the
+/// leader's order to campaign, because other nodes may have room. Such a node campaigns two election timeouts
+/// later than other nodes. A cluster in which all disks are full still needs a leader, so that clients can
+/// delete data.
 #[test]
 fn a_node_with_a_full_disk_campaigns_last() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -182,9 +181,9 @@ fn a_node_with_a_full_disk_campaigns_last() {
     assert_eq!(node.role(), RoleName::PreCandidate);
 }
 
-/// Known bug E13 (openraft, dynamic membership): An operator restores an old data folder, which lists this node as
-/// the only voter. The node elects itself in an old term. The other nodes ignore that term, and the node then
-/// follows their leader.
+/// Regression test for openraft's dynamic membership: an operator restores an old data folder that lists this
+/// node as the only voter. The node elects itself in an old term. The other nodes ignore that term, and the
+/// node then follows their leader.
 #[test]
 fn a_node_with_a_restored_old_folder_does_not_disturb_the_cluster() {
     let single = voters([3]);

@@ -1,5 +1,5 @@
-//! Scenarios of the labs of MIT's 6.824 (now 6.5840), with the names of their tests: 2A elections, 2B the log, 2C persistence, 2D
-//! compaction, and the tests of 3A that need no service.
+//! Runs the scenarios of the labs of MIT's course 6.824 (now 6.5840). Each comment starts with the name of
+//! the lab's test.
 
 mod lab;
 
@@ -8,9 +8,9 @@ use raft_core::{LogIndex, Message, RoleName};
 
 use crate::support::{ELECTION_TIMEOUT, Network};
 
-// 2A.
+// Lab 2A: elections.
 
-/// 2A InitialElection: a leader is elected, and keeps its term without failures.
+/// 2A InitialElection: the cluster elects a leader. While nothing fails, the leader keeps its term.
 #[test]
 fn one_leader_is_elected_and_stays() {
     let mut lab = Lab::of(3, 1);
@@ -20,7 +20,8 @@ fn one_leader_is_elected_and_stays() {
     assert_eq!((lab.leader(), lab.net.node(leader).term()), (leader, term));
 }
 
-/// 2A ReElection: another node replaces an isolated leader, which returns as a follower. Without a quorum no node leads.
+/// 2A ReElection: the other nodes replace an isolated leader. When the old leader returns, it becomes a
+/// follower. Without a quorum, no node leads.
 #[test]
 fn a_lost_leader_is_replaced_and_comes_back_as_a_follower() {
     let mut lab = Lab::of(3, 2);
@@ -38,7 +39,8 @@ fn a_lost_leader_is_replaced_and_comes_back_as_a_follower() {
     lab.leader();
 }
 
-/// 2A ManyElections: again and again, three of seven nodes are isolated.
+/// 2A ManyElections: up to three of seven nodes are isolated at a time. The other nodes always elect a
+/// leader.
 #[test]
 fn a_majority_of_seven_always_finds_a_leader() {
     let mut lab = Lab::of(7, 3);
@@ -52,7 +54,7 @@ fn a_majority_of_seven_always_finds_a_leader() {
     lab.leader();
 }
 
-// 2B.
+// Lab 2B: the log.
 
 /// 2B BasicAgree: commands get consecutive indexes.
 #[test]
@@ -64,7 +66,7 @@ fn commands_are_agreed_on_in_order() {
     }
 }
 
-/// 2B RPCBytes: each command is sent to each peer once.
+/// 2B RPCBytes: the leader sends each command to each peer only once.
 #[test]
 fn a_command_is_sent_to_each_peer_once() {
     let mut net = Network::of(3);
@@ -84,7 +86,8 @@ fn a_command_is_sent_to_each_peer_once() {
     assert!((100_000..105_000).contains(&bytes), "{bytes}");
 }
 
-/// 2B FollowerFailure and LeaderFailure: the cluster continues without a follower, and without the leader, but not without a quorum.
+/// 2B FollowerFailure and LeaderFailure: the cluster commits without one follower, and without its old
+/// leader. The cluster commits nothing without a quorum.
 #[test]
 fn progress_needs_a_majority_and_no_more() {
     let mut lab = Lab::of(3, 5);
@@ -104,7 +107,7 @@ fn progress_needs_a_majority_and_no_more() {
     assert_eq!(lab.net.commits(), commit, "no node commits without a quorum");
 }
 
-/// 2B FailAgree: an isolated follower catches up.
+/// 2B FailAgree: a follower that was isolated gets the missing entries.
 #[test]
 fn a_follower_that_was_away_agrees_afterwards() {
     let mut lab = Lab::of(3, 6);
@@ -118,7 +121,7 @@ fn a_follower_that_was_away_agrees_afterwards() {
     lab.all_agree();
 }
 
-/// 2B FailNoAgree: a leader without a quorum commits nothing, and its entries can be replaced.
+/// 2B FailNoAgree: a leader without a quorum commits nothing. A later leader can replace its entries.
 #[test]
 fn nothing_is_agreed_on_without_a_quorum() {
     let mut lab = Lab::of(5, 7);
@@ -137,7 +140,7 @@ fn nothing_is_agreed_on_without_a_quorum() {
     lab.all_agree();
 }
 
-/// 2B ConcurrentStarts: each of many commands gets its own index.
+/// 2B ConcurrentStarts: commands that are proposed at the same time get different indexes.
 #[test]
 fn commands_of_one_moment_are_all_agreed_on() {
     let mut lab = Lab::of(3, 8);
@@ -149,7 +152,8 @@ fn commands_of_one_moment_are_all_agreed_on() {
     lab.all_agree();
 }
 
-/// 2B Rejoin: two leaders in turn accept commands while they are isolated, and both return.
+/// 2B Rejoin: an isolated leader accepts commands that get lost. When this leader returns, the next leader is
+/// isolated at once. In the end, all nodes agree.
 #[test]
 fn a_partitioned_leader_rejoins() {
     let mut lab = Lab::of(3, 9);
@@ -170,7 +174,8 @@ fn a_partitioned_leader_rejoins() {
     lab.all_agree();
 }
 
-/// 2B Backup: long logs that differ are repaired quickly. There are three groups with fifty lost entries each.
+/// 2B Backup: the leader needs few messages to repair long logs that differ. In each of three rounds, a
+/// leader without a quorum appends fifty entries that get lost.
 #[test]
 fn long_logs_that_differ_are_brought_in_line_quickly() {
     let mut lab = Lab::of(5, 10);
@@ -197,7 +202,8 @@ fn long_logs_that_differ_are_brought_in_line_quickly() {
     assert!(lab.deliveries - before < 400, "{} messages", lab.deliveries - before);
 }
 
-/// 2B Count: an election, ten commands and an idle second need few messages.
+/// 2B Count: the cluster needs few messages for an election, for ten commands, and for one second without
+/// commands.
 #[test]
 fn messages_are_not_too_many() {
     let mut net = Network::of(3);
@@ -226,9 +232,9 @@ fn messages_are_not_too_many() {
     assert!(count <= 50, "{count} in a second of idleness");
 }
 
-// 2C.
+// Lab 2C: persistence.
 
-/// 2C Persist1: all nodes restart, then the leader, then a follower.
+/// 2C Persist1: committed entries survive restarts of all nodes, of the leader, and of a follower.
 #[test]
 fn what_was_agreed_on_survives_crashes() {
     let mut lab = Lab::of(3, 11);
@@ -247,7 +253,8 @@ fn what_was_agreed_on_survives_crashes() {
     lab.all_agree();
 }
 
-/// 2C Persist2: groups of nodes crash, and a quorum returns each time.
+/// 2C Persist2: committed entries survive if all five nodes crash and only three restart. Two of these three
+/// lack the last committed entry.
 #[test]
 fn what_was_agreed_on_survives_crashes_of_groups() {
     let mut lab = Lab::of(5, 12);
@@ -273,7 +280,8 @@ fn what_was_agreed_on_survives_crashes_of_groups() {
     lab.all_agree();
 }
 
-/// 2C Persist3: a follower and the leader crash while the third node is isolated.
+/// 2C Persist3: the leader and a follower crash while the third node is isolated. The third node and the
+/// restarted leader then continue.
 #[test]
 fn a_leader_and_a_partitioned_follower_crash_and_come_back() {
     let mut lab = Lab::of(3, 13);
@@ -292,8 +300,8 @@ fn a_leader_and_a_partitioned_follower_crash_and_come_back() {
     lab.all_agree();
 }
 
-/// 2C Figure8 and Figure8Unreliable: leaders crash right after they have accepted a command. In later rounds messages are lost,
-/// duplicated and reordered.
+/// 2C Figure8 and Figure8Unreliable: leaders often crash soon after they have accepted a command. With two of
+/// the three seeds, messages are also lost, duplicated and reordered.
 #[test]
 fn figure_8_at_random() {
     for (seed, loss) in [(14, 0), (15, 100), (16, 250)] {
@@ -324,7 +332,8 @@ fn figure_8_at_random() {
     }
 }
 
-/// 2C UnreliableAgree: a tenth of all messages is lost. Others are duplicated or reordered.
+/// 2C UnreliableAgree: the cluster commits commands although the network loses a tenth of all messages, and
+/// duplicates and reorders others.
 #[test]
 fn commands_are_agreed_on_over_an_unreliable_network() {
     let mut lab = Lab::of(5, 17);
@@ -337,7 +346,7 @@ fn commands_are_agreed_on_over_an_unreliable_network() {
     lab.all_agree();
 }
 
-/// 2C ReliableChurn and UnreliableChurn: nodes are isolated, crash and return while clients propose.
+/// 2C ReliableChurn and UnreliableChurn: nodes are isolated, crash and return while clients propose commands.
 #[test]
 fn commands_survive_churn() {
     for (seed, loss) in [(18, 0), (19, 100)] {
@@ -364,9 +373,9 @@ fn commands_survive_churn() {
     }
 }
 
-// 2D.
+// Lab 2D: compaction.
 
-/// 2D SnapshotBasic: nodes take snapshots while clients propose.
+/// 2D SnapshotBasic: nodes take snapshots and compact their logs while clients propose commands.
 #[test]
 fn snapshots_change_nothing() {
     let mut lab = Lab::of(3, 20);
@@ -379,8 +388,9 @@ fn snapshots_change_nothing() {
     assert!([1, 2, 3].map(base).into_iter().all(|base| base > LogIndex(20)));
 }
 
-/// 2D SnapshotInstall, SnapshotInstallUnreliable, SnapshotInstallCrash, SnapshotInstallUnCrash: one node at a time is isolated or down
-/// for so long that it needs a snapshot, on a good and on a lossy network.
+/// 2D SnapshotInstall, SnapshotInstallUnreliable, SnapshotInstallCrash, SnapshotInstallUnCrash: a node is
+/// isolated or down until the others have removed the entries that it needs. The node then gets a snapshot,
+/// even if the network loses messages.
 #[test]
 fn a_node_that_was_away_for_long_gets_a_snapshot() {
     for (seed, loss, crashes) in [(21, 0, false), (22, 100, false), (23, 0, true), (24, 100, true)] {
@@ -389,7 +399,8 @@ fn a_node_that_was_away_for_long_gets_a_snapshot() {
         lab.snapshots_every = 8;
         for round in 0..9 {
             let leader = lab.leader();
-            // In every third round it is the leader.
+            // In every third round, the leader is isolated or down. In all other rounds, a follower is
+            // isolated or down.
             let away = if round % 3 == 1 { leader } else { 1 + leader % 3 };
             match crashes {
                 true => lab.net.crash(away),
@@ -410,7 +421,8 @@ fn a_node_that_was_away_for_long_gets_a_snapshot() {
     }
 }
 
-/// 2D SnapshotAllCrash and SnapshotInit: all nodes crash, and start from their snapshots, once with a short log.
+/// 2D SnapshotAllCrash and SnapshotInit: all nodes crash, and restart from their snapshots and logs. In one
+/// round, only two commands are committed before the crash.
 #[test]
 fn all_nodes_start_from_a_snapshot() {
     let mut lab = Lab::of(3, 25);
@@ -432,9 +444,9 @@ fn all_nodes_start_from_a_snapshot() {
     lab.all_agree();
 }
 
-// 3A, without the service.
+// Lab 3A, without the service.
 
-/// 3A ManyPartitions: random partitions while clients propose.
+/// 3A ManyPartitions: the network is partitioned at random while clients propose commands.
 #[test]
 fn commands_survive_partitions_that_change() {
     let mut lab = Lab::of(5, 26);
@@ -458,7 +470,7 @@ fn commands_survive_partitions_that_change() {
     lab.all_agree();
 }
 
-/// 3A Speed: a command needs one round trip and no timer.
+/// 3A Speed: the cluster commits a command after one round trip, without waiting for a timer.
 #[test]
 fn a_command_needs_one_round_trip_and_no_timer() {
     let mut net = Network::of(3);

@@ -1,5 +1,5 @@
-//! Reads without a quorum round. A leader can serve reads with a lease `[Ongaro §6.4.1]`. A follower can serve
-//! reads after it has asked the leader for a read index.
+//! Tests reads with a lease, and reads of followers. A leader with a lease needs no quorum round
+//! `[Ongaro §6.4.1]`. A follower asks its leader for a read index, and then serves the read itself.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::support::{
     is_order, matched, member, options, voters,
 };
 
-/// The assumed difference in speed between any two clocks: 100 permille.
+/// The maximum difference between the rates of two clocks, in thousandths.
 const DRIFT: u32 = 100;
 
 fn leader_with_lease() -> Peer {
@@ -23,7 +23,7 @@ fn leader_with_lease() -> Peer {
     node
 }
 
-/// Sends a heartbeat, and lets follower 2 answer it.
+/// Lets the leader send heartbeats, and delivers the answer of follower 2.
 fn hears_from_2(node: &mut Peer) {
     node.heartbeats();
     let sent_at = node.now;
@@ -31,8 +31,8 @@ fn hears_from_2(node: &mut Peer) {
     node.sent();
 }
 
-/// `[Ongaro §6.4.1]` The lease starts when the leader *sends* a heartbeat that a quorum answers. It is shorter
-/// than the election timeout, because clocks differ in speed.
+/// `[Ongaro §6.4.1]` The lease starts when the leader *sends* a heartbeat that a quorum answers. The lease is
+/// shorter than the election timeout, because clocks differ in speed.
 #[test]
 fn a_lease_ends_before_its_voters_may_elect_another_leader() {
     let mut node = leader_with_lease();
@@ -69,8 +69,9 @@ fn without_the_option_there_is_no_lease() {
     assert_eq!(node.outcome(read), None);
 }
 
-/// Known bug D6 (etcd/raft#99): A successor campaigns at once, and voters do not wait for the end of the lease.
-/// The old leader therefore serves no more reads with its lease in this term.
+/// Regression test for etcd/raft#99: after a leader has ordered a successor to campaign, it serves no more
+/// reads with its lease in this term. The successor campaigns at once, and voters do not wait for the end of
+/// the lease.
 #[test]
 fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
     let mut node = leader_with_lease();
@@ -88,8 +89,8 @@ fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
     assert_eq!((node.role(), node.outcome(read)), (RoleName::Leader, None));
 }
 
-/// Known bug D1: A new leader does not know which entries are committed until it has committed one of its own
-/// term. It serves no reads with a lease before that.
+/// Regression test for etcd#7331: a new leader serves no reads with a lease until it has committed an entry
+/// of its own term. Before that, the new leader does not know which entries are committed.
 #[test]
 fn a_lease_serves_no_read_before_the_first_commit_of_the_term() {
     let lease = Some(Lease { max_drift_permille: DRIFT });
@@ -99,8 +100,8 @@ fn a_lease_serves_no_read_before_the_first_commit_of_the_term() {
     assert_eq!(node.outcome(read), None);
 }
 
-/// An answer to a heartbeat repeats the time at which the heartbeat was sent. The leader ignores an answer with a
-/// time in the future.
+/// An answer to a heartbeat repeats the send time of the heartbeat. The leader ignores a send time in the
+/// future, which would extend its lease.
 #[test]
 fn a_time_in_the_future_does_not_extend_a_lease() {
     let mut node = leader_with_lease();
@@ -111,9 +112,9 @@ fn a_time_in_the_future_does_not_extend_a_lease() {
     assert_eq!(node.outcome(read), None);
 }
 
-// Reads of followers.
+// The following tests check reads of followers.
 
-/// Known bug D13: A follower asks its leader for a read index. It serves the read once it has applied the entries
+/// A follower asks its leader for a read index. The follower serves the read when it has applied all entries
 /// through that index.
 #[test]
 fn a_follower_asks_its_leader_for_a_read_index() {
@@ -144,8 +145,8 @@ fn answer(term: u64, request: &ReadIndex, index: Option<u64>) -> Message {
     Message::ReadIndexResponse(response)
 }
 
-/// A forwarded read ends when the leader refuses it, when the leader does not answer, and when the leader changes.
-/// No read waits forever.
+/// A forwarded read ends when the leader refuses it, when the leader does not answer, and when the leader
+/// changes. No read waits forever.
 #[test]
 fn a_forwarded_read_ends_in_any_case() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -168,8 +169,8 @@ fn a_forwarded_read_ends_in_any_case() {
     assert_eq!(node.outcome(without_leader), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// An answer counts only for the request that it belongs to, and only from the current leader. A node never uses a
-/// request number again, even after a restart.
+/// A follower uses an answer only for the reads of the same request, and only if it comes from the current
+/// leader. The follower never uses a request number again, even after a restart.
 #[test]
 fn an_answer_serves_only_the_reads_of_its_request() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -188,8 +189,8 @@ fn an_answer_serves_only_the_reads_of_its_request() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(1))));
 }
 
-/// The leader handles the reads of followers like its own. They wait for the first commit of the term and for a
-/// quorum. They are refused when the leader steps down.
+/// A leader handles the reads of followers like its own. All reads wait for the first commit of the term and
+/// for a quorum, and fail when the leader steps down.
 #[test]
 fn a_leader_handles_reads_of_followers_like_its_own() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -207,7 +208,7 @@ fn a_leader_handles_reads_of_followers_like_its_own() {
     assert_eq!(node.sent_to(2), [answer(3, &late, None)]);
 }
 
-/// Followers serve reads with the help of their leader, before and after a transfer of leadership.
+/// Followers serve reads with a read index from their leader, before and after a transfer of leadership.
 #[test]
 fn followers_serve_reads_before_and_after_a_transfer() {
     let mut net = Network::of(3);
@@ -224,7 +225,7 @@ fn followers_serve_reads_before_and_after_a_transfer() {
     }
 }
 
-// Leases during other operations.
+// The following tests check leases during other operations.
 
 /// After a transfer of leadership, the new leader gets its own lease.
 #[test]
@@ -244,9 +245,9 @@ fn leased() -> Options {
     Options { lease: Some(Lease { max_drift_permille: DRIFT }), ..options() }
 }
 
-/// Node 3 answers the leader of term 3, and crashes before term 3 is durable. It then gets an old order to
-/// campaign from the leader of term 2. If the lease of term 3 relied on that answer, two leaders could serve
-/// different data.
+/// A lease must not rely on the answer of a node on which the leader's term is not durable. Such a node could
+/// crash, forget the term, and then obey an old order to campaign. Two leaders could then serve different
+/// data.
 #[test]
 fn an_order_of_an_earlier_term_cannot_make_a_lease_stale() {
     let mut net = Network::with_options(&leased(), &[&[1], &[1], &[1]]);
@@ -290,13 +291,14 @@ fn an_order_of_an_earlier_term_cannot_make_a_lease_stale() {
     assert_eq!(net.node(3).term(), 2, "the node has lost term 3");
 }
 
-/// Node `from` answers a message that was sent at `sent_at`.
+/// Delivers the answer of node `from` to a heartbeat that the leader sent at `sent_at`.
 fn answers(node: &mut Peer, from: u64, sent_at: Time) {
     let (term, clock) = (Term(2), node.now);
     let response = HeartbeatResponse {
         term,
         read_seq: 0,
         sent_at,
+        answers: sent_at,
         clock,
         can_lead: true,
         disk_is_full: false,
@@ -305,8 +307,8 @@ fn answers(node: &mut Peer, from: u64, sent_at: Time) {
     node.receives(from, Message::HeartbeatResponse(response));
 }
 
-/// Known bug D11: During a joint configuration, a lease needs the majority of the old voters and that of the new
-/// voters. It ends as soon as one of them ends.
+/// In a joint configuration, a lease needs a majority of the old voters and a majority of the new voters. The
+/// lease ends as soon as it has expired for one of these majorities.
 #[test]
 fn a_lease_in_a_joint_configuration_ends_with_the_first_of_its_two_majorities() {
     let mut node = leader_with_lease();
@@ -331,8 +333,7 @@ fn a_lease_in_a_joint_configuration_ends_with_the_first_of_its_two_majorities() 
     assert_eq!(node.outcome(ended), None, "the lease of the old majority has ended");
 }
 
-/// A voter that was removed cannot extend a lease any more. The leader needs answers from the voters of the new
-/// configuration.
+/// A removed voter cannot extend a lease. The leader needs answers from the voters of the new configuration.
 #[test]
 fn a_lease_does_not_rely_on_removed_voters() {
     let mut node = leader_with_lease();
@@ -346,8 +347,8 @@ fn a_lease_does_not_rely_on_removed_voters() {
     assert!(matches!(node.outcome(read), Some(Ok(_))));
 }
 
-/// Known bugs D7, B19: A lease relies on a voter that restarts. The voter still refuses other candidates for an
-/// election timeout, so no other node can win before the lease ends.
+/// A lease stays valid when a voter restarts. The restarted voter refuses other candidates for an election
+/// timeout, so no other node can win before the lease ends.
 #[test]
 fn a_lease_stays_valid_when_a_voter_restarts() {
     let lease = Some(Lease { max_drift_permille: DRIFT });
@@ -367,8 +368,8 @@ fn a_lease_stays_valid_when_a_voter_restarts() {
     net.elect(3);
 }
 
-/// A follower can request a read index that relies on the leader's lease. The read then needs one round trip, and
-/// no quorum round.
+/// A leader with a lease can answer a follower's request for a read index without a quorum round. The read
+/// then needs only one round trip.
 #[test]
 fn a_follower_can_read_with_the_lease_of_its_leader() {
     let mut node = leader_with_lease();
@@ -381,8 +382,8 @@ fn a_follower_can_read_with_the_lease_of_its_leader() {
     assert!(!node.sent().iter().any(|(_, message)| matches!(message, Message::ReadIndexResponse(_))));
 }
 
-/// Known bug D5 (etcd/raft#166): The lease starts when the heartbeat was sent, not when its answer arrives. A late
-/// answer therefore gives a short lease.
+/// Regression test for etcd/raft#166: a lease starts when the leader sends the heartbeat, and not when the
+/// answer arrives. A late answer therefore gives a short lease.
 #[test]
 fn a_late_answer_gives_a_short_lease() {
     let mut node = leader_with_lease();
@@ -398,9 +399,8 @@ fn a_late_answer_gives_a_short_lease() {
     assert_eq!(node.outcome(read), None);
 }
 
-/// The leader of two nodes removes itself, and node 1 becomes the only voter. The old leader may still serve reads
-/// with a lease that relies on node 1. Node 1 therefore waits an election timeout before it leads, even after a
-/// restart.
+/// If the leader of two nodes removes itself, the other node waits an election timeout before it leads, even
+/// after a restart. The old leader may still serve reads with a lease that relies on this node.
 #[test]
 fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
     let lease = Some(Lease { max_drift_permille: DRIFT });
@@ -424,8 +424,8 @@ fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
     assert!(!matches!(net.node(2).outcome(read), Some(Ok(_))), "{:?}", net.node(2).outcome(read));
 }
 
-/// A node in term 0 would forget the leader's heartbeat if it restarted. Its answers therefore extend no lease
-/// until its first term is durable.
+/// A node whose first term is not durable would forget its leader in a crash. The node's answers therefore
+/// extend no lease until that term is durable.
 #[test]
 fn a_node_extends_no_lease_before_its_first_term_is_durable() {
     let mut disk = Disk::blank();

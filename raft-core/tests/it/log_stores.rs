@@ -1,4 +1,5 @@
-//! The simulated log store passes the conformance suite. The suite rejects log stores with a deliberate bug.
+//! Tests the conformance suite for log stores. The simulated log store passes the suite, and log stores with
+//! a deliberate bug fail it.
 
 mod broken;
 
@@ -18,7 +19,7 @@ use raft_core::types::LogIndex;
 /// Events in the order of their arrival.
 type Events = Arc<Mutex<Vec<LogEvent>>>;
 
-/// The disk of a [`SimLog`], which outlives the store.
+/// Runs a [`SimLog`], and keeps its disk when the store is closed or crashes.
 #[derive(Default)]
 struct SimHarness {
     image: LogImage,
@@ -36,7 +37,8 @@ impl SimHarness {
 impl LogHarness for SimHarness {
     type Store = SimLog;
 
-    fn open(&mut self, _floor: &SnapshotMeta) -> Result<(SimLog, Recovered), StoreError> {
+    fn open(&mut self, floor: &SnapshotMeta) -> Result<(SimLog, Recovered), StoreError> {
+        self.image.start_after(floor.last);
         let events = self.events.clone();
         let sink: Sink<LogEvent> = Arc::new(move |event| events.lock().unwrap().push(event));
         Ok(SimLog::open(self.image.clone(), sink))
@@ -82,8 +84,8 @@ impl LogHarness for SimHarness {
     }
 }
 
-/// Chooses how many of the pending writes survive a crash. The simulated log has no sectors, so it tears no
-/// writes.
+/// Chooses how many of the pending writes survive a crash. The simulated log has no sectors that a crash
+/// could tear, so `Torn` has the same effect as `Coin`.
 fn survivors(pending: usize, leaves: Leaves) -> Survivors {
     match leaves {
         Leaves::Medium(PowerLoss::NothingUnsynced) => Survivors::default(),
@@ -172,6 +174,11 @@ fn a_store_that_serves_damaged_payloads_is_rejected() {
 #[test]
 fn a_store_that_compacts_one_entry_too_many_is_rejected() {
     rejected(Bug::CompactsTooMuch, LogSentence::Compaction);
+}
+
+#[test]
+fn a_store_that_keeps_a_log_without_the_end_of_the_newest_snapshot_is_rejected() {
+    rejected(Bug::IgnoresSnapshot, LogSentence::Recovered);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! How followers detect that the process of their leader has ended, and how they avoid mistakes when processes
-//! only pause.
+//! Tests how followers detect that the process of their leader has ended, and how a cluster keeps a leader
+//! that was only paused.
 
 use std::time::Duration;
 
@@ -9,14 +9,13 @@ use crate::support::{
     ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, entry, heartbeat, id, options, pre_vote, pre_vote_answer,
 };
 
-/// Node `number` learns from its transport that the process of node `gone` has ended.
+/// Reports to node `number` that the process of node `gone` has ended.
 fn detects_the_end_of(net: &mut Network, number: u64, gone: u64) {
     net.node(number).step(Input::Gone(id(gone)));
     net.deliver();
 }
 
-/// Both followers learn that the process of their leader has ended, one after the other. One of them becomes
-/// leader without waiting for a timeout.
+/// Followers that detect the end of their leader's process elect a new leader without waiting for a timeout.
 #[test]
 fn a_leader_whose_process_ended_is_replaced_without_a_timeout() {
     for order in [[2, 3], [3, 2]] {
@@ -32,8 +31,8 @@ fn a_leader_whose_process_ended_is_replaced_without_a_timeout() {
     }
 }
 
-/// All followers learn at the same moment that their leader has ended, and request pre-votes from each other. One
-/// of them still wins the first election.
+/// If all followers detect the end of their leader at the same moment, they request pre-votes from each
+/// other. One of the followers still wins the first election.
 #[test]
 fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
     for count in [3, 5] {
@@ -54,8 +53,8 @@ fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
     }
 }
 
-/// `[Raft §5.4.1]` Two nodes request pre-votes from each other. The node with the shorter log withdraws, because
-/// the other one can win.
+/// `[Raft §5.4.1]` If two nodes request pre-votes from each other, the node with the shorter log withdraws,
+/// because the other one can win.
 #[test]
 fn a_pre_candidate_withdraws_only_for_a_longer_log() {
     let mut node = Peer::with_log(&[1, 1]);
@@ -68,8 +67,8 @@ fn a_pre_candidate_withdraws_only_for_a_longer_log() {
     assert_eq!(node.role(), RoleName::Follower, "the node has withdrawn");
 }
 
-/// A firewall refuses connections to a running leader, so one follower wrongly assumes that the leader has ended.
-/// The other follower still gets heartbeats and refuses its pre-vote.
+/// A follower can wrongly detect the end of its leader, for example if a firewall refuses connections. The
+/// other follower still gets heartbeats and refuses the pre-vote, so the leader stays.
 #[test]
 fn a_false_alarm_at_one_node_deposes_no_leader() {
     let mut net = Network::of(3);
@@ -85,8 +84,8 @@ fn a_false_alarm_at_one_node_deposes_no_leader() {
     assert_eq!(net.node(2).leader(), Some(1), "a node does not campaign when a follower ends");
 }
 
-/// `[Ongaro §6.4.1]` A leader with a lease relies on its voters, and the report of its end may be wrong. The
-/// voters therefore wait an election timeout before they elect another leader.
+/// `[Ongaro §6.4.1]` If leases are on, voters wait an election timeout before they replace a leader whose
+/// process seems to have ended. The report may be wrong, and the leader's lease relies on these voters.
 #[test]
 fn voters_wait_for_the_end_of_a_lease_when_their_leader_ends() {
     let lease = Some(Lease { max_drift_permille: 100 });
@@ -111,7 +110,7 @@ fn voters_wait_for_the_end_of_a_lease_when_their_leader_ends() {
     assert_eq!(net.node(3).role(), RoleName::Leader);
 }
 
-/// A suspended machine pauses all processes of a cluster. When they continue, the leader stays the same.
+/// If a suspended machine pauses all processes of a cluster, the leader stays the same when they continue.
 #[test]
 fn paused_processes_keep_their_leader() {
     for pause in [ELECTION_TIMEOUT, ELECTION_TIMEOUT * 2, ELECTION_TIMEOUT * 50] {
@@ -130,8 +129,8 @@ fn paused_processes_keep_their_leader() {
     }
 }
 
-/// Only the leader was paused, for about one election timeout. The answers of its followers have arrived
-/// meanwhile. It reads them before it decides whether it still has a quorum.
+/// A leader that was paused for about one election timeout first reads the answers that have arrived
+/// meanwhile. Only then does the leader decide whether it still has a quorum.
 #[test]
 fn a_paused_leader_reads_waiting_answers_before_it_steps_down() {
     let mut net = Network::of(3);
@@ -145,9 +144,9 @@ fn a_paused_leader_reads_waiting_answers_before_it_steps_down() {
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
 }
 
-/// Node 2 has the longer log and detects the end of the leader first. Node 3 refuses its pre-vote, because it
-/// still follows the leader. When node 3 detects the end too, its shorter log cannot win. Node 2 then requests the
-/// pre-vote again and wins.
+/// Node 2 has the longer log, and detects the end of the leader first. Node 3 refuses its pre-vote to node 2,
+/// because node 3 still follows the leader. When node 3 detects the end too, node 2 requests the pre-vote
+/// again and wins.
 #[test]
 fn the_node_with_the_longer_log_wins_although_its_first_request_was_refused() {
     let mut net = Network::of(3);
@@ -161,8 +160,9 @@ fn the_node_with_the_longer_log_wins_although_its_first_request_was_refused() {
     assert_eq!((net.node(2).role(), net.node(3).leader()), (RoleName::Leader, Some(2)));
 }
 
-/// A follower reads the last heartbeat of its leader after the report of the leader's end. It then follows the
-/// leader again. The transport repeats the report, so the follower does not wait for a timeout.
+/// A follower can read the last heartbeat of a leader after it has detected the end of the leader's process.
+/// The follower then follows this leader again. The transport repeats its report, so the follower does not
+/// wait for a timeout.
 #[test]
 fn a_late_heartbeat_of_an_ended_leader_causes_no_timeout() {
     let mut net = Network::of(3);
@@ -179,8 +179,8 @@ fn a_late_heartbeat_of_an_ended_leader_causes_no_timeout() {
     assert_eq!(net.node(2).leader(), Some(3));
 }
 
-/// The leader's process was paused during a write. It must not treat its disk as stuck before it has read the
-/// completion of the write.
+/// A leader that was paused during a write first reads whether the write is complete. Only then may the
+/// leader conclude that its disk hangs.
 #[test]
 fn a_paused_leader_does_not_treat_its_disk_as_stuck() {
     let mut net = Network::of(3);
@@ -197,8 +197,8 @@ fn a_paused_leader_does_not_treat_its_disk_as_stuck() {
     assert_eq!((net.node(1).role(), net.node(1).raft.handing_over_to()), (RoleName::Leader, None));
 }
 
-/// The disk of a candidate hangs, so its new term is not durable. The candidate does not send this term to any
-/// node, and the leader stays.
+/// If the disk of a candidate hangs, its new term is not durable. The candidate sends this term to no other
+/// node, so the leader stays.
 #[test]
 fn a_term_that_is_not_durable_deposes_no_leader() {
     let mut net = Network::of(5);
@@ -220,8 +220,8 @@ fn a_term_that_is_not_durable_deposes_no_leader() {
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
 }
 
-/// The leader of five nodes ends, and the logs of its followers differ. The followers detect this in any order.
-/// Once all of them have, one of them leads.
+/// Followers replace a leader whose process has ended, in whichever order they detect the end of the process.
+/// The test tries all orders of four followers with different logs.
 #[test]
 fn followers_replace_an_ended_leader_in_whichever_order_they_detect_it() {
     for code in 0..4_u64.pow(4) {
@@ -244,8 +244,9 @@ fn followers_replace_an_ended_leader_in_whichever_order_they_detect_it() {
     }
 }
 
-/// A voter grants a pre-vote, and then reads the last heartbeat of the ended leader. It therefore refuses the
-/// vote. When it detects the end of the leader again, the candidate repeats its request and wins.
+/// A voter has granted a pre-vote, and then reads the last heartbeat of the leader whose process has ended.
+/// The voter therefore refuses its vote. When the voter detects the end of the leader again, the candidate
+/// repeats its request and wins.
 #[test]
 fn a_late_heartbeat_between_pre_vote_and_vote_causes_no_timeout() {
     let mut net = Network::of(3);
@@ -265,8 +266,8 @@ fn a_late_heartbeat_between_pre_vote_and_vote_causes_no_timeout() {
     assert_eq!(net.node(5 - voter).role(), RoleName::Leader);
 }
 
-/// Node 3 has a full disk and cannot campaign, so it requests no pre-vote when the leader ends. Node 2 repeats its
-/// own request after a heartbeat interval, and wins.
+/// A follower with a full disk cannot campaign, so it requests no pre-vote when the leader ends. The other
+/// follower repeats its own request after a heartbeat interval, and wins.
 #[test]
 fn a_follower_that_cannot_campaign_delays_its_next_leader_by_a_heartbeat_interval() {
     let mut net = Network::of(3);

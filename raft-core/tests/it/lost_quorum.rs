@@ -1,14 +1,14 @@
-//! A cluster has permanently lost its majority, and one survivor continues alone.
+//! Tests how one survivor continues alone after its cluster has permanently lost a majority.
 
-use raft_core::lone_survivor::go_on_alone;
+use raft_core::lone_survivor::recover_alone;
 use raft_core::{ClusterId, RoleName};
 
 use crate::support::{Disk, Peer, entry, id, options, voters};
 
-/// The disk of node 1 after `go_on_alone` has changed a log with these terms.
+/// The disk of node 1 after [`recover_alone`] has recovered it. `terms` has the terms of the old log entries.
 fn recovered(terms: &[u64]) -> Disk {
     let Disk { mut log, snapshot } = Disk::with_log(&voters(1..=3), terms);
-    let recovery = go_on_alone(id(1), &log.recovered(), &snapshot, ClusterId(99)).unwrap();
+    let recovery = recover_alone(id(1), &log.recovered(), &snapshot, ClusterId(99)).unwrap();
     log.apply(&recovery.write);
     Disk { log, snapshot }
 }

@@ -1,4 +1,4 @@
-//! Changes of the members `[Raft §6]`, `[Ongaro §4]`.
+//! Tests changes of the members `[Raft §6]`, `[Ongaro §4]`.
 
 use raft_core::configuration::MemberRole::{self, Learner, Promotable, Voter};
 use raft_core::configuration::{ChangeError, Member, MemberChange};
@@ -23,8 +23,9 @@ fn one_member_is_added_in_one_step() {
     assert_eq!(net.node(4).voters(), [1, 2, 3, 4]);
 }
 
-/// `[Raft §6]` A change of several members uses a joint configuration, in which the leader needs both majorities.
-/// Once it is committed, the leader appends the new configuration.
+/// `[Raft §6]` A change of several members uses a joint configuration, which needs a majority of the old
+/// members and a majority of the new ones. When the joint configuration is committed, the leader appends the
+/// new configuration.
 #[test]
 fn several_members_change_through_a_joint_configuration() {
     let mut net = Network::founded(3, 5);
@@ -49,8 +50,9 @@ fn several_members_change_through_a_joint_configuration() {
     }
 }
 
-/// Known bug E1 (Ongaro 2015, a bug in single-server changes): The leader refuses a change until it has committed
-/// an entry of its own term. It also refuses a change while another one is running.
+/// Regression test for the bug in single-server changes that Ongaro reported in 2015: a leader refuses
+/// changes of the members until it has committed an entry of its own term. The leader also refuses a change
+/// while another one is running.
 #[test]
 fn a_change_waits_for_the_term_and_for_the_change_before_it() {
     let mut net = Network::founded(3, 5);
@@ -63,7 +65,8 @@ fn a_change_waits_for_the_term_and_for_the_change_before_it() {
     assert_eq!(node.changes_members(&[put(4, Voter)]), refused(ChangeError::TooEarly));
 }
 
-/// Known bug E7 (etcd/raft#354): Each invalid change is refused with its own error, and the log stays the same.
+/// Regression test for etcd/raft#354: a leader refuses each invalid change with its own error, and does not
+/// change its log.
 #[test]
 fn invalid_changes_are_refused() {
     let mut net = Network::founded(3, 3);
@@ -91,7 +94,7 @@ fn invalid_changes_are_refused() {
     assert_eq!(net.node(1).last(), entry(2, 2));
 }
 
-/// A cluster has a maximum number of members. The error of a refused change contains the limit.
+/// A change that exceeds the maximum number of members is refused. The error contains the limit.
 #[test]
 fn a_change_that_makes_too_many_members_is_refused() {
     let mut net = Network::founded(3, 3);
@@ -120,8 +123,8 @@ fn a_change_whose_configuration_is_too_long_for_an_entry_is_refused() {
     assert_eq!(node.changes_members(&[put(4, Learner)]), Ok(entry(2, 3)));
 }
 
-/// `[Ongaro §4.2.1]` The leader promotes a promotable learner to voter once its log is nearly complete. A plain
-/// learner stays a learner.
+/// `[Ongaro §4.2.1]` The leader makes a promotable learner a voter once the learner's log is nearly complete.
+/// Other learners stay learners.
 #[test]
 fn a_promotable_learner_becomes_a_voter_when_it_has_caught_up() {
     let mut net = Network::founded(3, 5);
@@ -138,8 +141,9 @@ fn a_promotable_learner_becomes_a_voter_when_it_has_caught_up() {
     assert_eq!(net.node(1).commit(), net.node(5).commit());
 }
 
-/// Known bugs E6, E16: `[Raft §6]` A leader can remove itself. It does not count itself in the majority for this
-/// change. After the commit it transfers leadership and steps down.
+/// Regression test for etcd#11038 and etcd/raft#77: a leader can remove itself `[Raft §6]`. The leader does
+/// not count itself in the majority for this change. After the commit, the leader transfers leadership and
+/// steps down.
 #[test]
 fn a_leader_that_is_removed_transfers_leadership_and_steps_down() {
     let mut net = Network::founded(3, 3);
@@ -163,8 +167,8 @@ fn a_leader_that_is_removed_transfers_leadership_and_steps_down() {
     assert_eq!(net.node(1).role(), RoleName::Follower, "a removed node does not campaign");
 }
 
-/// A learner does not campaign, so it cannot find the next leader itself. When its leader is silent, it must not
-/// direct callers to that leader any more.
+/// A learner that has not heard from its leader for an election timeout no longer directs callers to that
+/// leader. A learner does not campaign, so it cannot find the next leader itself.
 #[test]
 fn a_learner_with_a_silent_leader_names_no_leader() {
     let mut net = Network::founded(3, 4);

@@ -1,5 +1,5 @@
-//! Membership changes while messages are lost, nodes crash and leaders change `[Raft §6]`, `[Ongaro §4]`. The ids
-//! E1 to E16 are bugs that other implementations have had.
+//! Tests changes of the members while messages are lost, nodes crash and leaders change `[Raft §6]`,
+//! `[Ongaro §4]`.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use crate::support::{
     pre_vote_answer, put, remove, timeout_now, vote, voters,
 };
 
-/// Node 1, the leader of nodes 1, 2 and 3. It has appended a joint configuration that replaces nodes 2 and 3 with
-/// nodes 4 and 5. This entry has index 3 and is not committed.
+/// Node 1 as the leader of nodes 1, 2 and 3. The leader has appended a joint configuration that replaces
+/// nodes 2 and 3 with nodes 4 and 5. This entry has index 3 and is not committed.
 fn leader_in_a_joint_configuration() -> Peer {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
@@ -24,17 +24,17 @@ fn leader_in_a_joint_configuration() -> Peer {
     node
 }
 
-// Changes that fail.
+// The following tests check changes that fail.
 
-/// Like [`Network::founded`], and all nodes know which entries are committed.
+/// Like [`Network::founded`], but all nodes know which entries are committed.
 fn cluster(founders: u64, count: u64) -> Network {
     let mut net = Network::founded(founders, count);
     net.heartbeats(1, 1);
     net
 }
 
-/// Known bug E9: A partitioned leader appends a change of the members that never reaches another node. The next
-/// leader overwrites this entry, and the old members are in force again.
+/// Regression test for openraft#1808: a partitioned leader appends a change of the members that reaches no
+/// other node. The next leader overwrites this entry, and the old members are in force again.
 #[test]
 fn an_uncommitted_change_is_rolled_back_by_the_next_leader() {
     let mut net = cluster(3, 5);
@@ -55,8 +55,9 @@ fn an_uncommitted_change_is_rolled_back_by_the_next_leader() {
     assert_eq!(net.node(1).voters(), [1, 2, 3, 4], "a new change is possible");
 }
 
-/// Known bugs E2 (etcd#7280), E9: A message overwrites an uncommitted change of the members. The node uses the
-/// previous members at once, and needs only their majority in an election.
+/// Regression test for etcd#7280 and openraft#1808: if a message overwrites an uncommitted change of the
+/// members, the node uses the previous members at once. In an election, the node needs only a majority of the
+/// previous members.
 #[test]
 fn a_node_that_rolls_back_a_change_uses_the_previous_members() {
     let mut node = Peer::with_log(&[1]);
@@ -69,8 +70,8 @@ fn a_node_that_rolls_back_a_change_uses_the_previous_members() {
     assert_eq!(node.role(), RoleName::Leader, "two votes of three are a majority");
 }
 
-/// A leader without a majority tries to remove the other nodes. The change needs the old majority too, so it is
-/// never committed. The majority elects another leader.
+/// A leader without a majority cannot remove the other nodes, because the change also needs a majority of the
+/// old members. That majority elects another leader.
 #[test]
 fn a_change_by_a_leader_without_majority_commits_nothing() {
     let mut net = cluster(5, 5);
@@ -98,7 +99,8 @@ fn a_change_by_a_leader_without_majority_commits_nothing() {
     assert_eq!(net.logs(), vec![vec![1, 2, 3, 3]; 5]);
 }
 
-/// Known bug E14 (openraft cd7ff90e): A node that belongs to no cluster refuses a change of the members.
+/// Regression test for openraft commit cd7ff90e: a node that belongs to no cluster refuses a change of the
+/// members.
 #[test]
 fn a_node_without_a_cluster_changes_no_members() {
     let mut blank = Peer::start(1, options(), Disk::blank());
@@ -106,9 +108,9 @@ fn a_node_without_a_cluster_changes_no_members() {
     assert_eq!(blank.log(), Vec::<u64>::new());
 }
 
-/// Known bug E1: Two leaders each start a change of one member. The second leader waits until it has committed an
-/// entry of its own term. Otherwise nodes 1 and 2 could commit with {1, 2, 3}, and nodes 3, 4 and 5 with {3, 4, 5,
-/// 6}.
+/// Regression test for the bug in single-server changes that Ongaro reported in 2015: a new leader starts no
+/// change before it has committed an entry of its own term. Otherwise nodes 1, 4 and 5 could commit as a
+/// majority of {1, 2, 3, 4, 5}, and nodes 2 and 3 as a majority of {2, 3, 4}.
 #[test]
 fn a_new_leader_changes_no_members_before_its_first_commit() {
     let mut net = cluster(4, 5);
@@ -140,10 +142,10 @@ fn a_new_leader_changes_no_members_before_its_first_commit() {
     assert_ne!(net.node(1).role(), RoleName::Leader);
 }
 
-// Joint configurations.
+// The following tests check joint configurations.
 
-/// Known bug E5 (etcd#12136): The leader crashes during a change of several members, before or after the joint
-/// configuration is committed. The next leader completes the change.
+/// Regression test for etcd#12136: if the leader crashes during a change of several members, the next leader
+/// completes the change. The joint configuration need not be committed for this.
 #[test]
 fn the_next_leader_completes_a_joint_change() {
     for committed in [false, true] {
@@ -153,7 +155,8 @@ fn the_next_leader_completes_a_joint_change() {
             net.deliver_from(1, follower);
         }
         if committed {
-            // Node 1 commits the joint configuration. The entry that ends it is not delivered.
+            // Node 1 commits the joint configuration. The entry that ends the joint configuration is not
+            // delivered.
             net.converse(1, 4);
             net.deliver_from(2, 1);
         }
@@ -167,8 +170,9 @@ fn the_next_leader_completes_a_joint_change() {
     }
 }
 
-/// Known bug E4 (etcd#12359): Only one node knows that the joint configuration is committed, and it crashes. The
-/// other nodes can still elect a leader, because a configuration is in force as soon as it is appended.
+/// Regression test for etcd#12359: only one node knows that the joint configuration is committed, and that
+/// node crashes. The other nodes can still elect a leader, because a configuration is in force as soon as it
+/// is appended.
 #[test]
 fn a_joint_change_does_not_prevent_an_election_after_a_crash() {
     let mut net = cluster(4, 4);
@@ -187,8 +191,8 @@ fn a_joint_change_does_not_prevent_an_election_after_a_crash() {
     assert_eq!((net.node(3).voters(), net.node(4).voters()), (vec![3, 4], vec![3, 4]));
 }
 
-/// `[Raft §6]` In a joint configuration a candidate needs the majority of the old members and that of the new
-/// ones.
+/// `[Raft §6]` In a joint configuration, a candidate needs a majority of the old members and a majority of
+/// the new ones.
 #[test]
 fn one_majority_of_a_joint_configuration_elects_no_leader() {
     let joint = members(&[(1, Voter), (2, Outgoing), (3, Outgoing), (4, Incoming), (5, Incoming)]);
@@ -203,7 +207,8 @@ fn one_majority_of_a_joint_configuration_elects_no_leader() {
     }
 }
 
-/// Learners never count towards a majority, on either side of a joint configuration.
+/// In a joint configuration, learners count neither towards the majority of the old members nor towards that
+/// of the new ones.
 #[test]
 fn a_learner_counts_on_neither_side_of_a_joint_change() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -217,8 +222,8 @@ fn a_learner_counts_on_neither_side_of_a_joint_change() {
     assert_eq!(node.commit(), 3, "nodes 1 and 2 are a majority before and after the change");
 }
 
-/// Known bugs E6 (etcd#11038, raft#77), E16: A leader that a change removes leads until the change is committed,
-/// and accepts proposals meanwhile. It does not count itself among the new members.
+/// Regression test for etcd#11038 and etcd/raft#77: a leader that a change removes leads until the change is
+/// committed, and accepts proposals until then. The leader does not count itself among the new members.
 #[test]
 fn a_leader_that_is_removed_by_a_joint_change_leads_until_the_commit() {
     let mut net = cluster(3, 5);
@@ -245,8 +250,8 @@ fn a_leader_that_is_removed_by_a_joint_change_leads_until_the_commit() {
     assert_eq!(net.node(leader).voters(), [3, 4, 5]);
 }
 
-/// Known bugs D10 (test_read_when_quorum_becomes_less), D11: During a joint configuration a read must be confirmed
-/// by both majorities.
+/// In a joint configuration, a majority of the old voters and a majority of the new voters must confirm a
+/// read.
 #[test]
 fn a_read_in_a_joint_configuration_needs_both_majorities() {
     let mut node = leader_in_a_joint_configuration();
@@ -259,8 +264,9 @@ fn a_read_in_a_joint_configuration_needs_both_majorities() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// Known bug D10: A read waits for answers from two more voters. A change then removes one voter, so that the
-/// answers received so far are a majority, and the read is served.
+/// Like `test_read_when_quorum_becomes_less` of raft-rs: two of four voters have confirmed a read, which is
+/// not enough. A change then removes one voter. Two of three voters are a majority, so the leader serves the
+/// read.
 #[test]
 fn a_change_to_fewer_voters_can_complete_a_waiting_read() {
     let mut node = Peer::member_of(&voters(1..=4), &[1]).elected();
@@ -273,8 +279,8 @@ fn a_change_to_fewer_voters_can_complete_a_waiting_read() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))), "two of three are a majority");
 }
 
-/// Known bug E10 (matrixone#23281): A snapshot taken during a joint configuration contains that joint
-/// configuration. A node that starts from the snapshot needs both majorities too.
+/// Regression test for matrixone#23281: a snapshot that is taken during a joint configuration contains this
+/// configuration. A node that starts from the snapshot also needs both majorities.
 #[test]
 fn a_snapshot_can_contain_a_joint_configuration() {
     let mut node = leader_in_a_joint_configuration();
@@ -304,8 +310,8 @@ fn a_snapshot_can_contain_a_joint_configuration() {
     assert_eq!(other.voters(), [1, 4, 5]);
 }
 
-/// A leader restarts during a joint configuration. It needs both majorities to be elected, and then completes the
-/// change.
+/// A leader that restarts during a joint configuration needs both majorities to be elected again. The leader
+/// then completes the change.
 #[test]
 fn a_restarted_leader_completes_its_joint_change() {
     let mut node = leader_in_a_joint_configuration();
@@ -322,10 +328,10 @@ fn a_restarted_leader_completes_its_joint_change() {
     assert_eq!((node.voters(), node.log()), (vec![1, 4, 5], vec![1, 2, 2, 3, 3]));
 }
 
-// Nodes that join and nodes that are removed.
+// The following tests check nodes that join, and nodes that are removed.
 
-/// Known bugs B11, E6 (hashicorp, FollowerRemovalNoElection): A node was partitioned while the others removed it,
-/// so it does not know of its removal. Its requests for pre-votes are refused, and the leader stays.
+/// Like `FollowerRemovalNoElection` of hashicorp/raft: a node that was partitioned during its removal does
+/// not know that it is removed. The other nodes refuse its pre-vote requests, and the leader stays.
 #[test]
 fn a_removed_node_that_was_partitioned_does_not_disturb_the_cluster() {
     let mut net = cluster(4, 4);
@@ -342,7 +348,7 @@ fn a_removed_node_that_was_partitioned_does_not_disturb_the_cluster() {
     assert_eq!(net.node(1).raft.status().peers.len(), 2, "the leader sends it no more entries");
 }
 
-/// Known bug E15: One of two voters has failed. The other one still leads, and can remove the failed one.
+/// If one of two voters has failed, the other one can still remove it, and then leads alone.
 #[test]
 fn a_leader_can_remove_the_failed_one_of_two_voters() {
     let mut net = cluster(2, 2);
@@ -357,8 +363,8 @@ fn a_leader_can_remove_the_failed_one_of_two_voters() {
     assert_eq!((net.node(1).role(), net.node(1).voters()), (RoleName::Leader, vec![1]));
 }
 
-/// A node has lost its disk and returns with its old name and a new id. One change removes the old id and adds the
-/// new one. The joint configuration contains both, so the cluster never has fewer voters.
+/// A node that has lost its disk returns with its old name and a new id. One change removes the old id and
+/// adds the new one. The joint configuration contains both, so the cluster never has fewer voters.
 #[test]
 fn a_replacement_can_have_the_name_of_the_node_that_it_replaces() {
     let mut net = cluster(3, 4);
@@ -380,8 +386,8 @@ fn a_replacement_can_have_the_name_of_the_node_that_it_replaces() {
     assert!(matches!(taken, Err(ProposeError::Change(ChangeError::BadText { .. }))), "{taken:?}");
 }
 
-/// Known bug C17 (etcd#10166): A member is removed and added again. The leader forgets how much of the log the
-/// member had, and starts from the beginning.
+/// Regression test for etcd#10166: if a member is removed and added again, the leader forgets which entries
+/// the member had, and sends the log from the beginning.
 #[test]
 fn a_leader_forgets_the_progress_of_a_removed_member() {
     let mut net = cluster(3, 4);
@@ -396,7 +402,7 @@ fn a_leader_forgets_the_progress_of_a_removed_member() {
     assert_eq!(net.node(4).log(), net.node(1).log());
 }
 
-/// A learner is partitioned and lacks many entries. It is not promoted, and commits do not wait for it.
+/// A partitioned learner that lacks many entries is not promoted, and does not delay commits.
 #[test]
 fn a_learner_that_lacks_entries_delays_no_commit() {
     let mut net = cluster(3, 4);
@@ -410,8 +416,8 @@ fn a_learner_that_lacks_entries_delays_no_commit() {
     assert_eq!(net.node(4).role(), RoleName::Follower);
 }
 
-/// Two learners become ready for promotion at the same time. The leader promotes them one after the other, and
-/// commits each change before it starts the next one.
+/// If two learners are ready for promotion at the same time, the leader promotes them one after the other.
+/// The leader commits each change before it starts the next one.
 #[test]
 fn learners_are_promoted_one_at_a_time() {
     let mut net = cluster(3, 5);
@@ -429,8 +435,7 @@ fn learners_are_promoted_one_at_a_time() {
     assert!(!net.node(1).raft.configuration().unwrap().is_joint());
 }
 
-/// Known bugs F10, E10: A snapshot replaces the log and its configurations. This includes a configuration that was
-/// never committed.
+/// A snapshot replaces the log and all its configurations, including one that was never committed.
 #[test]
 fn a_snapshot_replaces_an_uncommitted_configuration() {
     let mut node = Peer::with_log(&[1]);
@@ -446,10 +451,10 @@ fn a_snapshot_replaces_an_uncommitted_configuration() {
     assert_eq!((node.voters(), node.log()), (vec![1, 2, 3], vec![]));
 }
 
-// Transfers of leadership during changes.
+// The following tests check transfers of leadership during changes of the members.
 
-/// Known bug E11 (tikv#4045): The leader transfers leadership to a new voter. It orders the new voter to campaign
-/// only after the voter has the entry that promotes it.
+/// Regression test for tikv#4045: the leader must not order a new voter to campaign before the voter has the
+/// entry that promotes it.
 #[test]
 fn a_new_voter_becomes_leader_only_after_it_knows_of_its_promotion() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -463,8 +468,8 @@ fn a_new_voter_becomes_leader_only_after_it_knows_of_its_promotion() {
     assert!(node.sent_to(4).iter().any(is_order));
 }
 
-/// Known bug E12 (raft-rs#164, consul#7031): The leader refuses to transfer leadership to a node that the running
-/// change removes or makes a learner.
+/// Regression test for raft-rs#164 and consul#7031: a leader refuses to transfer leadership to a node that
+/// the running change removes or makes a learner.
 #[test]
 fn a_node_that_is_about_to_lose_its_vote_is_no_successor() {
     let mut node = Peer::member_of(&voters(1..=4), &[1]).elected();
@@ -478,8 +483,8 @@ fn a_node_that_is_about_to_lose_its_vote_is_no_successor() {
     }
 }
 
-/// Known bug E3 (etcd#12133): A successor requests votes from the members of the newest configuration in its log,
-/// whether that is committed or not.
+/// Regression test for etcd#12133: a successor requests votes from the voters of the newest configuration in
+/// its log, even if that configuration is not committed.
 #[test]
 fn a_successor_requests_votes_from_the_newest_configuration() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -500,8 +505,8 @@ fn a_successor_requests_votes_from_the_newest_configuration() {
     assert_eq!(node.role(), RoleName::Candidate, "two votes of five are no majority");
 }
 
-/// A leader refuses a change of the members while it transfers leadership. A change that is already running is
-/// completed by the next leader.
+/// A leader refuses a change of the members while it transfers leadership. If a change is already running,
+/// the next leader completes it.
 #[test]
 fn a_change_waits_for_a_transfer_and_the_next_leader_completes_a_running_change() {
     let mut net = cluster(3, 4);

@@ -1,4 +1,4 @@
-//! The tokio node: calls through its handle, and their outcomes when the node stops.
+//! Tests the tokio node: calls through its handle, and the outcomes of these calls when the node stops.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -28,7 +28,7 @@ async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future).await.expect("it takes too long")
 }
 
-/// A log without its own thread. It completes each request at once, unless a test has marked it as stuck.
+/// A log that completes each request at once, without a thread. While `stuck` is set, all requests wait.
 #[derive(Clone)]
 struct PromptLog {
     log: SimLog,
@@ -59,7 +59,7 @@ impl LogStore for PromptLog {
     }
 }
 
-/// A snapshot store without a thread.
+/// A snapshot store that completes each job at once, without a thread.
 #[derive(Clone)]
 struct PromptSnapshots(SimSnapshots);
 
@@ -91,11 +91,11 @@ impl SnapshotStore for PromptSnapshots {
     }
 }
 
-/// The event channel of each node.
+/// The event channels of all nodes.
 type Hub = Arc<Mutex<BTreeMap<NodeId, mpsc::Sender<TransportEvent>>>>;
 
-/// A transport that delivers messages directly to the other nodes. The test receives accepted snapshots and
-/// completes them.
+/// A transport that delivers messages directly to the other nodes. The test itself completes the snapshot
+/// transfers that a node has accepted.
 struct HubTransport {
     own: NodeId,
     hub: Hub,
@@ -250,7 +250,7 @@ async fn waiting_for_an_index_ends_when_it_is_applied() {
     let (done, outcome) = tokio::sync::oneshot::channel();
     let command = bytes::Bytes::from_static(b"x");
     soon(node.handle.submit(command.into(), |result| drop(done.send(result)))).await;
-    // The first status may be taken before the command is appended, so the test asks twice.
+    // The first status may be taken before the command is appended, so the test requests the status twice.
     soon(node.handle.status()).await.unwrap();
     let status = soon(node.handle.status()).await.unwrap();
     assert_eq!((status.raft.last.index, status.applied.index), (LogIndex(3), LogIndex(2)));
@@ -371,8 +371,8 @@ async fn a_node_starts_again_from_its_snapshot_and_log() {
     );
 }
 
-/// The call returns only after the configuration that follows the joint one is committed. Before that, a crash
-/// could undo the end of the change.
+/// `change_members` returns only when the configuration that follows the joint one is committed. Before that,
+/// a crash could undo the end of the change.
 #[tokio::test]
 async fn a_change_of_several_members_ends_when_the_configuration_that_follows_is_committed() {
     let node = alone().await;
@@ -463,7 +463,8 @@ impl StateMachine for SlowToLoad {
     }
 }
 
-/// The node continues while it loads a snapshot. A read that arrives meanwhile waits, and gets the loaded state.
+/// A read that arrives while a node loads a snapshot waits until the snapshot is loaded. Meanwhile the node
+/// still commits entries.
 #[tokio::test]
 async fn a_read_during_the_loading_of_a_snapshot_gets_the_loaded_state() {
     let source_node = alone().await;
@@ -542,8 +543,8 @@ impl StateMachine for PauseCounter {
     }
 }
 
-/// A node replays a long log after its start, and shares its thread with the tasks that read sockets. Those tasks
-/// must run in between, so that the node still answers heartbeats.
+/// A node that replays a long log must let other tasks run in between. Other tasks read the sockets on the
+/// same thread, so the node still answers heartbeats.
 #[tokio::test]
 async fn other_tasks_run_while_a_node_replays_a_long_log() {
     const COMMANDS: usize = 160;

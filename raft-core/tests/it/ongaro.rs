@@ -1,6 +1,6 @@
-//! Rules of the dissertation that go beyond the paper:
+//! Tests rules of the dissertation that go beyond the paper:
 //!
-//! * Voters do not depose a leader that they hear from `[Ongaro §4.2.3]`.
+//! * Nodes that hear from a leader refuse to vote for other nodes `[Ongaro §4.2.3]`.
 //! * A leader without a quorum steps down `[Ongaro §6.2]`.
 //! * Reads need no log entry `[Ongaro §6.4]`.
 //! * Candidates request pre-votes first `[Ongaro §9.6]`.
@@ -17,10 +17,10 @@ use crate::support::{
     vote, voters,
 };
 
-// Pre-votes, §9.6.
+// The following tests check pre-votes, §9.6.
 
-/// `[Ongaro §9.6]` A node increments its term only after a majority has answered that it would vote for the node.
-/// Until then its term and vote stay the same.
+/// `[Ongaro §9.6]` Before a node campaigns, it asks the other voters whether they would vote for it. The node
+/// changes its term and its vote only after a majority has agreed.
 #[test]
 fn a_pre_candidate_keeps_its_term_and_requests_pre_votes_for_the_next_one() {
     let mut node = Peer::with_log(&[1, 3, 3]);
@@ -32,8 +32,8 @@ fn a_pre_candidate_keeps_its_term_and_requests_pre_votes_for_the_next_one() {
     assert!(!node.effects().iter().any(|effect| matches!(effect, Effect::Write(_))));
 }
 
-/// A node campaigns as soon as a majority has granted its pre-vote. It repeats the request to nodes that refused,
-/// because they may grant it once they have given up the old leader.
+/// A node campaigns as soon as a majority has granted its pre-vote. The node repeats the request to nodes
+/// that refused, because they may grant it when they no longer follow the old leader.
 #[test]
 fn a_pre_candidate_campaigns_once_a_majority_would_vote_for_it() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]);
@@ -54,8 +54,8 @@ fn a_pre_candidate_campaigns_once_a_majority_would_vote_for_it() {
     assert_eq!((node.role(), node.term()), (RoleName::Candidate, 2));
 }
 
-/// A node that grants a pre-vote keeps its term, its vote and its election timer. It may grant pre-votes to
-/// several nodes.
+/// A node that grants a pre-vote keeps its term, its vote and its election timer. The node may grant
+/// pre-votes to several nodes.
 #[test]
 fn granting_a_pre_vote_changes_nothing() {
     let mut node = Peer::with_log(&[1]).in_term(3);
@@ -67,8 +67,8 @@ fn granting_a_pre_vote_changes_nothing() {
     assert_eq!((node.raft.next_deadline(), node.raft.hard_state()), (deadline, hard_state));
 }
 
-/// A node refuses a pre-vote for a term that is not later than its own. Its answer contains its current term, so
-/// that the other node can adopt it.
+/// A node refuses a pre-vote for a term that is not later than its own. The answer contains the node's
+/// current term, so that the other node can adopt that term.
 #[test]
 fn a_pre_vote_for_an_old_term_is_refused_with_the_current_term() {
     let mut node = Peer::with_log(&[1]).in_term(5).having_voted_for(3);
@@ -80,8 +80,8 @@ fn a_pre_vote_for_an_old_term_is_refused_with_the_current_term() {
     assert_eq!(node.sent(), [(2, pre_vote_answer(6, true))]);
 }
 
-/// Known bug B6 (TestCandidateDeliversPreCandidateSelfVote...): Late answers to pre-vote requests do not count as
-/// votes.
+/// Like `TestCandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate` of etcd/raft: late answers to
+/// pre-vote requests do not count as votes.
 #[test]
 fn pre_votes_are_not_counted_as_votes() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).campaigning();
@@ -103,8 +103,8 @@ fn a_pre_vote_for_another_term_does_not_count() {
     assert_eq!((node.role(), node.term()), (RoleName::PreCandidate, 5));
 }
 
-/// `[Ongaro §9.6]` A partitioned node requests pre-votes and gets no answer, so its term does not grow. When it
-/// returns, it does not depose the leader.
+/// `[Ongaro §9.6]` The term of a partitioned node does not grow, because its pre-vote requests get no
+/// answers. The node therefore does not depose the leader when it returns.
 #[test]
 fn a_partitioned_node_does_not_disturb_the_cluster_when_it_returns() {
     let mut net = Network::of(3);
@@ -125,8 +125,8 @@ fn a_partitioned_node_does_not_disturb_the_cluster_when_it_returns() {
     );
 }
 
-/// Known bug B1 (etcd#8243): Two of three nodes are running. One has the later term, the other has the newer log.
-/// The node with the newer log must still become leader.
+/// Regression test for etcd#8243: one of two running nodes has the later term, and the other has the newer
+/// log. The node with the newer log must become the leader.
 #[test]
 fn a_leader_emerges_between_a_higher_term_and_a_newer_log() {
     let configuration = voters(1..=3);
@@ -140,8 +140,8 @@ fn a_leader_emerges_between_a_higher_term_and_a_newer_log() {
     assert_eq!(net.node(1).log(), [1, 2, 2, 10]);
 }
 
-/// Known bug B2 (etcd#8501, openraft#1796): Four of five nodes are running. Two have long logs and an early term,
-/// and two have short logs and a late term. One of the nodes with a long log must become leader.
+/// Regression test for etcd#8501 and openraft#1796: two of four running nodes have long logs and an early
+/// term, and two have short logs and a late term. One of the nodes with a long log must become the leader.
 #[test]
 fn a_leader_emerges_between_long_logs_and_later_terms() {
     let configuration = voters(1..=5);
@@ -158,8 +158,8 @@ fn a_leader_emerges_between_long_logs_and_later_terms() {
     assert_eq!(net.node(3).log()[..4], [1, 2, 2, 2]);
 }
 
-/// The answer to a refused pre-vote contains the voter's term, and the node adopts it. Otherwise a node with an
-/// early term could never win.
+/// A node adopts the term in the answer to a refused pre-vote. Otherwise a node with an early term could
+/// never win an election.
 #[test]
 fn a_node_adopts_the_term_of_a_refused_pre_vote() {
     let mut node = Peer::with_log(&[1]);
@@ -168,10 +168,10 @@ fn a_node_adopts_the_term_of_a_refused_pre_vote() {
     assert_eq!((node.role(), node.term(), node.voted_for()), (RoleName::Follower, 9, None));
 }
 
-// Voters that hear from a leader, §4.2.3.
+// The following tests check voters that hear from a leader, §4.2.3.
 
-/// `[Ongaro §4.2.3]` A node that has heard from its leader within the election timeout refuses all vote requests,
-/// and does not adopt their term.
+/// `[Ongaro §4.2.3]` A node that has heard from its leader within the election timeout refuses all vote
+/// requests, and does not adopt their term.
 #[test]
 fn a_node_that_hears_from_its_leader_refuses_all_votes() {
     for claim in [heartbeat(2, 0), append(2, entry(1, 1), &[], 0)] {
@@ -189,7 +189,7 @@ fn a_node_that_hears_from_its_leader_refuses_all_votes() {
     }
 }
 
-/// A leader refuses vote requests of later terms, as if it had just received a heartbeat.
+/// A leader refuses vote requests of later terms, like a follower that hears from its leader.
 #[test]
 fn a_leader_refuses_all_votes() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -199,8 +199,8 @@ fn a_leader_refuses_all_votes() {
     assert_eq!((node.role(), node.term()), (RoleName::Leader, 2));
 }
 
-/// A node whose election timer has expired no longer follows its leader. It grants votes to other candidates, and
-/// becomes a follower again.
+/// A node whose election timer has expired no longer follows its leader. The node can vote for another
+/// candidate, and then becomes a follower.
 #[test]
 fn a_pre_candidate_may_vote_for_another_node() {
     for term in [2, 3] {
@@ -214,8 +214,8 @@ fn a_pre_candidate_may_vote_for_another_node() {
     }
 }
 
-/// A candidate no longer follows its leader, even if that leader has just ordered the campaign. It may vote for a
-/// candidate of a later term.
+/// A candidate can vote for a candidate of a later term, even if the leader has just ordered the first
+/// candidate to campaign.
 #[test]
 fn a_candidate_may_vote_in_a_later_term() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -225,8 +225,8 @@ fn a_candidate_may_vote_in_a_later_term() {
     assert_eq!(node.sent(), [(3, vote(4, true))]);
 }
 
-/// Known bug B19: A node refuses candidates for an election timeout after a restart, because it may have answered
-/// a leader just before. That leader may still rely on this node for its lease.
+/// After a restart, a node refuses vote requests for an election timeout. The node may have answered a leader
+/// just before the restart, and that leader may rely on the answer for its lease.
 #[test]
 fn a_restarted_node_refuses_votes_for_an_election_timeout() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -239,7 +239,7 @@ fn a_restarted_node_refuses_votes_for_an_election_timeout() {
     assert_eq!(node.sent(), [(3, vote(3, true))]);
 }
 
-/// A node that has never been in a term cannot have answered a leader. It therefore votes without waiting.
+/// A node that has never been in a term votes without waiting, because it cannot have answered a leader.
 #[test]
 fn a_new_node_votes_at_once() {
     let mut node = Peer::start(2, options(), Disk::blank());
@@ -248,10 +248,10 @@ fn a_new_node_votes_at_once() {
     assert_eq!(node.sent(), [(1, vote(2, true))]);
 }
 
-// Leaders without a quorum, §6.2.
+// The following tests check leaders without a quorum, §6.2.
 
-/// Known bug B13 (openraft t14): `[Ongaro §6.2]` A leader steps down if no majority has answered it for an
-/// election timeout. The same holds if its own messages still arrive.
+/// `[Ongaro §6.2]` A leader steps down if no majority has answered it for an election timeout, even if its
+/// own messages still arrive.
 #[test]
 fn a_leader_without_a_quorum_steps_down_after_an_election_timeout() {
     let mut net = Network::of(3);
@@ -287,7 +287,8 @@ fn a_leader_with_a_quorum_continues() {
     }
 }
 
-/// A leader that has stepped down may vote at once. It waits a full election timeout before it campaigns again.
+/// A leader that has stepped down may vote at once, but waits a full election timeout before it campaigns
+/// again.
 #[test]
 fn a_former_leader_may_vote_and_waits_before_it_campaigns() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -311,8 +312,8 @@ fn a_lone_leader_never_steps_down() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// Known bug B13: A node receives messages from its leader, but its own messages are lost. It keeps following, and
-/// does not campaign.
+/// A node follows its leader as long as it hears from the leader. The node does not campaign, even if its own
+/// messages are lost.
 #[test]
 fn a_node_whose_messages_are_lost_still_follows_its_leader() {
     let mut net = Network::of(3);
@@ -330,9 +331,9 @@ fn a_node_whose_messages_are_lost_still_follows_its_leader() {
     );
 }
 
-/// Known bug B4 (TestFreeStuckCandidateWithCheckQuorum): A candidate has a later term than the leader, and loses
-/// the election because the others hear from the leader. It cannot accept entries of an earlier term. Its answers
-/// contain its term, so the leader steps down, and a new election follows.
+/// Like `TestFreeStuckCandidateWithCheckQuorum` of etcd/raft: a candidate with a later term than the leader
+/// loses the election, because the voters hear from the leader. The candidate's answers tell the leader the
+/// later term, so the leader steps down and a new election follows.
 #[test]
 fn a_candidate_with_a_later_term_makes_the_leader_step_down() {
     for entries in [false, true] {
@@ -365,10 +366,10 @@ fn a_candidate_with_a_later_term_makes_the_leader_step_down() {
     }
 }
 
-// Reads, §6.4.
+// The following tests check reads, §6.4.
 
-/// `[Ongaro §6.4]` The leader confirms with a round of heartbeats that it still leads. One round serves all reads
-/// that arrived before it.
+/// `[Ongaro §6.4]` The leader confirms with a round of heartbeats that it still leads. One round serves all
+/// reads that arrived before it.
 #[test]
 fn reads_that_arrive_together_share_a_round() {
     let mut net = Network::of(3);
@@ -385,8 +386,8 @@ fn reads_that_arrive_together_share_a_round() {
     assert!(tickets.iter().all(|&ticket| net.node(1).outcome(ticket) == Some(Ok(LogIndex(2)))));
 }
 
-/// A read that arrives during a round needs another round. That round starts as soon as the current one ends, and
-/// does not wait for the next heartbeat.
+/// A read that arrives during a round needs another round. That round starts as soon as the current one ends,
+/// and does not wait for the next heartbeat.
 #[test]
 fn the_next_round_starts_at_once() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -405,8 +406,8 @@ fn the_next_round_starts_at_once() {
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
-/// Known bug D3 (etcd#20418, raft#397): A read needs answers to a round that started after the read arrived. The
-/// leader may have been replaced since an earlier round.
+/// Regression test for etcd#20418 and etcd/raft#397: only a round that started after a read arrived can
+/// confirm that read. Since an earlier round, another node may have become the leader.
 #[test]
 fn a_read_is_not_confirmed_by_an_answer_to_an_earlier_round() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -422,8 +423,8 @@ fn a_read_is_not_confirmed_by_an_answer_to_an_earlier_round() {
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
-/// Known bug D3: Round numbers start again in each term. An answer from an earlier term must not confirm a read in
-/// the current term.
+/// Round numbers start again in each term, so an answer from an earlier term must not confirm a read in the
+/// current term.
 #[test]
 fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -441,8 +442,8 @@ fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(3))));
 }
 
-/// Messages with entries contain the number of the current round too. Their acknowledgements confirm reads, so a
-/// busy leader needs no extra messages.
+/// AppendEntries contain the number of the current read round, like heartbeats. Acknowledgements of entries
+/// therefore confirm reads, and a busy leader needs no extra messages.
 #[test]
 fn an_acknowledgement_of_entries_confirms_a_read() {
     let mut net = Network::of(3);
@@ -455,7 +456,7 @@ fn an_acknowledgement_of_entries_confirms_a_read() {
     assert_eq!(net.node(1).outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// All messages of a round are lost. The next heartbeats repeat the round.
+/// If all messages of a read round are lost, the next heartbeats repeat the round.
 #[test]
 fn a_lost_round_is_repeated_by_the_next_heartbeats() {
     let mut net = Network::of(3);
@@ -466,7 +467,7 @@ fn a_lost_round_is_repeated_by_the_next_heartbeats() {
     assert_eq!(net.node(1).outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// Only answers of voters confirm a read. Those of learners and of other nodes do not count.
+/// Only answers of voters confirm a read. Answers of learners and of other nodes do not count.
 #[test]
 fn only_voters_confirm_a_read() {
     let configuration = members(&[(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);
@@ -479,8 +480,8 @@ fn only_voters_confirm_a_read() {
     assert_eq!(node.outcome(read), None);
 }
 
-/// Known bug D4 (etcd#9566, restate#2950): A leader without a quorum cannot confirm a read. The read fails after
-/// an election timeout, and does not wait forever.
+/// Regression test for etcd#9566 and restate#2950: if a leader without a quorum cannot confirm a read, the
+/// read fails after an election timeout.
 #[test]
 fn a_read_without_a_quorum_fails_after_an_election_timeout() {
     let mut net = Network::of(3);
@@ -493,8 +494,7 @@ fn a_read_without_a_quorum_fails_after_an_election_timeout() {
     assert_eq!(net.node(1).outcome(waiting), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// Known bug D4: A read waits because the new leader has not committed an entry yet. The read fails when the
-/// leader steps down.
+/// A read that waits for the first commit of a new leader fails when that leader steps down.
 #[test]
 fn a_waiting_read_fails_when_the_leader_steps_down() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -517,10 +517,11 @@ fn reads_above_the_limit_are_refused() {
     assert_eq!(refused, [Err(ReadError::Busy { waiting: 1 << 16 }); 3]);
 }
 
-// Campaigns that a leader orders, §3.10.
+// The following tests check campaigns that a leader orders, §3.10.
 
-/// Known bug B17: `[Ongaro §3.10]` A node campaigns at once when its leader orders it to. Its vote requests are
-/// marked, so that voters grant them although they hear from the leader.
+/// Regression test for dragonboat#223: a node campaigns at once when its leader orders it to
+/// `[Ongaro §3.10]`. The node's vote requests are marked, so that voters grant them although they hear from
+/// the leader.
 #[test]
 fn a_node_campaigns_at_once_when_its_leader_orders_it_to() {
     let mut net = Network::of(3);
@@ -535,8 +536,8 @@ fn a_node_campaigns_at_once_when_its_leader_orders_it_to() {
     );
 }
 
-/// Known bug B18 (openraft 1e00adfe): A node that campaigns on its leader's order still needs a log that is
-/// complete enough. Voters refuse a candidate with a shorter log.
+/// Regression test for openraft commit 1e00adfe: voters refuse a candidate with a shorter log, even if the
+/// leader has ordered its campaign.
 #[test]
 fn a_campaign_on_order_still_needs_a_complete_log() {
     let mut node = Peer::with_log(&[1, 1]).following_2_in(2);
@@ -546,8 +547,8 @@ fn a_campaign_on_order_still_needs_a_complete_log() {
     assert_eq!(node.sent(), [(3, vote(4, true))]);
 }
 
-/// Known bug B9 (openraft 4490c678): A node ignores orders to campaign from other nodes and from leaders of other
-/// terms. Leaders and learners ignore every such order.
+/// Regression test for openraft commit 4490c678: a node ignores an order to campaign that does not come from
+/// the current leader, or that has another term. Leaders and learners ignore all such orders.
 #[test]
 fn only_the_current_leader_can_order_a_campaign() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

@@ -1,4 +1,4 @@
-//! Terms, and how nodes react to them `[Raft §5.1]`.
+//! Tests how nodes react to the terms in messages `[Raft §5.1]`.
 
 use raft_core::{Input, Message, RoleName, Term};
 
@@ -32,7 +32,7 @@ fn a_node_starts_as_a_follower_without_a_leader() {
     );
 }
 
-/// Known bug D12: A leader that restarts is a follower, until it wins another election.
+/// A leader that restarts is a follower until it wins another election.
 #[test]
 fn a_leader_restarts_as_a_follower() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -65,8 +65,8 @@ fn a_candidate_reverts_to_follower_when_it_sees_a_later_term() {
     }
 }
 
-/// `[Raft §5.1]` A leader that receives a message of a later term becomes a follower. Vote requests are the
-/// exception `[Ongaro §4.2.3]`, see `ongaro.rs`.
+/// `[Raft §5.1]` A leader that receives a message of a later term becomes a follower. Vote requests are an
+/// exception, because a leader ignores them `[Ongaro §4.2.3]`.
 #[test]
 fn a_leader_reverts_to_follower_when_it_sees_a_later_term() {
     for message in messages_of(7).into_iter().filter(|message| !matches!(message, Message::RequestVote(_))) {
@@ -77,8 +77,8 @@ fn a_leader_reverts_to_follower_when_it_sees_a_later_term() {
     }
 }
 
-/// `[Raft §5.1]` A node rejects requests from an earlier term. Its answer contains its current term, so that the
-/// sender learns that it no longer leads.
+/// `[Raft §5.1]` A node rejects requests from an earlier term. The node's answer contains its current term,
+/// so that the sender learns that it no longer leads.
 #[test]
 fn a_request_of_a_past_term_is_refused_with_the_current_one() {
     let mut node = Peer::with_log(&[1, 1, 3]).in_term(5);
@@ -102,8 +102,8 @@ fn a_leader_of_a_past_term_does_not_restart_the_election_timer() {
     assert_eq!(node.raft.next_deadline(), deadline);
 }
 
-/// A node ignores terms above a limit that no real cluster reaches. Otherwise one corrupt message could leave no
-/// term for further elections.
+/// A node ignores terms above a limit that no real cluster reaches. Otherwise one corrupt message could use
+/// up all terms, and no further election would be possible.
 #[test]
 fn a_term_above_the_limit_is_ignored() {
     let mut node = Peer::with_log(&[1, 1]).following_2_in(5);
@@ -116,7 +116,7 @@ fn a_term_above_the_limit_is_ignored() {
     assert_eq!((node.term(), node.sent(), node.log()), (5, vec![], vec![1, 1]));
 }
 
-/// A node ignores a term that is far later than its own, because no sequence of elections can have led there.
+/// A node ignores a term that is far later than its own, because no cluster can have held so many elections.
 #[test]
 fn a_term_far_later_than_the_own_one_is_ignored() {
     let mut node = Peer::with_log(&[1, 1]).following_2_in(5);
@@ -128,8 +128,7 @@ fn a_term_far_later_than_the_own_one_is_ignored() {
     assert_eq!((node.term(), node.leader()), (5 + Term::MAX_LEAP, Some(3)));
 }
 
-/// A leader receives an answer with a corrupt term just below the limit. It ignores the answer, and later
-/// elections still work.
+/// A leader ignores an answer with a corrupt term just below the limit. Later elections still work.
 #[test]
 fn a_corrupt_term_does_not_prevent_later_elections() {
     let mut net = Network::of(3);
@@ -146,8 +145,8 @@ fn a_corrupt_term_does_not_prevent_later_elections() {
     assert_eq!(net.node(2).term(), term + 1);
 }
 
-/// A new node has no term of its own to compare with. It accepts every term below the limit, because it may join
-/// an old cluster.
+/// A new node accepts every term below the limit, because it may join an old cluster. A new node has no term
+/// of its own to compare with.
 #[test]
 fn a_new_node_accepts_every_term_below_the_limit() {
     let mut node = Peer::start(1, options(), Disk::blank());
@@ -158,7 +157,7 @@ fn a_new_node_accepts_every_term_below_the_limit() {
     assert_eq!(node.term(), Term::LIMIT.0 - 1);
 }
 
-/// Known bug C6: A leader ignores answers from an earlier term.
+/// A leader ignores answers from an earlier term.
 #[test]
 fn an_answer_of_a_past_term_is_ignored() {
     let mut node = Peer::with_log(&[1, 1, 1]).in_term(4).elected();
@@ -176,8 +175,8 @@ fn an_answer_of_a_past_term_is_ignored() {
     assert_eq!(node.sent(), []);
 }
 
-/// `[Raft Figure 2, State]` A node has one vote for each term. Its vote in an earlier term does not matter in a
-/// later one.
+/// `[Raft Figure 2, State]` A node has one vote for each term. A vote in an earlier term does not prevent a
+/// vote in a later term.
 #[test]
 fn a_node_has_a_new_vote_in_a_later_term() {
     let mut node = Peer::with_log(&[1]).in_term(3).having_voted_for(2);
@@ -186,8 +185,8 @@ fn a_node_has_a_new_vote_in_a_later_term() {
     assert_eq!(node.sent_to(3), [vote(4, true)]);
 }
 
-/// Known bug B8 (openraft#1220): A node adopts the term of a candidate and refuses its vote. It can still vote for
-/// another candidate in that term.
+/// Regression test for openraft#1220: a node that adopts a candidate's term, but refuses to vote for it, can
+/// still vote for another candidate in that term.
 #[test]
 fn adopting_a_term_is_not_a_vote() {
     let mut node = Peer::with_log(&[1, 2, 2]);
@@ -202,8 +201,8 @@ fn adopting_a_term_is_not_a_vote() {
     );
 }
 
-/// Known bug B8: An answer from a later term cannot make a candidate win. The candidate adopts the term and
-/// becomes a follower.
+/// A candidate cannot win with votes from a later term. The candidate adopts that term and becomes a
+/// follower.
 #[test]
 fn a_vote_of_a_later_term_does_not_count() {
     let mut node = Peer::with_log(&[1]).campaigning();
@@ -212,8 +211,8 @@ fn a_vote_of_a_later_term_does_not_count() {
     assert_eq!((node.term(), node.role(), node.voted_for()), (6, RoleName::Follower, None));
 }
 
-/// `[Raft Figure 2, All Servers]` A partitioned leader does not know of the new term. When it is connected again,
-/// it follows the new leader.
+/// `[Raft Figure 2, All Servers]` A partitioned leader learns the new term when it is connected again. The
+/// old leader then follows the new leader.
 #[test]
 fn a_deposed_leader_follows_its_successor() {
     let mut net = Network::of(3);
@@ -237,8 +236,8 @@ fn a_node_follows_only_one_leader_in_a_term() {
     assert_eq!(node.sent(), []);
 }
 
-/// Invariant (leader-append-only), `[Raft Figure 3]`: A leader ignores entries and heartbeats from another node of
-/// its own term.
+/// Invariant (leader-append-only), `[Raft Figure 3]`: a leader ignores entries and heartbeats from another
+/// node of its own term.
 #[test]
 fn a_leader_ignores_another_leader_of_its_own_term() {
     let mut node = Peer::with_log(&[1, 1]).elected();
@@ -248,7 +247,8 @@ fn a_leader_ignores_another_leader_of_its_own_term() {
     assert_eq!((node.role(), node.log(), node.commit()), (RoleName::Leader, log, 0));
 }
 
-/// A node ignores messages that contain its own id as sender. A node without a cluster ignores all messages.
+/// A node ignores messages whose sender has the node's own id. A node that belongs to no cluster ignores all
+/// messages.
 #[test]
 fn a_node_ignores_its_own_messages_and_those_of_unknown_clusters() {
     let mut node = Peer::with_log(&[1]);

@@ -1,4 +1,5 @@
-//! Leader election `[Raft §5.2]`. Before each campaign a node requests pre-votes, see `ongaro.rs`.
+//! Tests leader election `[Raft §5.2]`. The file `ongaro.rs` tests pre-votes, which a node requests before
+//! each campaign.
 
 use std::collections::BTreeSet;
 
@@ -40,8 +41,7 @@ fn a_follower_campaigns_when_its_timer_expires() {
     assert_eq!(node.role(), RoleName::PreCandidate);
 }
 
-/// The clock returns an earlier time than before. The node ignores this, and continues with the latest time that
-/// it has seen.
+/// If the clock runs backwards, a node continues with the latest time that it has seen.
 #[test]
 fn a_clock_that_runs_backwards_does_not_shorten_a_timeout() {
     let mut node = Peer::with_log(&[1]).following_2_in(1);
@@ -54,7 +54,8 @@ fn a_clock_that_runs_backwards_does_not_shorten_a_timeout() {
     assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 2).contains(&until), "{until:?}");
 }
 
-/// `[Raft §5.2]` A candidate wins with the votes of a majority of all voters. Its own vote counts.
+/// `[Raft §5.2]` A candidate wins with the votes of a majority of all voters. The candidate's own vote
+/// counts.
 #[test]
 fn a_candidate_wins_with_exactly_a_majority() {
     for (size, others_needed) in [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2), (6, 3), (7, 3)] {
@@ -87,8 +88,8 @@ fn a_candidate_counts_each_voter_once_and_only_voters() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// A candidate repeats its requests, so a voter may answer twice. One granted vote is enough, whatever the other
-/// answer is.
+/// A candidate repeats its requests, so a voter can answer several times. If a voter answers twice, the
+/// candidate counts the vote if one of the answers grants it.
 #[test]
 fn a_granted_vote_counts_before_and_after_a_refusal() {
     for answers in [[true, false], [false, true]] {
@@ -102,8 +103,8 @@ fn a_granted_vote_counts_before_and_after_a_refusal() {
     }
 }
 
-/// `[Raft §5.1]` A candidate repeats its requests, also to voters that refused. A voter refuses while it follows
-/// the old leader, and may grant its vote later in the same term.
+/// `[Raft §5.1]` A candidate repeats its requests, also to voters that refused. A voter refuses while it
+/// follows the old leader, and may grant its vote later in the same term.
 #[test]
 fn a_candidate_repeats_its_requests_until_it_wins_or_times_out() {
     let mut node = Peer::with_log(&[1]).campaigning();
@@ -118,8 +119,8 @@ fn a_candidate_repeats_its_requests_until_it_wins_or_times_out() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// `[Raft §5.2]`, Invariant (one-vote): "Each server will vote for at most one candidate in a given term, on a
-/// first-come-first-served basis."
+/// `[Raft §5.2]`, Invariant (one-vote): "Each server will vote for at most one candidate in a given term, on
+/// a first-come-first-served basis."
 #[test]
 fn a_node_votes_for_the_first_candidate_of_a_term() {
     let mut node = Peer::with_log(&[1]);
@@ -132,8 +133,8 @@ fn a_node_votes_for_the_first_candidate_of_a_term() {
     assert_eq!(node.sent(), [(3, vote(2, false))], "the node remembers its vote after a restart");
 }
 
-/// `[Raft Figure 2, RequestVote RPC]` The answer to a candidate may have been lost. The voter repeats its vote if
-/// the same candidate asks again.
+/// `[Raft Figure 2, RequestVote RPC]` A voter grants its vote again if the same candidate repeats its
+/// request, because the first answer may be lost.
 #[test]
 fn a_candidate_that_asks_again_gets_the_same_vote_again() {
     let mut node = Peer::with_log(&[1]);
@@ -171,8 +172,8 @@ fn a_candidate_ignores_a_leader_of_an_earlier_term() {
     assert_eq!(node.said(), [(3, heartbeat_answer(2, 0))]);
 }
 
-/// `[Raft §5.2]` Two candidates get half of the votes each, so none of them wins. After a timeout there is another
-/// election in the next term.
+/// `[Raft §5.2]` If two candidates get half of the votes each, neither of them wins. After a timeout, the
+/// next election takes place in a later term.
 #[test]
 fn a_split_vote_is_followed_by_an_election_in_a_new_term() {
     let mut net = Network::of(4);
@@ -183,7 +184,8 @@ fn a_split_vote_is_followed_by_an_election_in_a_new_term() {
             net.deliver_from(voter, candidate);
         }
     }
-    // Both candidates have enough pre-votes. Each of them reaches a different voter first.
+    // Both candidates have enough pre-votes. The vote requests of each candidate reach a different voter
+    // first.
     net.deliver_from(1, 3);
     net.deliver_from(2, 4);
     net.deliver();
@@ -194,8 +196,9 @@ fn a_split_vote_is_followed_by_an_election_in_a_new_term() {
     assert_eq!(net.node(1).leader(), Some(2));
 }
 
-/// Known bug B16 (openraft 5e15946d): `[Raft §5.2]` Each campaign draws a new random timeout between one and two
-/// election timeouts. Otherwise two nodes that campaign at the same time would do so forever.
+/// Regression test for openraft commit 5e15946d: each campaign draws a new random timeout between one and two
+/// election timeouts `[Raft §5.2]`. With fixed timeouts, two candidates could split the votes again and
+/// again.
 #[test]
 fn each_campaign_draws_a_new_random_election_timeout() {
     let mut drawn = BTreeSet::new();
@@ -206,7 +209,8 @@ fn each_campaign_draws_a_new_random_election_timeout() {
         for _ in 0..20 {
             let before = node.now;
             node.times_out();
-            // The timer fires one heartbeat interval before the campaign, and again for the campaign.
+            // The election timer fires twice: one heartbeat interval before the campaign, and for the
+            // campaign itself.
             let timeout = node.raft.election_timer_rings_at().saturating_since(node.now) + HEARTBEAT;
             assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 2).contains(&timeout), "{timeout:?}");
             assert!(node.now > before);
@@ -218,8 +222,8 @@ fn each_campaign_draws_a_new_random_election_timeout() {
     assert!(spread > ELECTION_TIMEOUT * 3 / 4, "the timeouts cover the interval: {spread:?}");
 }
 
-/// `[Raft Figure 2, Followers]` A follower restarts its election timer when it hears from its leader, and when it
-/// grants a vote.
+/// `[Raft Figure 2, Followers]` A follower restarts its election timer when it hears from its leader, and
+/// when it grants a vote.
 #[test]
 fn the_leaders_messages_and_a_granted_vote_restart_the_timer() {
     for message in [heartbeat(1, 0), append(1, entry(1, 1), &[], 0), request_vote(2, entry(1, 1))] {
@@ -230,8 +234,8 @@ fn the_leaders_messages_and_a_granted_vote_restart_the_timer() {
     }
 }
 
-/// A refused vote does not restart the election timer. Otherwise a candidate that cannot win could prevent the
-/// only suitable node from campaigning.
+/// A refused vote does not restart the voter's election timer. Otherwise a candidate that cannot win could
+/// prevent the only suitable node from campaigning.
 #[test]
 fn a_refused_vote_does_not_restart_the_timer() {
     let mut node = Peer::with_log(&[1, 2]);
@@ -241,8 +245,8 @@ fn a_refused_vote_does_not_restart_the_timer() {
     assert_eq!(node.raft.next_deadline(), deadline);
 }
 
-/// `[Raft §5.2]` A new leader announces itself to all followers at once. Its first message contains the no-op of
-/// its term `[Raft §8]`.
+/// `[Raft §5.2]` A new leader announces itself to all followers at once. The leader's first message contains
+/// the no-op of its term `[Raft §8]`.
 #[test]
 fn a_new_leader_sends_its_no_op_to_all_followers_at_once() {
     let mut node = Peer::member_of(&voters(1..=5), &[1, 1]).campaigning();
@@ -257,7 +261,8 @@ fn a_new_leader_sends_its_no_op_to_all_followers_at_once() {
     }
 }
 
-/// `[Raft §5.2]` "Leaders send periodic heartbeats [...] to all followers in order to maintain their authority."
+/// `[Raft §5.2]` "Leaders send periodic heartbeats [...] to all followers in order to maintain their
+/// authority."
 #[test]
 fn a_leader_sends_heartbeats_in_each_interval() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -271,7 +276,8 @@ fn a_leader_sends_heartbeats_in_each_interval() {
     }
 }
 
-/// `[Raft Figure 3]` Each node of a cluster can be elected, and each leader has a later term than the one before.
+/// `[Raft Figure 3]` Each node of a cluster can be elected, and each leader has a later term than the one
+/// before.
 #[test]
 fn every_node_can_be_elected() {
     let mut net = Network::of(3);
@@ -287,8 +293,8 @@ fn every_node_can_be_elected() {
     }
 }
 
-/// Known bug B7 (openraft#1839, `PreCampaignWhileLeader`): A leader ignores late answers to its own campaign. They
-/// must not start another one.
+/// Regression test for openraft#1839: a leader ignores late answers to its own campaign, and does not
+/// campaign again.
 #[test]
 fn answers_that_arrive_after_the_election_change_nothing() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).campaigning();
@@ -302,8 +308,8 @@ fn answers_that_arrive_after_the_election_change_nothing() {
     assert_eq!((node.role(), node.term(), node.sent()), (RoleName::Leader, 2, vec![]));
 }
 
-/// Known bug B3 (raft-rs#83): A node that requests pre-votes again forgets its leader, and the votes of its last
-/// campaign.
+/// Regression test for raft-rs#83: when a node requests pre-votes again, it forgets its leader and the votes
+/// of its last campaign.
 #[test]
 fn a_pre_candidate_starts_without_leader_and_without_votes() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).campaigning();
@@ -329,8 +335,8 @@ fn a_learner_never_campaigns() {
     assert_eq!((node.role(), node.term(), node.sent()), (RoleName::Follower, 1, vec![]));
 }
 
-/// Known bug B15: A single-node cluster elects itself as soon as it has restarted. It sends no messages, and
-/// commits its whole log.
+/// Regression test for openraft#607: the only voter of a cluster elects itself as soon as it has restarted.
+/// This voter commits its whole log without sending any messages.
 #[test]
 fn a_lone_voter_elects_itself_at_once() {
     let mut node = Peer::member_of(&voters([1]), &[1, 1, 1]);
@@ -342,7 +348,7 @@ fn a_lone_voter_elects_itself_at_once() {
     assert_eq!(node.sent(), []);
 }
 
-/// A new node knows no other nodes. It waits until it gets a configuration.
+/// A new node does not campaign before it has a configuration, because it knows no other nodes.
 #[test]
 fn a_node_without_a_configuration_never_campaigns() {
     let mut node = Peer::start(1, options(), Disk::blank());

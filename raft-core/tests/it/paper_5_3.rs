@@ -1,5 +1,5 @@
-//! Log replication `[Raft §5.3]`: how a leader sends entries, how logs become equal, and when entries are
-//! committed. The file `paper_5_3_pace.rs` tests how fast this happens.
+//! Tests log replication `[Raft §5.3]`: how a leader sends entries, how logs become equal, and when entries
+//! are committed. The file `paper_5_3_pace.rs` tests how fast this happens.
 
 use raft_core::{Block, BlockBuilder, Effect, EntryKind, Halt, LogIndex, ProposeError, RoleName};
 
@@ -7,8 +7,8 @@ use crate::support::{
     HEARTBEAT, Network, Peer, append, append_blocks, blocks, commands, conflict, entry, heartbeat, matched,
 };
 
-/// `[Raft §5.3]` A leader appends a command to its log and sends it to all followers in parallel. It does not wait
-/// for its own disk.
+/// `[Raft §5.3]` A leader appends a command to its log and sends it to all followers in parallel. The leader
+/// does not wait for its own disk.
 #[test]
 fn a_leader_sends_a_command_to_all_followers_while_its_own_disk_writes() {
     let mut node = Peer::with_log(&[1, 1]).elected();
@@ -27,8 +27,8 @@ fn a_leader_sends_a_command_to_all_followers_while_its_own_disk_writes() {
     assert_eq!((node.log(), node.log_on_disk()), (vec![1, 1, 2, 2, 2], vec![1, 1, 2]));
 }
 
-/// A caller can propose only commands. A proposed configuration would take effect on the followers, but not on the
-/// leader.
+/// Callers can propose only commands. A proposed configuration would take effect on the followers, but not on
+/// the leader.
 #[test]
 fn only_commands_can_be_proposed() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -55,7 +55,8 @@ fn an_empty_proposal_is_refused() {
     assert_eq!(node.proposes_all(&[]), Err(ProposeError::Empty));
 }
 
-/// `[Raft §5.1]` Only the leader accepts commands. Other nodes refuse them and name the leader that they know.
+/// `[Raft §5.1]` Only the leader accepts commands. Other nodes refuse them and name the leader that they
+/// know.
 #[test]
 fn a_node_that_is_not_leader_refuses_commands_and_names_the_leader() {
     let mut node = Peer::with_log(&[1]).following_2_in(1);
@@ -70,8 +71,8 @@ fn a_node_that_is_not_leader_refuses_commands_and_names_the_leader() {
     assert_eq!(node.log(), [1]);
 }
 
-/// `[Raft Figure 2, AppendEntries RPC]` A follower refuses entries if it lacks the entry before them. Its answer
-/// names the last entry that both logs may have in common.
+/// `[Raft Figure 2, AppendEntries RPC]` A follower refuses entries if it lacks the entry before them. The
+/// follower's answer names the last entry that both logs may have in common.
 #[test]
 fn a_follower_refuses_entries_that_do_not_follow_its_log() {
     for (prev, hint) in [
@@ -87,8 +88,8 @@ fn a_follower_refuses_entries_that_do_not_follow_its_log() {
     }
 }
 
-/// `[Raft §5.3]` A follower accepts entries if it has the entry before them. Both logs are then equal up to that
-/// entry.
+/// `[Raft §5.3]` A follower accepts entries if it has the entry before them. Both logs are then equal through
+/// that entry.
 #[test]
 fn a_follower_accepts_entries_that_follow_its_log() {
     for prev in [entry(0, 0), entry(1, 1), entry(1, 2), entry(2, 3)] {
@@ -99,8 +100,9 @@ fn a_follower_accepts_entries_that_follow_its_log() {
     }
 }
 
-/// `[Raft Figure 2, AppendEntries RPC]` "If an existing entry conflicts with a new one (same index but different
-/// terms), delete the existing entry and all that follow it. Append any new entries not already in the log."
+/// `[Raft Figure 2, AppendEntries RPC]` "If an existing entry conflicts with a new one (same index but
+/// different terms), delete the existing entry and all that follow it. Append any new entries not already in
+/// the log."
 #[test]
 fn a_follower_replaces_conflicting_entries_and_appends_new_ones() {
     for (prev, sent, log) in [
@@ -117,8 +119,9 @@ fn a_follower_replaces_conflicting_entries_and_appends_new_ones() {
     }
 }
 
-/// Known bug C4 (openraft 9540c904), Invariant (truncate-on-conflict): A delayed message contains only entries
-/// that the follower already has. The follower must keep the later entries, because it may have acknowledged them.
+/// Regression test for openraft commit 9540c904, Invariant (truncate-on-conflict): if a delayed message
+/// contains only entries that the follower already has, the follower keeps all later entries. The follower
+/// may have acknowledged these later entries.
 #[test]
 fn a_delayed_message_removes_no_entries() {
     let mut node = Peer::with_log(&[1]);
@@ -160,8 +163,8 @@ fn an_entry_commits_when_a_majority_has_it() {
     }
 }
 
-/// `[Raft §5.3]` Each message of the leader contains its commit index. Followers then apply the committed entries
-/// in log order.
+/// `[Raft §5.3]` Each message of the leader contains its commit index. Followers then apply the committed
+/// entries in log order.
 #[test]
 fn followers_learn_the_commit_index_soon() {
     let mut net = Network::of(3);
@@ -187,9 +190,9 @@ fn followers_learn_the_commit_index_soon() {
     }
 }
 
-/// Known bug C2 (etcd#1203), Invariant (commit-what-matches): `[Raft Figure 2, AppendEntries RPC]` A follower
-/// commits entries only as far as its log is known to equal the leader's log. Later entries may differ from those
-/// that the leader has committed.
+/// Regression test for etcd#1203, Invariant (commit-what-matches): a follower commits entries only as far as
+/// its log is known to equal the leader's log `[Raft Figure 2, AppendEntries RPC]`. The follower's later
+/// entries may differ from those that the leader has committed.
 #[test]
 fn a_follower_commits_only_entries_that_match_the_leaders_log() {
     for (prev, sent, leader_commit, commit) in [
@@ -206,8 +209,8 @@ fn a_follower_commits_only_entries_that_match_the_leaders_log() {
     }
 }
 
-/// Known bug C2: A new leader's heartbeat contains a commit index. A follower does not use it before it has
-/// compared its log with the new leader's log.
+/// A follower does not use the commit index of a new leader before it has compared its log with the new
+/// leader's log.
 #[test]
 fn a_heartbeat_of_a_new_leader_commits_nothing_before_the_logs_are_compared() {
     let mut node = Peer::with_log(&[1]);
@@ -219,8 +222,9 @@ fn a_heartbeat_of_a_new_leader_commits_nothing_before_the_logs_are_compared() {
     assert_eq!((node.log(), node.commit()), (vec![1, 3], 2));
 }
 
-/// Known bug C16 (etcd/raft#138): A follower times out, requests pre-votes, and then hears from the same leader
-/// again. It still knows that its log equals the leader's log, so a heartbeat is enough to commit entries.
+/// Regression test for etcd/raft#138: a follower that requested pre-votes hears from the same leader again.
+/// The follower still knows how far its log equals the leader's log, so a heartbeat is enough to commit
+/// entries.
 #[test]
 fn a_follower_learns_the_commit_index_after_an_aborted_campaign_without_a_new_entry() {
     let mut net = Network::of(3);
@@ -235,8 +239,7 @@ fn a_follower_learns_the_commit_index_after_an_aborted_campaign_without_a_new_en
     assert_eq!(net.commits(), [3, 3, 3]);
 }
 
-/// Invariant (commit-monotone): A leader may know of fewer committed entries than a follower. The follower keeps
-/// its higher commit index.
+/// Invariant (commit-monotone): a follower keeps its commit index if a leader reports a lower one.
 #[test]
 fn a_commit_index_never_decreases() {
     let mut node = Peer::with_log(&[1]);
@@ -248,8 +251,8 @@ fn a_commit_index_never_decreases() {
     assert_eq!(node.commit(), 4);
 }
 
-/// `[Raft §5.3, Figure 7]` The followers have the logs of Figure 7. They lack entries (a, b), have additional ones
-/// (c, d), or both (e, f). The leader of term 8 makes all logs equal to its own.
+/// `[Raft §5.3, Figure 7]` The leader of term 8 makes all logs equal to its own. The followers have the logs
+/// of Figure 7: some lack entries (a, b), some have additional ones (c, d), and some both (e, f).
 #[test]
 fn figure_7_a_leader_makes_all_logs_equal() {
     let mut net = Network::with_logs(&[
@@ -270,8 +273,8 @@ fn figure_7_a_leader_makes_all_logs_equal() {
     assert_eq!(net.commits(), [11; 7]);
 }
 
-/// `[Raft §5.3]` A new leader assumes that each follower has its whole log. It sends earlier entries only after a
-/// follower has refused.
+/// `[Raft §5.3]` A new leader assumes that each follower has its whole log. The leader sends earlier entries
+/// to a follower only after that follower has refused a message.
 #[test]
 fn a_new_leader_first_sends_the_entries_after_its_last_one() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();
@@ -285,8 +288,8 @@ fn a_new_leader_first_sends_the_entries_after_its_last_one() {
     );
 }
 
-/// `[Raft §5.3]` The leader sends entries again until all followers have them. It continues after the entries are
-/// committed.
+/// `[Raft §5.3]` The leader sends entries again until all followers have stored them, even after the entries
+/// are committed.
 #[test]
 fn entries_are_sent_again_until_every_follower_has_them() {
     let mut net = Network::of(3);
@@ -304,8 +307,7 @@ fn entries_are_sent_again_until_every_follower_has_them() {
     assert_eq!(net.node(3).applied().len(), 5);
 }
 
-/// A message to a follower is lost, and the transport does not report it. The leader still sends its entries
-/// again.
+/// If a message is lost, the leader sends its entries again, even if the transport does not report the loss.
 #[test]
 fn a_lost_message_is_sent_again() {
     let mut net = Network::of(3);
@@ -331,8 +333,8 @@ fn a_lost_message_is_sent_again() {
     );
 }
 
-/// A restarted follower does not know which of its entries are committed. It learns this from the next message of
-/// its leader, without a new entry.
+/// A restarted follower does not know which of its entries are committed. The follower learns this from the
+/// next message of its leader, even if there is no new entry.
 #[test]
 fn a_restarted_follower_catches_up_without_a_new_entry() {
     let mut net = Network::of(3);
@@ -346,8 +348,8 @@ fn a_restarted_follower_catches_up_without_a_new_entry() {
     assert_eq!(net.node(3).applied().len(), 3, "the state machine starts empty");
 }
 
-/// Known bug A9 (openraft#1795): A message contains entries with a gap, with decreasing terms, or of a later term
-/// than its leader. The follower ignores it and sends no answer.
+/// Regression test for openraft#1795: a follower ignores a message whose entries have a gap, decreasing
+/// terms, or a later term than the message. The follower sends no answer.
 #[test]
 fn a_malformed_message_is_ignored() {
     let gap = append_blocks(4, entry(1, 1), blocks(3, &[4]), 0);
@@ -362,8 +364,8 @@ fn a_malformed_message_is_ignored() {
     }
 }
 
-/// `[Raft Figure 3]` A leader sends an entry that contradicts a committed one. This is possible only if a disk has
-/// lost data. The node stops, to avoid further damage.
+/// `[Raft Figure 3]` A node stops if a leader sends an entry that contradicts a committed one. Such a
+/// contradiction can occur only if a disk has lost data.
 #[test]
 fn a_node_stops_when_a_leader_contradicts_a_committed_entry() {
     for message in [append(4, entry(1, 1), &[4], 0), append(4, entry(4, 2), &[4], 0)] {
@@ -384,8 +386,8 @@ fn a_node_stops_when_a_leader_contradicts_a_committed_entry() {
     }
 }
 
-/// Invariant (leader-append-only), `[Raft Figure 3]`: No message of its own term or an earlier one makes a leader
-/// change its log.
+/// Invariant (leader-append-only), `[Raft Figure 3]`: no message of its own term or of an earlier term makes
+/// a leader change its log.
 #[test]
 fn a_leader_never_removes_or_changes_an_entry_of_its_log() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();

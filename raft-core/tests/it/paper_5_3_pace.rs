@@ -1,5 +1,5 @@
-//! How a leader replicates its log `[Raft §5.3]`: how it finds the last common entry, how much it sends at a time,
-//! which proposals it accepts, and how it reads old entries from disk.
+//! Tests how a leader replicates its log `[Raft §5.3]`. A leader must find the last common entry quickly,
+//! limit the messages in flight and the proposals, and read old entries from disk.
 
 use std::io;
 use std::sync::Arc;
@@ -29,16 +29,17 @@ fn bytes(appends: &[AppendEntries]) -> usize {
     appends.iter().flat_map(|append| &append.blocks).map(Block::encoded_bytes).sum()
 }
 
-// The last common entry.
+// The following tests check how the leader finds the last common entry.
 
-/// Known bug C14 (TestFastLogRejection): `[Raft §5.3]` A leader finds the last common entry with one message for
-/// each conflicting term, and not with one for each entry.
+/// Like `TestFastLogRejection` of etcd/raft: a leader finds the last common entry with one message for each
+/// conflicting term, and not with one for each entry `[Raft §5.3]`.
 #[test]
 fn conflicting_entries_need_one_message_for_each_term() {
     let run = |term: u64| std::iter::repeat_n(term, 10_000);
     let leaders: Vec<u64> = [1].into_iter().chain((1..=10).flat_map(|n| run(2 * n))).collect();
     let followers: Vec<u64> = [1].into_iter().chain((1..=10).flat_map(|n| run(2 * n + 1))).collect();
-    // All entries fit one message, so that only questions are counted.
+    // All entries fit into one message, so the test counts only the messages that search for the last common
+    // entry.
     let roomy = Options { max_message_bytes: 8 << 20, ..options() };
     let mut net = Network::with_options(&roomy, &[&leaders, &followers, &leaders]);
     net.cut(1, 2);
@@ -52,8 +53,8 @@ fn conflicting_entries_need_one_message_for_each_term() {
     assert!(probes <= 12, "{probes} rounds for ten terms");
 }
 
-/// Known bug C13 (yugabyte#32876): Each message holds only one entry. The refusal of a follower names the last
-/// entry that both logs may have in common, so the leader still finds the conflict.
+/// Regression test for yugabyte#32876: a leader overwrites conflicting entries even if each message holds
+/// only one entry. The follower's refusal names the last entry that both logs may have in common.
 #[test]
 fn conflicting_entries_are_overwritten_even_by_messages_of_one_entry() {
     let options = Options { max_message_bytes: 1, max_inflight_messages: 1, ..options() };
@@ -64,8 +65,8 @@ fn conflicting_entries_are_overwritten_even_by_messages_of_one_entry() {
     assert_eq!(net.logs(), vec![vec![1, 3, 3, 3, 4]; 3]);
 }
 
-/// Known bug C3 (CCF#5325): The refusal of a follower contains a hint where both logs may be equal. Only an
-/// acknowledgement proves that they are, and only acknowledgements count for a commit.
+/// Regression test for CCF#5325: a leader counts only acknowledged entries for a commit. The hint in a
+/// follower's refusal does not prove that the logs are equal.
 #[test]
 fn a_hint_is_not_a_match() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();
@@ -76,9 +77,9 @@ fn a_hint_is_not_a_match() {
     assert_eq!(node.commit(), 0);
 }
 
-/// Known bugs C5 (etcd/raft#149), C6 (openraft cecb5de8), C8 (openraft#1500), Invariant (progress): Late and
-/// repeated answers never lower what the leader knows about a follower. The next entry to send is always after the
-/// last one that matches.
+/// Regression test for etcd/raft#149, openraft commit cecb5de8 and openraft#1500, Invariant (progress): late
+/// and repeated answers never lower the match index of a follower. The next entry to send is always after the
+/// match index.
 #[test]
 fn late_answers_do_not_lower_the_match_index() {
     let mut node = leader(options());
@@ -87,10 +88,10 @@ fn late_answers_do_not_lower_the_match_index() {
     for stale in [matched(2, 2), matched(2, 4), conflict(2, 1, entry(0, 0)), conflict(2, 5, entry(1, 1))] {
         node.receives(2, stale.clone());
         let progress = node.progress(2);
-        // A lower acknowledgement can come from a follower that has restarted. The leader then probes it.
+        // A lower acknowledgement may mean that the follower has restarted, so the leader probes it.
         assert_eq!((progress.match_index, progress.next_index), (LogIndex(5), LogIndex(6)), "{stale:?}");
     }
-    // The follower refuses an entry that was really sent. The leader continues after the last entry that matches.
+    // The follower refuses entries in flight. The leader sends them again, starting after the match index.
     node.proposes("d").unwrap();
     node.proposes("e").unwrap();
     node.receives(2, conflict(2, 6, entry(1, 1)));
@@ -101,8 +102,7 @@ fn late_answers_do_not_lower_the_match_index() {
     );
 }
 
-/// Known bug C6: The leader has sent a probe, and a refusal of an earlier probe arrives late. The leader ignores
-/// it.
+/// A leader ignores a late refusal of an earlier probe.
 #[test]
 fn a_refusal_of_a_past_probe_is_ignored() {
     let mut node = Peer::with_log(&[1, 1, 1, 1, 1]).elected();
@@ -113,7 +113,7 @@ fn a_refusal_of_a_past_probe_is_ignored() {
     assert_eq!(node.sent(), [], "the probe in flight is not repeated");
 }
 
-/// Known bug C6: A follower acknowledges entries that the leader does not have. The leader ignores this.
+/// A leader ignores an acknowledgement of entries that it does not have.
 #[test]
 fn an_acknowledgement_beyond_the_leaders_log_is_ignored() {
     let mut node = leader(options());
@@ -123,8 +123,8 @@ fn an_acknowledgement_beyond_the_leaders_log_is_ignored() {
     assert_eq!(node.halt().map(ToString::to_string), None);
 }
 
-/// Known bug C5 (TestLogReplicationWithReorderedMessage): Messages with entries arrive in reverse order. The
-/// follower still gets all entries.
+/// Like `TestLogReplicationWithReorderedMessage` of etcd/raft: a follower gets all entries even if the
+/// messages arrive in reverse order.
 #[test]
 fn a_follower_gets_all_entries_although_messages_are_reordered() {
     let mut net = Network::of(2);
@@ -142,8 +142,8 @@ fn a_follower_gets_all_entries_although_messages_are_reordered() {
     assert_eq!(net.node(1).commit(), 5);
 }
 
-/// Known bug C12 (heartbeat_resp_recovers_from_probing): The leader probes a follower that lacks no entries. After
-/// the answer it sends new entries without waiting for answers.
+/// Like `heartbeat_resp_recovers_from_probing.txt` of etcd/raft: if a probed follower lacks no entries, its
+/// answer ends the probe. The leader then sends new entries without waiting for answers.
 #[test]
 fn a_probe_of_a_complete_follower_ends_with_its_answer() {
     let mut net = Network::of(3);
@@ -154,8 +154,8 @@ fn a_probe_of_a_complete_follower_ends_with_its_answer() {
     assert_eq!(net.node(1).progress(2).state, "replicate");
 }
 
-/// Known bug C17 (etcd#21178): A follower receives a commit index after the end of its log. It commits only the
-/// entries that match the leader's log.
+/// Regression test for etcd#21178: if a leader's commit index is after the end of the follower's log, the
+/// follower commits only the entries that match the leader's log.
 #[test]
 fn a_commit_index_after_the_end_of_the_log_is_harmless() {
     let mut node = Peer::with_log(&[1]);
@@ -165,8 +165,9 @@ fn a_commit_index_after_the_end_of_the_log_is_harmless() {
     assert_eq!((node.commit(), node.applied().len()), (1, 1));
 }
 
-/// Known bug C17: A follower has lost entries that it had acknowledged. The leader still counts them, reports the
-/// loss in its status, and repeats its probe once per election timeout.
+/// If a follower has lost entries that it had acknowledged, the leader still counts these entries for
+/// commits. The leader reports the loss in its status, and probes the follower only once per election
+/// timeout.
 #[test]
 fn a_follower_that_has_lost_acknowledged_entries_is_probed_slowly() {
     let mut node = leader(options());
@@ -192,9 +193,10 @@ fn a_follower_that_has_lost_acknowledged_entries_is_probed_slowly() {
     assert!(!node.progress(2).lost_acknowledged, "the follower has the entries again");
 }
 
-// The window of unanswered messages.
+// The following tests check the window of unanswered messages.
 
-/// A leader sends several messages without waiting for answers. Their number is limited by the window.
+/// A leader sends several messages without waiting for answers. The window limits the number of messages
+/// without an answer.
 #[test]
 fn a_leader_sends_messages_without_answers_up_to_the_window() {
     let mut node = leader(Options { max_inflight_messages: 3, ..options() });
@@ -242,8 +244,8 @@ fn a_message_holds_as_many_blocks_as_its_limit_allows() {
     assert_eq!(node.appends_to(2).len(), 1, "a message holds at least one block");
 }
 
-/// Known bug C10 (etcd#14633): A follower has failed. The leader sends it entries up to the window, and then one
-/// message per election timeout.
+/// Regression test for etcd#14633: a leader sends entries to a failed follower until the window is full.
+/// After that, the leader sends one message per election timeout.
 #[test]
 fn a_failed_follower_gets_one_message_per_election_timeout() {
     let one = blocks(3, &[2])[0].encoded_bytes();
@@ -266,8 +268,8 @@ fn a_failed_follower_gets_one_message_per_election_timeout() {
     assert!((7..=10).contains(&first.len()), "{} probes in ten election timeouts", first.len());
 }
 
-/// Known bug C11 (etcd/raft#54): The leader starts again with a follower that was not reachable. Messages that it
-/// had sent before no longer count towards the window.
+/// Regression test for etcd/raft#54: after a follower was unreachable, the messages that were sent to it
+/// before no longer count towards the window.
 #[test]
 fn the_window_is_empty_after_a_follower_was_unreachable() {
     let mut node = leader(Options { max_inflight_messages: 2, ..options() });
@@ -289,8 +291,8 @@ fn the_window_is_empty_after_a_follower_was_unreachable() {
     }
 }
 
-/// Known bug C20 (openraft#584, #471, #216): The window holds one small message, messages are lost, and a follower
-/// restarts. Its match index never decreases, and it gets all entries.
+/// Regression test for openraft#584, #471 and #216: a follower gets all entries although the window holds one
+/// small message, messages are lost, and the follower restarts. The follower's match index never decreases.
 #[test]
 fn a_follower_gets_all_entries_through_the_smallest_window() {
     let smallest =
@@ -314,10 +316,10 @@ fn a_follower_gets_all_entries_through_the_smallest_window() {
     assert_eq!(net.commits(), [122; 3]);
 }
 
-// Limits for proposals.
+// The following tests check the limits for proposals.
 
-/// A leader refuses proposals while the uncommitted entries exceed a limit. The error contains both sizes. After a
-/// commit the leader accepts proposals again.
+/// A leader refuses proposals while the uncommitted entries exceed a limit. The error contains both sizes.
+/// After a commit the leader accepts proposals again.
 #[test]
 fn a_leader_with_too_much_uncommitted_is_busy() {
     let mut node = leader(Options { max_uncommitted_bytes: 1_000, ..options() });
@@ -331,8 +333,8 @@ fn a_leader_with_too_much_uncommitted_is_busy() {
     assert_eq!(node.proposes(&"y".repeat(600)), Ok(entry(2, 4)));
 }
 
-/// A leader without uncommitted entries accepts a batch of any size. Otherwise it could never accept a batch above
-/// the limit.
+/// A leader without uncommitted entries accepts a batch of any size. Otherwise the leader could never accept
+/// a batch above the limit.
 #[test]
 fn a_batch_above_the_limit_is_accepted_when_nothing_waits() {
     let mut node = leader(Options { max_uncommitted_bytes: 10, ..options() });
@@ -340,8 +342,8 @@ fn a_batch_above_the_limit_is_accepted_when_nothing_waits() {
     assert!(matches!(node.proposes("y"), Err(ProposeError::Busy { .. })));
 }
 
-/// Known bug C15 (etcd/raft#11): Uncommitted entries of earlier leaders count towards the limit of a new leader
-/// too.
+/// Regression test for etcd/raft#11: uncommitted entries of earlier leaders also count towards the limit of a
+/// new leader.
 #[test]
 fn uncommitted_entries_of_earlier_terms_count() {
     let options = Options { max_uncommitted_bytes: 1_000, ..options() };
@@ -358,8 +360,8 @@ fn uncommitted_entries_of_earlier_terms_count() {
     node.proposes(&"y".repeat(600)).unwrap();
 }
 
-/// Known bug C15 (etcd#10199): Uncommitted entries that another leader has removed no longer count towards the
-/// limit.
+/// Regression test for etcd#10199: uncommitted entries that another leader has removed no longer count
+/// towards the limit.
 #[test]
 fn uncommitted_entries_that_were_truncated_do_not_count() {
     let mut node = leader(Options { max_uncommitted_bytes: 1_000, ..options() });
@@ -374,10 +376,10 @@ fn uncommitted_entries_that_were_truncated_do_not_count() {
     node.proposes(&"z".repeat(600)).unwrap();
 }
 
-// Entries that are only on disk.
+// The following tests check how nodes use entries that are only on disk.
 
-/// The leader's memory holds only its newest entries. It reads older ones from disk for a follower that lacks
-/// them.
+/// A leader keeps only its newest entries in memory. If a follower lacks older entries, the leader reads them
+/// from disk.
 #[test]
 fn older_entries_are_read_back_from_the_log() {
     let small = Options { cache_bytes: 0, max_message_bytes: 100, ..options() };
@@ -392,8 +394,8 @@ fn older_entries_are_read_back_from_the_log() {
     assert!(reads.count() > 2);
 }
 
-/// The cache holds the newest entries up to its size limit. Entries that are not durable stay in memory in
-/// addition.
+/// The cache holds the newest entries up to its size limit. Entries that are not durable stay in memory even
+/// if they exceed the limit.
 #[test]
 fn the_cache_holds_only_the_newest_entries() {
     let one = blocks(3, &[2])[0].encoded_bytes();
@@ -420,8 +422,8 @@ fn the_cache_holds_only_the_newest_entries() {
     assert_eq!(ranges, [(3, 7), (3, 10)], "one read to apply entries, one for follower 3");
 }
 
-/// A leader of term 3 with the log `[1, 2, 2, 2]` and no cache. It reads the entries that follower 2 lacks, and
-/// the disk has not answered yet.
+/// A leader of term 3 with the log `[1, 2, 2, 2]` and no cache. The leader reads the entries that follower 2
+/// lacks, and the disk has not answered yet.
 fn leader_that_reads() -> Peer {
     let mut node =
         Peer::with_log(&[1, 2, 2, 2]).with_options(Options { cache_bytes: 0, ..options() }).elected();
@@ -432,8 +434,7 @@ fn leader_that_reads() -> Peer {
     node
 }
 
-/// The leader reads entries from disk for a follower. It starts no second read for this follower before the first
-/// one is complete.
+/// While a leader reads entries from disk for a follower, it starts no second read for the same follower.
 #[test]
 fn a_leader_runs_one_read_at_a_time_for_a_follower() {
     let mut node = leader_that_reads();
@@ -444,8 +445,8 @@ fn a_leader_runs_one_read_at_a_time_for_a_follower() {
     assert_eq!(node.appends_to(2).len(), 1);
 }
 
-/// Known bugs A9, C23: A read of the log returns other entries than those in the leader's log, for example because
-/// they were overwritten meanwhile. The leader sends none of them, and repeats the read.
+/// Regression test for openraft#1795: if a read returns entries that are not in the leader's log, the leader
+/// sends none of them and repeats the read. For example, the entries were overwritten during the read.
 #[test]
 fn a_read_that_answers_with_other_entries_is_repeated() {
     for wrong in [blocks(2, &[3, 3, 3]), blocks(3, &[2, 2]), blocks(2, &[2, 2, 2, 2, 2, 2]), Vec::new()] {
@@ -459,8 +460,8 @@ fn a_read_that_answers_with_other_entries_is_repeated() {
     }
 }
 
-/// Known bug C23 (openraft log_stream.md): A node leads, loses its office, and leads again. A read from its first
-/// term completes only then. The node does not send these entries.
+/// Regression test for openraft (log_stream.md): a node loses its leadership and wins it again while a read
+/// of its log is running. The node does not send the entries of that read, because its log may have changed.
 #[test]
 fn a_read_from_an_earlier_term_is_ignored() {
     let mut node = leader_that_reads();
@@ -475,8 +476,8 @@ fn a_read_from_an_earlier_term_is_ignored() {
     assert_eq!((node.role(), node.pending_reads().len()), (RoleName::Leader, 1));
 }
 
-/// Known bug A9 (openraft#1795): The leader cannot read an entry that a follower needs. It sends nothing in its
-/// place, and transfers leadership to a node that can serve the follower.
+/// Regression test for openraft#1795: if a leader cannot read an entry that a follower needs, it sends no
+/// other entry instead. The leader transfers leadership to another node.
 #[test]
 fn an_unreadable_entry_is_not_sent_and_the_leader_transfers_leadership() {
     let mut node = leader_that_reads();
@@ -489,8 +490,8 @@ fn an_unreadable_entry_is_not_sent_and_the_leader_transfers_leadership() {
     assert!(node.raft.handing_over_to().is_some());
 }
 
-/// A single-node cluster cannot read an entry that it has to apply. No other node could send the entry, so the
-/// node stops.
+/// The only node of a cluster stops if it cannot read an entry that it must apply, because no other node can
+/// send the entry.
 #[test]
 fn an_unreadable_entry_to_apply_stops_a_single_node() {
     let mut node = Peer::start(1, options(), Disk::with_log(&voters([1]), &[1, 1, 1]));
@@ -504,7 +505,7 @@ fn an_unreadable_entry_to_apply_stops_a_single_node() {
     assert_eq!(node.applied(), []);
 }
 
-/// The state machine is slower than the log. The node passes it a limited number of entries at a time.
+/// If the state machine is slow, the node passes it only a limited number of entries at a time.
 #[test]
 fn a_slow_state_machine_gets_a_limited_number_of_entries() {
     let one = blocks(3, &[2])[0].encoded_bytes();
@@ -519,7 +520,7 @@ fn a_slow_state_machine_gets_a_limited_number_of_entries() {
     assert_eq!(node.last_applied(), LogIndex(12));
 }
 
-/// A leader refuses a vote request. This does not change its state of replication.
+/// A vote request that a leader refuses does not change the state of its replication.
 #[test]
 fn a_vote_request_does_not_disturb_replication() {
     let mut node = leader(options());
@@ -529,8 +530,8 @@ fn a_vote_request_does_not_disturb_replication() {
     assert_eq!(node.raft.status(), before);
 }
 
-/// Node 3 was down during an election, and lacks ten entries that the new leader's log holds. It gets these entries, neither a snapshot
-/// nor the whole log.
+/// A node that was down during an election gets only the entries that it lacks. The new leader sends neither
+/// a snapshot nor its whole log.
 #[test]
 fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
     let options = Options { retained_entries: 60, ..options() };

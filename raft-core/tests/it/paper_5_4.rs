@@ -1,4 +1,4 @@
-//! Safety `[Raft §5.4]`: which nodes can be elected, and which entries are committed.
+//! Tests safety `[Raft §5.4]`: which nodes can be elected, and which entries are committed.
 
 use raft_core::{Options, RoleName};
 
@@ -7,8 +7,8 @@ use crate::support::{
     pre_vote_answer, request_vote, vote, voters,
 };
 
-/// `[Raft §5.4.1]` A voter compares the last entry of the candidate's log with its own. The later term wins, and
-/// with equal terms the longer log. The voter refuses a candidate whose log loses. Pre-votes follow the same rule.
+/// `[Raft §5.4.1]` A voter refuses a candidate whose last entry is earlier than its own. The voter compares
+/// the terms first, and the indexes only if the terms are equal. Pre-votes follow the same rule.
 #[test]
 fn a_vote_needs_a_log_that_is_at_least_as_up_to_date() {
     for (last, granted) in [
@@ -70,12 +70,13 @@ fn only_a_node_with_all_committed_entries_is_elected() {
     assert_eq!(net.node(5).log(), [1, 2, 2, 3]);
 }
 
-/// The situation of `[Raft §5.4.2, Figure 8]` at (c), with the node names and terms of the figure. S1 leads term
-/// 4. The entry of term 2 is on S1, S2 and S3. The entry of term 4 is only on S1. S5 has led term 3.
+/// Creates the situation of `[Raft §5.4.2, Figure 8]` at (c), with the node names and terms of the figure. S1
+/// leads term 4. The entry of term 2 is on S1, S2 and S3. The entry of term 4 is only on S1. S5 has led
+/// term 3.
 fn figure_8_c() -> Network {
     let configuration = voters(1..=5);
     let disks = [&[1, 2][..], &[1, 2], &[1], &[1], &[1, 3]].map(|log| Disk::with_log(&configuration, log));
-    // Each message holds one entry, so that a test can deliver them one by one.
+    // Each message holds one entry, so that a test can deliver the entries one by one.
     let mut net = Network::with_disks(&Options { max_message_bytes: 1, ..options() }, disks);
     for voter in [3, 4] {
         net.node(voter).receives(5, heartbeat(3, 0));
@@ -103,8 +104,8 @@ fn figure_8_c() -> Network {
     net
 }
 
-/// Known bug C1 (logcabin#44), Invariant (commit-own-term): `[Raft §5.4.2]` An entry of an earlier term is on a
-/// majority of the nodes. The leader must not commit it yet, because another leader could still overwrite it.
+/// Regression test for logcabin#44, Invariant (commit-own-term): an entry of an earlier term is not committed
+/// as soon as a majority has stored it. Another leader could still overwrite the entry `[Raft §5.4.2]`.
 #[test]
 fn figure_8_an_entry_of_an_earlier_term_is_not_committed_by_a_majority_alone() {
     let mut net = figure_8_c();
@@ -119,8 +120,8 @@ fn figure_8_an_entry_of_an_earlier_term_is_not_committed_by_a_majority_alone() {
     assert_eq!(net.node(1).applied(), []);
 }
 
-/// `[Raft Figure 8 (d)]` S1 crashes. S5 is elected, and overwrites the entry of term 2. This is safe, because no
-/// node has committed that entry.
+/// `[Raft Figure 8 (d)]` S5 wins an election and overwrites the entry of term 2. The overwrite is safe,
+/// because no node has committed that entry.
 #[test]
 fn figure_8_d_an_uncommitted_entry_of_an_earlier_term_is_overwritten() {
     let mut net = figure_8_c();
@@ -135,8 +136,8 @@ fn figure_8_d_an_uncommitted_entry_of_an_earlier_term_is_overwritten() {
     }
 }
 
-/// `[Raft Figure 8 (e)]` S1 stores its entry of term 4 on a majority. This commits all earlier entries too, and S5
-/// can no longer win an election.
+/// `[Raft Figure 8 (e)]` If S1 stores its entry of term 4 on a majority, it also commits all earlier entries.
+/// S5 can then no longer win an election.
 #[test]
 fn figure_8_e_an_entry_of_the_current_term_commits_everything_before_it() {
     let mut net = figure_8_c();
@@ -172,8 +173,8 @@ fn inherited_entries_commit_with_the_first_entry_of_the_new_term() {
     assert_eq!(node.applied().len(), 5);
 }
 
-/// `[Raft Figure 3]` Leaders change, and an old leader had proposed other commands. All nodes still apply the same
-/// entry at each index.
+/// `[Raft Figure 3]` All nodes apply the same entry at each index, even if a partitioned leader has appended
+/// other entries.
 #[test]
 fn all_nodes_apply_the_same_entries() {
     let mut net = Network::of(3);
@@ -191,7 +192,7 @@ fn all_nodes_apply_the_same_entries() {
     }
 }
 
-/// `[Raft §5.4.3]` Leaders change several times. No later leader overwrites a committed entry.
+/// `[Raft §5.4.3]` No leader overwrites an entry that an earlier leader has committed.
 #[test]
 fn committed_entries_survive_any_sequence_of_leaders() {
     let mut net = Network::of(5);

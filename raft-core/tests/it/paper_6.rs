@@ -1,5 +1,5 @@
-//! The configuration that is in force, and how members of each role count `[Raft §6]`. The file `membership.rs`
-//! tests how the members change.
+//! Tests which configuration is in force, and how members of each role count `[Raft §6]`. The file
+//! `membership.rs` tests how the members change.
 
 use raft_core::configuration::MemberRole::{Incoming, Learner, Outgoing, Voter};
 use raft_core::{
@@ -11,8 +11,8 @@ use crate::support::{
     members, offer, options, pre_vote, pre_vote_answer, request_vote, vote, voters,
 };
 
-/// Known bug E2 (etcd#7280): `[Raft §6]` A node uses the newest configuration in its log, even if that entry is
-/// not committed.
+/// Regression test for etcd#7280: a node uses the newest configuration in its log, even if that entry is not
+/// committed `[Raft §6]`.
 #[test]
 fn a_configuration_is_in_force_as_soon_as_it_is_appended() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -25,7 +25,7 @@ fn a_configuration_is_in_force_as_soon_as_it_is_appended() {
     assert_eq!(asked, [2, 3, 4, 5]);
 }
 
-/// Known bug E8: One message contains several configurations. The last one is in force.
+/// If one message contains several configurations, the last one is in force.
 #[test]
 fn the_newest_configuration_of_a_message_is_in_force() {
     let mut node = Peer::with_log(&[1]);
@@ -39,8 +39,8 @@ fn the_newest_configuration_of_a_message_is_in_force() {
     assert_eq!(node.voters(), [1, 2]);
 }
 
-/// Known bug E9 (openraft#1808): `[Ongaro §4.1]` A leader removes an uncommitted configuration from a follower's
-/// log. The follower uses the previous one again.
+/// Regression test for openraft#1808: if a leader removes an uncommitted configuration from a follower's log,
+/// the follower uses the previous one again `[Ongaro §4.1]`.
 #[test]
 fn after_a_truncation_the_previous_configuration_is_in_force() {
     let mut node = Peer::with_log(&[1]);
@@ -53,7 +53,7 @@ fn after_a_truncation_the_previous_configuration_is_in_force() {
     assert_eq!(node.voters(), [1, 2, 3], "both later configurations are removed");
 }
 
-/// One message replaces an uncommitted configuration with another one. The new one is in force.
+/// If a leader replaces an uncommitted configuration with another one, the new one is in force.
 #[test]
 fn a_configuration_that_overwrites_another_is_in_force() {
     let mut node = Peer::with_log(&[1]);
@@ -76,8 +76,8 @@ fn a_restart_finds_the_newest_configuration_in_the_log() {
     assert_eq!(node.voters(), [1, 2, 3], "the configuration can still be rolled back");
 }
 
-/// `[Raft §7]` A snapshot contains the configuration at its last entry. A node that installs the snapshot uses it,
-/// also after a restart.
+/// `[Raft §7]` A snapshot contains the configuration at its last entry. A node that installs the snapshot
+/// uses this configuration, also after a restart.
 #[test]
 fn a_node_uses_the_configuration_of_an_installed_snapshot() {
     let mut node = Peer::with_log(&[1]);
@@ -89,8 +89,8 @@ fn a_node_uses_the_configuration_of_an_installed_snapshot() {
     assert_eq!(node.voters(), [1, 4, 5, 6], "the restarted node reads it from the snapshot");
 }
 
-/// Known bug E10 (matrixone#23281): The log has a newer configuration after the last entry of a snapshot. The
-/// snapshot contains the older one, which was in force at its last entry.
+/// Regression test for matrixone#23281: a snapshot contains the configuration that was in force at its last
+/// entry, even if the log has a newer one after that entry.
 #[test]
 fn a_snapshot_holds_the_configuration_at_its_last_entry() {
     let mut node = Peer::with_log(&[1]);
@@ -107,8 +107,8 @@ fn a_snapshot_holds_the_configuration_at_its_last_entry() {
     assert_eq!(node.disk.snapshot.configuration.as_deref(), Some(&voters(1..=5)));
 }
 
-/// Known bug C7: `[Raft §6]` In a joint configuration, elections and commits need a majority of the old voters and
-/// one of the new voters.
+/// Regression test for openraft#1802: in a joint configuration, elections and commits need a majority of the
+/// old voters and a majority of the new voters `[Raft §6]`.
 #[test]
 fn a_joint_configuration_needs_two_majorities_for_elections_and_commits() {
     // The old voters are 1, 2 and 3. The new voters are 1, 4 and 5.
@@ -126,7 +126,8 @@ fn a_joint_configuration_needs_two_majorities_for_elections_and_commits() {
     assert_eq!(node.commit(), 2);
 }
 
-/// `[Raft §6]` The leader sends entries to a learner, but the learner does not count for elections and commits.
+/// `[Raft §6]` The leader sends entries to a learner, but the learner does not count for elections and
+/// commits.
 #[test]
 fn a_learner_gets_entries_and_does_not_count_for_majorities() {
     let with_learner = members(&[(1, Voter), (2, Voter), (3, Learner)]);
@@ -154,8 +155,8 @@ fn a_learner_applies_committed_entries() {
     assert_eq!(net.commits(), [3, 3, 3]);
 }
 
-/// Known bug B12 (etcd#10998): A learner may have become a voter without knowing it yet. It therefore votes when a
-/// candidate requests it.
+/// Regression test for etcd#10998: a learner grants votes, because it may have become a voter without knowing
+/// it yet.
 #[test]
 fn a_learner_answers_vote_requests() {
     let configuration = members(&[(1, Learner), (2, Voter), (3, Voter)]);
@@ -165,8 +166,8 @@ fn a_learner_answers_vote_requests() {
     assert_eq!(node.sent(), [(2, pre_vote_answer(2, true)), (2, vote(2, true))]);
 }
 
-/// Known bug B11 (hashicorp#524): `[Raft §6]` A node may have an outdated configuration. It therefore follows a
-/// leader and votes for a candidate that are not in it.
+/// Regression test for hashicorp#524: a node votes for candidates and follows leaders that are not in its
+/// configuration, because its configuration may be outdated `[Raft §6]`.
 #[test]
 fn a_node_votes_for_and_follows_members_that_it_does_not_know_yet() {
     let mut node = Peer::with_log(&[1]);
@@ -187,8 +188,9 @@ fn an_acknowledgement_of_an_unknown_node_does_not_count() {
     assert_eq!((node.commit(), node.raft.status().peers.len()), (0, 2));
 }
 
-/// Known bug B11: `[Raft §6]` A removed voter does not know of its removal. It campaigns with a later term. The
-/// remaining nodes hear from their leader, so they refuse its requests and keep their term.
+/// Regression test for hashicorp#524: a removed voter that does not know of its removal campaigns in a later
+/// term. The remaining nodes hear from their leader, so they refuse its requests and keep their term
+/// `[Raft §6]`.
 #[test]
 fn a_removed_voter_with_a_later_term_does_not_disturb_the_cluster() {
     let two_of_three = voters([1, 2]);
@@ -217,8 +219,8 @@ fn a_removed_voter_with_a_later_term_does_not_disturb_the_cluster() {
     );
 }
 
-/// `[Ongaro §6.2]` In a joint configuration a leader needs answers from both majorities. Without them it steps
-/// down after an election timeout.
+/// `[Ongaro §6.2]` In a joint configuration, a leader needs answers from a majority of the old voters and a
+/// majority of the new voters. Otherwise the leader steps down after an election timeout.
 #[test]
 fn a_joint_configuration_needs_two_majorities_to_keep_leading() {
     let joint = members(&[(1, Voter), (2, Outgoing), (3, Outgoing), (4, Incoming), (5, Incoming)]);
@@ -234,8 +236,8 @@ fn a_joint_configuration_needs_two_majorities_to_keep_leading() {
     assert_eq!(node.role(), RoleName::Follower, "nodes 4 and 5 did not answer");
 }
 
-/// `[Raft §6]` An operator creates a cluster with one node. Its first entry is the configuration, and the node
-/// then elects itself.
+/// `[Raft §6]` When an operator creates a cluster with one node, the first log entry is the configuration.
+/// The node then elects itself.
 #[test]
 fn the_first_entry_of_a_new_cluster_is_its_configuration() {
     let mut node = Peer::start(1, options(), Disk::blank());
@@ -255,7 +257,7 @@ fn the_first_entry_of_a_new_cluster_is_its_configuration() {
 #[test]
 fn a_node_cannot_create_a_cluster_that_it_cannot_lead() {
     let mut node = Peer::start(1, options(), Disk::blank());
-    let cannot = |joint| Err(ProposeError::CannotFound { id: id(1), joint });
+    let cannot = |joint| Err(ProposeError::InvalidFirstConfiguration { id: id(1), joint });
     assert_eq!(node.founds(voters([2, 3])), cannot(false));
     assert_eq!(node.founds(members(&[(1, Learner), (2, Voter)])), cannot(false));
     assert_eq!(node.founds(members(&[(1, Voter), (2, Incoming)])), cannot(true));
@@ -272,8 +274,7 @@ fn a_first_configuration_above_the_size_limit_is_refused() {
     assert_eq!(node.founds(voters([1])), Ok(entry(1, 1)));
 }
 
-/// A new node was contacted by a cluster, and now belongs to it. It cannot create another cluster, or join a
-/// second one.
+/// A node that belongs to a cluster cannot create another cluster, or join a second one.
 #[test]
 fn a_node_that_belongs_to_a_cluster_creates_no_other() {
     let mut node = Peer::start(1, options(), Disk::blank());
@@ -288,7 +289,7 @@ fn a_node_that_belongs_to_a_cluster_creates_no_other() {
     );
 }
 
-/// One node creates a cluster of three nodes. The other two are new, and get the configuration from the first one.
+/// New nodes get the configuration from the node that has created the cluster.
 #[test]
 fn new_nodes_get_the_configuration_from_the_first_leader() {
     let mut net = Network::with_disks(&options(), [Disk::blank(), Disk::blank(), Disk::blank()]);
@@ -309,8 +310,8 @@ fn new_nodes_get_the_configuration_from_the_first_leader() {
     assert_eq!([1, 2, 3].map(|number| net.node(number).voters()), [[1, 2, 3], [1, 2, 3], [1, 2, 3]]);
 }
 
-/// A node receives a configuration that it cannot decode, for example from a newer version. It stops, because
-/// otherwise it would continue with the wrong majorities.
+/// A node stops if it receives a configuration that it cannot decode, for example from a newer version.
+/// Otherwise the node would continue with the wrong majorities.
 #[test]
 fn an_unreadable_configuration_stops_the_node() {
     let mut builder = BlockBuilder::new();

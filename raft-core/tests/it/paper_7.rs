@@ -1,5 +1,5 @@
-//! Log compaction `[Raft §7]`: which entries a node removes after a snapshot, and how a snapshot replaces an
-//! outdated log.
+//! Tests log compaction `[Raft §7]`: which entries a node removes after a snapshot, and how a snapshot
+//! replaces an outdated log.
 
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::{Effect, Halt, Input, LogIndex, Message, Options, RoleName, Term};
@@ -18,8 +18,8 @@ fn node_with_four_entries() -> Peer {
     node
 }
 
-/// A leader that has removed the log entries through 5, a complete follower 2, and a follower 3 that has only
-/// entries 1 and 2.
+/// Creates a network whose leader, node 1, has removed the log entries through 5. Follower 2 has all entries,
+/// and follower 3 has only entries 1 and 2.
 fn net_with_an_outdated_follower() -> Network {
     outdated_follower_under(&options(), ["a", "b", "c"])
 }
@@ -41,8 +41,8 @@ fn outdated_follower_under(options: &Options, commands: [&str; 3]) -> Network {
     net
 }
 
-/// `[Raft §7]` After a snapshot, the node removes the log entries that the snapshot covers. It keeps the index and
-/// term of the last one, to check that new entries follow it.
+/// `[Raft §7]` After a snapshot, the node removes the log entries that the snapshot covers. The node keeps
+/// the index and term of the last removed entry, to check that new entries follow it.
 #[test]
 fn entries_that_a_snapshot_covers_are_removed() {
     let mut node = node_with_four_entries();
@@ -54,8 +54,8 @@ fn entries_that_a_snapshot_covers_are_removed() {
     assert!(node.halt().is_some(), "another term at this index contradicts a committed entry");
 }
 
-/// The option `retained_entries` keeps some entries before the snapshot. A follower that lacks only a few entries
-/// then needs no snapshot.
+/// The option `retained_entries` keeps some entries before the snapshot. A follower that lacks only a few
+/// entries then needs no snapshot.
 #[test]
 fn some_entries_before_a_snapshot_are_kept() {
     let mut node = Peer::with_log(&[1]).with_options(Options { retained_entries: 2, ..options() });
@@ -76,7 +76,8 @@ fn entries_after_a_snapshot_are_kept() {
     assert_eq!((node.log(), node.commit()), (vec![3], 3), "the leader can still replace them");
 }
 
-/// A node starts with its snapshot. Entries that the snapshot covers are committed, and are not applied again.
+/// A node starts with its snapshot. Entries that the snapshot covers are committed, and are not applied
+/// again.
 #[test]
 fn a_restarted_node_starts_with_its_snapshot() {
     let mut node = Peer::with_log(&[1]);
@@ -88,8 +89,7 @@ fn a_restarted_node_starts_with_its_snapshot() {
     assert_eq!(node.applied(), [entry(2, 3), entry(2, 4)]);
 }
 
-/// A message contains entries that the receiver has already replaced with a snapshot. The receiver skips them and
-/// accepts the later ones.
+/// A node skips received entries that its snapshot covers, and accepts the later ones.
 #[test]
 fn entries_that_a_snapshot_covers_are_skipped_in_a_message() {
     let mut node = node_with_four_entries();
@@ -101,7 +101,8 @@ fn entries_that_a_snapshot_covers_are_skipped_in_a_message() {
     assert_eq!(node.sent_to(2).last(), Some(&matched(2, 6)));
 }
 
-/// The last entry before the log is committed. A leader sends another entry for the same index, so the node stops.
+/// The last removed entry is committed. A node therefore stops if a leader sends another entry at the same
+/// index.
 #[test]
 fn a_node_stops_when_a_leader_contradicts_the_last_entry_before_the_log() {
     let mut node = node_with_four_entries();
@@ -114,7 +115,7 @@ fn a_node_stops_when_a_leader_contradicts_the_last_entry_before_the_log() {
     assert_eq!((*committed, *found), (base, Term(1)));
 }
 
-/// `[Raft §7]` A follower needs entries that the leader has already removed. The leader sends its snapshot, and
+/// `[Raft §7]` If a follower needs entries that the leader has removed, the leader sends its snapshot, and
 /// then the later entries.
 #[test]
 fn a_follower_that_needs_a_removed_entry_gets_a_snapshot() {
@@ -136,8 +137,8 @@ fn a_follower_that_needs_a_removed_entry_gets_a_snapshot() {
     assert_eq!(net.node(3).disk.log.base(), entry(2, 5));
 }
 
-/// Known bug C9 (etcd/raft#31, openraft#1828, braft#292): The leader has removed its whole log, and there are no
-/// new proposals. A heartbeat is enough for the leader to notice that a follower needs its snapshot.
+/// Regression test for etcd/raft#31, openraft#1828 and braft#292: a leader that has removed its whole log
+/// notices that a follower needs its snapshot, even without new proposals.
 #[test]
 fn an_idle_leader_with_an_empty_log_sends_its_snapshot() {
     let mut net = net_with_an_outdated_follower();
@@ -153,8 +154,8 @@ fn an_idle_leader_with_an_empty_log_sends_its_snapshot() {
     assert_eq!(net.node(3).log(), [2]);
 }
 
-/// Known bug C9: A new leader does not know what its followers have. It finds out that one of them needs a
-/// snapshot.
+/// A new leader does not know which entries its followers have. The new leader must find out which followers
+/// need a snapshot.
 #[test]
 fn a_new_leader_finds_out_that_a_follower_needs_a_snapshot() {
     let mut net = net_with_an_outdated_follower();
@@ -177,7 +178,7 @@ fn a_follower_that_receives_a_snapshot_gets_no_entries() {
     assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3], "the leader sends the snapshot once");
 }
 
-/// The transfer of a snapshot has failed. The leader repeats it after an election timeout.
+/// If the transfer of a snapshot fails, the leader repeats it after an election timeout.
 #[test]
 fn a_failed_transfer_is_repeated_after_an_election_timeout() {
     let mut net = net_with_an_outdated_follower();
@@ -192,7 +193,7 @@ fn a_failed_transfer_is_repeated_after_an_election_timeout() {
     assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
 }
 
-/// A snapshot was transferred, but the follower never acknowledges it. The leader sends it again.
+/// If a follower never acknowledges a transferred snapshot, the leader sends it again.
 #[test]
 fn a_transfer_without_acknowledgement_is_repeated() {
     let mut net = net_with_an_outdated_follower();
@@ -205,8 +206,9 @@ fn a_transfer_without_acknowledgement_is_repeated() {
     assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
 }
 
-/// Known bug F3 (snapshot_succeed_via_app_resp_behind): A follower that waits for a snapshot gets the missing
-/// entries in another way. As soon as it acknowledges them, the leader sends the next entries.
+/// Like `snapshot_succeed_via_app_resp_behind.txt` of etcd/raft: a follower that waits for a snapshot gets
+/// the missing entries in another way. As soon as the follower acknowledges these entries, the leader sends
+/// the next entries.
 #[test]
 fn an_acknowledgement_can_make_a_snapshot_unnecessary() {
     let mut net = net_with_an_outdated_follower();
@@ -220,8 +222,8 @@ fn an_acknowledgement_can_make_a_snapshot_unnecessary() {
     assert_eq!((append.prev_entry, append.last_index()), (entry(2, 5), LogIndex(6)));
 }
 
-/// Known bug F3: A follower acknowledges more entries, but still lacks some that the leader has removed. It still
-/// needs the snapshot.
+/// If a follower acknowledges more entries, but still lacks some that the leader has removed, it still needs
+/// the snapshot.
 #[test]
 fn a_follower_that_still_lacks_removed_entries_gets_a_snapshot() {
     let mut net = net_with_an_outdated_follower();
@@ -232,10 +234,10 @@ fn a_follower_that_still_lacks_removed_entries_gets_a_snapshot() {
     assert_eq!(net.node(1).progress(3).match_index, LogIndex(4));
 }
 
-// The receiver of a snapshot.
+// The following tests check the receiver of a snapshot.
 
-/// Known bug F1 (hashicorp#697): `[Raft Figure 13]` A node installs a snapshot. Its log ends before the snapshot,
-/// or has another entry at the snapshot's last index. The snapshot replaces the whole log and the state.
+/// Regression test for hashicorp#697: if the log does not contain the last entry of a received snapshot, the
+/// snapshot replaces the whole log and the state `[Raft Figure 13]`.
 #[test]
 fn a_snapshot_replaces_a_log_without_its_last_entry() {
     for log in [&[1][..], &[1, 1], &[1, 2, 2, 2, 2, 2, 2, 2]] {
@@ -249,8 +251,8 @@ fn a_snapshot_replaces_a_log_without_its_last_entry() {
     }
 }
 
-/// Known bug F1: `[Raft Figure 13]` A node installs a snapshot whose last entry is in its log. It keeps the later
-/// entries.
+/// If the log contains the last entry of a received snapshot, the node keeps the later entries
+/// `[Raft Figure 13]`.
 #[test]
 fn entries_after_an_installed_snapshot_are_kept() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -276,8 +278,7 @@ fn entries_after_an_installed_snapshot_are_kept() {
     assert_eq!(node.sent_to(2).last(), Some(&matched(2, 5)));
 }
 
-/// Known bug F1: A node has not applied all entries that a received snapshot covers. It keeps these entries until
-/// they are applied.
+/// A node keeps log entries that a received snapshot covers until it has applied them.
 #[test]
 fn entries_that_are_not_applied_yet_are_kept_after_a_snapshot() {
     let tight = Options { cache_bytes: 0, max_applying_bytes: 1, max_message_bytes: 1, ..options() };
@@ -293,8 +294,8 @@ fn entries_that_are_not_applied_yet_are_kept_after_a_snapshot() {
     assert_eq!(node.last_applied(), LogIndex(4));
 }
 
-/// `[Raft Figure 13]` A node accepts a snapshot only from the leader that it follows. It refuses those of earlier
-/// terms and of other nodes.
+/// `[Raft Figure 13]` A node accepts a snapshot only from the leader that it follows. The node refuses
+/// snapshots of earlier terms and of other nodes.
 #[test]
 fn a_snapshot_is_accepted_only_from_the_current_leader() {
     let mut node = Peer::with_log(&[1]).in_term(5);
@@ -308,8 +309,8 @@ fn a_snapshot_is_accepted_only_from_the_current_leader() {
     assert_eq!(leader.role(), RoleName::Leader);
 }
 
-/// A node refuses a snapshot whose description contradicts itself. After installing it, the node could not start
-/// again.
+/// A node refuses a snapshot whose description contradicts itself, because it could not start again with such
+/// a snapshot.
 #[test]
 fn a_snapshot_with_a_contradictory_description_is_refused() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -329,7 +330,7 @@ fn a_snapshot_with_a_contradictory_description_is_refused() {
     assert_eq!(node.last(), entry(2, 50));
 }
 
-/// A new node accepts a snapshot only after it belongs to a cluster.
+/// A new node refuses all snapshots until it belongs to a cluster.
 #[test]
 fn a_node_without_a_cluster_accepts_no_snapshot() {
     let meta = Peer::with_log(&[1]).snapshot_of(entry(3, 9));
@@ -340,8 +341,8 @@ fn a_node_without_a_cluster_accepts_no_snapshot() {
     assert_eq!((node.term(), node.commit(), node.voters()), (4, 9, vec![1, 2, 3]));
 }
 
-/// A node refuses a snapshot if it has already committed all entries in it. It acknowledges them, so that the
-/// leader continues with entries.
+/// A node refuses a snapshot if it has already committed all entries in it. The node acknowledges these
+/// entries, so that the leader sends the next ones.
 #[test]
 fn a_snapshot_without_new_entries_is_refused_and_acknowledged() {
     let mut node = node_with_four_entries();
@@ -350,8 +351,8 @@ fn a_snapshot_without_new_entries_is_refused_and_acknowledged() {
     assert_eq!(node.sent_to(2), [matched(2, 4)]);
 }
 
-/// Known bug F2 (openraft#1892): The last entry of a snapshot contradicts a committed entry. This is possible only
-/// if a disk has lost data, so the node stops.
+/// Regression test for openraft#1892: a node stops if the last entry of an offered snapshot contradicts a
+/// committed entry. Such a contradiction can occur only if a disk has lost data.
 #[test]
 fn a_node_stops_when_a_snapshot_contradicts_a_committed_entry() {
     let mut node = node_with_four_entries();
@@ -368,7 +369,8 @@ fn a_node_stops_when_a_snapshot_contradicts_a_committed_entry() {
     assert!(!acknowledged);
 }
 
-/// A node receives one snapshot at a time. It refuses a second offer until the first transfer has ended.
+/// A node receives one snapshot at a time. The node refuses a second offer until the first transfer has
+/// ended.
 #[test]
 fn one_snapshot_is_received_at_a_time() {
     let mut node = Peer::with_log(&[1]);
@@ -383,7 +385,7 @@ fn one_snapshot_is_received_at_a_time() {
     assert_eq!(node.commit(), 9);
 }
 
-/// A node cannot store a received snapshot. Its log stays the same, and it can receive the snapshot again.
+/// If a node cannot store a received snapshot, its log stays the same, and it can receive the snapshot again.
 #[test]
 fn a_snapshot_that_cannot_be_stored_changes_nothing() {
     let mut node = Peer::with_log(&[1, 1]);
@@ -397,7 +399,7 @@ fn a_snapshot_that_cannot_be_stored_changes_nothing() {
     assert_eq!(node.commit(), 6);
 }
 
-/// While a node receives a snapshot, it also gets the entries that the snapshot covers. It does not store the
+/// If a node gets and commits the entries of a snapshot during its transfer, the node does not store the
 /// snapshot.
 #[test]
 fn a_snapshot_is_dropped_if_its_entries_arrive_first() {
@@ -411,8 +413,8 @@ fn a_snapshot_is_dropped_if_its_entries_arrive_first() {
     assert_eq!((node.commit(), node.log()), (4, vec![1, 2, 2, 2]));
 }
 
-/// While a node stores a snapshot, it also gets the entries that the snapshot covers. It keeps the entries after
-/// the snapshot.
+/// If a node gets and commits the entries of a snapshot while it stores the snapshot, the node keeps the
+/// later entries.
 #[test]
 fn entries_that_arrive_while_a_snapshot_is_stored_are_kept() {
     let mut node = Peer::with_log(&[1]);
@@ -425,10 +427,10 @@ fn entries_that_arrive_while_a_snapshot_is_stored_are_kept() {
     assert_eq!(node.applied().len(), 4);
 }
 
-// Durability and crashes.
+// The following tests check durability and crashes.
 
-/// Invariant (publish-before-reset): A node resets its log only after the received snapshot is stored. Before
-/// that, a crash would leave it without both.
+/// Invariant (publish-before-reset): a node resets its log only after the received snapshot is stored.
+/// Otherwise a crash could destroy the log before there is a snapshot to replace it.
 #[test]
 fn the_log_is_reset_only_after_the_snapshot_is_stored() {
     let mut node = Peer::with_log(&[1, 1]);
@@ -442,8 +444,8 @@ fn the_log_is_reset_only_after_the_snapshot_is_stored() {
     assert_eq!((node.disk.log.base(), node.sent_to(2)), (entry(2, 6), vec![matched(2, 6)]));
 }
 
-/// Known bugs F1 (openraft#559), A12 (etcd#10219): A node crashes after it has stored a snapshot, and before it
-/// has reset its log. It starts from the snapshot, and the old log is replaced.
+/// Regression test for openraft#559 and etcd#10219: a node crashes after it has stored a snapshot, and before
+/// it has reset its log. After the restart, it starts from the snapshot and replaces the old log.
 #[test]
 fn a_crash_between_storing_a_snapshot_and_resetting_the_log_is_harmless() {
     for log in [&[1][..], &[1, 2, 2, 2, 2, 2, 2, 2]] {
@@ -463,8 +465,8 @@ fn a_crash_between_storing_a_snapshot_and_resetting_the_log_is_harmless() {
     }
 }
 
-/// A snapshot of a later term is stored only after that term is durable. Otherwise a crash could leave the node in
-/// an earlier term than its snapshot.
+/// A node stores a snapshot of a later term only after that term is durable. Otherwise a crash could leave
+/// the node in an earlier term than its snapshot.
 #[test]
 fn a_snapshot_is_stored_only_when_its_leaders_term_is_durable() {
     let mut node = Peer::with_log(&[1]);
@@ -489,10 +491,9 @@ fn a_snapshot_is_acknowledged_only_when_the_log_is_reset_on_disk() {
     assert_eq!(node.sent(), [(2, matched(2, 6))]);
 }
 
-// Elections during an installation.
+// The following tests check elections while a node installs a snapshot.
 
-/// Known bug F10: A node installs a snapshot, and a candidate requests its vote. The node compares the candidate
-/// with its current log, without the snapshot.
+/// A node that installs a snapshot compares candidates with its current log, and not with the snapshot.
 #[test]
 fn a_vote_during_an_installation_uses_the_current_log() {
     let mut node = Peer::with_log(&[1, 2, 2]);
@@ -509,8 +510,8 @@ fn a_vote_during_an_installation_uses_the_current_log() {
     assert_eq!((node.commit(), node.term(), node.voted_for()), (9, 4, Some(3)));
 }
 
-/// Known bug F10: A node installs a snapshot and campaigns meanwhile. It cannot win, because it lacks committed
-/// entries. The end of the installation makes it a follower.
+/// A node that campaigns while it installs a snapshot cannot win, because it lacks committed entries. When
+/// the installation ends, the node becomes a follower.
 #[test]
 fn a_campaign_during_an_installation_ends_with_it() {
     let mut net = net_with_an_outdated_follower();
@@ -534,7 +535,7 @@ fn a_campaign_during_an_installation_ends_with_it() {
     assert_eq!(net.node(3).leader(), Some(1));
 }
 
-/// Known bug F10: A follower refuses proposals while it installs a snapshot, as at any other time.
+/// A follower refuses proposals while it installs a snapshot, as at any other time.
 #[test]
 fn proposals_are_refused_during_an_installation() {
     let mut node = Peer::with_log(&[1]);
@@ -547,8 +548,7 @@ fn proposals_are_refused_during_an_installation() {
     assert!(node.proposes("x").is_err());
 }
 
-/// A leader takes snapshots and removes entries from its log. Followers that have these entries already do not
-/// need a snapshot.
+/// If a leader removes entries from its log, followers that already have these entries need no snapshot.
 #[test]
 fn a_leader_that_compacts_its_log_sends_complete_followers_no_snapshot() {
     let mut net = Network::of(3);
@@ -568,8 +568,9 @@ fn a_leader_that_compacts_its_log_sends_complete_followers_no_snapshot() {
     net.node(1).receives(2, heartbeat_answer(2, 0));
 }
 
-/// The cluster writes on and takes snapshots while node 3 receives one. The leader's log keeps what node 3 lacks after that snapshot,
-/// so that one snapshot is enough. The entries before the snapshot do not count towards `max_lag_bytes`.
+/// While a follower receives a snapshot, the leader keeps all log entries after that snapshot. The follower
+/// can then continue with these entries, and needs no second snapshot. Entries before the snapshot do not
+/// count towards `max_lag_bytes`.
 #[test]
 fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
@@ -591,8 +592,8 @@ fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     }
 }
 
-/// Node 3 has received a snapshot, and takes long to install it. Meanwhile it refuses the newer snapshots that the leader offers. The
-/// leader's log keeps what node 3 lacks after the snapshot that it has.
+/// A follower that takes long to install a snapshot refuses newer snapshots. The leader keeps all log entries
+/// after the first snapshot, so the follower needs no second one.
 #[test]
 fn a_peer_that_installs_a_snapshot_slowly_needs_no_other_one() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
@@ -621,7 +622,8 @@ fn a_peer_that_installs_a_snapshot_slowly_needs_no_other_one() {
     assert_eq!((net.node(1).wants_to_send_snapshots_to(), net.node(3).commit()), (vec![], 45));
 }
 
-/// A peer that refuses each snapshot, because its disk is full, gets fewer and fewer offers.
+/// If a follower refuses each snapshot, for example because its disk is full, the leader offers snapshots
+/// less and less often.
 #[test]
 fn offers_to_a_peer_that_refuses_them_become_rare() {
     let mut net = net_with_an_outdated_follower();

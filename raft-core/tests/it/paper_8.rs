@@ -1,13 +1,13 @@
-//! Client interaction `[Raft §8]`: the no-op of a new leader, and reads that are not stale. The file `ongaro.rs`
-//! tests how heartbeats confirm a leader.
+//! Tests how a cluster serves clients `[Raft §8]`: the no-op of a new leader, and reads that are not stale.
+//! The file `ongaro.rs` tests how heartbeats confirm a leader.
 
 use raft_core::message::{AppendEntries, Heartbeat};
 use raft_core::{EntryKind, LogIndex, Message, ReadError, RoleName, Term, Time};
 
 use crate::support::{ELECTION_TIMEOUT, Network, Peer, append, entry, heartbeat_answer, matched, voters};
 
-/// `[Raft §8]` A new leader does not know which entries are committed. It therefore starts its term with a no-op,
-/// whose commit also commits all earlier entries.
+/// `[Raft §8]` A new leader does not know which entries are committed. The leader therefore starts its term
+/// with a no-op. When the no-op is committed, all earlier entries are committed too.
 #[test]
 fn each_term_starts_with_a_no_op() {
     let mut net = Network::of(3);
@@ -26,8 +26,8 @@ fn each_term_starts_with_a_no_op() {
     assert!(entries.iter().filter(|entry| entry.kind == no_op).all(|entry| entry.payload.is_empty()));
 }
 
-/// An earlier leader has stored entries on a majority without committing them. The no-op of the next leader
-/// commits them, without any proposal.
+/// The no-op of a new leader commits the entries that an earlier leader has stored on a majority, but not
+/// committed.
 #[test]
 fn a_no_op_commits_entries_of_earlier_terms() {
     let mut net = Network::with_logs(&[&[1, 2, 2], &[1, 2, 2], &[1]]);
@@ -36,8 +36,9 @@ fn a_no_op_commits_entries_of_earlier_terms() {
     assert_eq!(net.node(2).applied(), [entry(1, 1), entry(2, 2), entry(2, 3), entry(3, 4)]);
 }
 
-/// Known bug D1 (etcd#7331), Invariant (read-after-own-commit): `[Raft §8]` A new leader may not know that an
-/// acknowledged write is committed. It serves no reads until it has committed its no-op.
+/// Regression test for etcd#7331, Invariant (read-after-own-commit): a new leader serves no reads until it
+/// has committed its no-op. Before that, the leader may not know that an acknowledged write is committed
+/// `[Raft §8]`.
 #[test]
 fn a_read_waits_until_an_entry_of_the_leaders_term_is_committed() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();
@@ -53,8 +54,8 @@ fn a_read_waits_until_an_entry_of_the_leaders_term_is_committed() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(4))));
 }
 
-/// Known bug D2 (etcd/raft#105): A single node that has restarted does not know which entries are committed. It
-/// serves no reads until its no-op is committed.
+/// Regression test for etcd/raft#105: after a restart, the only voter of a cluster serves no reads until its
+/// no-op is committed. Before that, the node does not know which entries are committed.
 #[test]
 fn a_lone_voter_serves_no_read_before_its_no_op_is_committed() {
     let mut node = Peer::member_of(&voters([1]), &[1, 1]);
@@ -85,8 +86,8 @@ fn a_read_is_served_after_a_majority_has_answered() {
     }
 }
 
-/// A partitioned leader does not know that another node leads. It must not serve reads, because its state is
-/// stale.
+/// A partitioned leader must not serve reads. Another node may lead, so the state of the partitioned leader
+/// may be stale.
 #[test]
 fn a_deposed_leader_serves_no_read() {
     let mut net = Network::of(3);
@@ -103,8 +104,9 @@ fn a_deposed_leader_serves_no_read() {
     assert_eq!(net.node(1).outcome(read), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// Read rounds start at 0 in each term. A follower receives a delayed heartbeat of an earlier term from a node
-/// that leads again. Its answer belongs to the current term, so it must not contain the old round.
+/// Read rounds start at 0 in each term. If a follower gets a delayed heartbeat of an earlier term, its answer
+/// must not contain the old round. The answer belongs to the current term, and would confirm reads of that
+/// term.
 #[test]
 fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
     let old = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 1, sent_at: Time::MAX };
@@ -139,8 +141,8 @@ fn a_read_sees_all_earlier_writes() {
     }
 }
 
-/// Known bug D9 (tikv#9239): The index of a read is the commit index at its start. Later writes do not delay the
-/// read.
+/// Regression test for tikv#9239: the index of a read is the commit index when the read arrives. Later writes
+/// do not delay the read.
 #[test]
 fn later_writes_do_not_delay_a_read() {
     let mut net = Network::of(3);
@@ -151,7 +153,7 @@ fn later_writes_do_not_delay_a_read() {
     assert_eq!((net.node(1).commit(), net.node(1).outcome(read)), (3, Some(Ok(LogIndex(2)))));
 }
 
-/// A leader loses its office while a read waits. The read fails, even if the same node is elected again.
+/// A waiting read fails when its leader steps down, even if the same node is elected again.
 #[test]
 fn a_read_fails_when_its_leader_loses_office() {
     let mut node = Peer::with_log(&[1]).elected();

@@ -9,9 +9,9 @@ use raft_core::configuration::{ChangeError, MemberChange};
 use raft_core::quorum::{Quorum, VoteResult};
 use raft_core::{Configuration, NodeId};
 
-use crate::support::{id, member, members};
+use crate::support::{id, member, members, voters};
 
-/// A set of nodes: node n is bit n - 1.
+/// A set of nodes as bits. Bit `n - 1` stands for node `n`.
 type Set = u32;
 
 fn ids(set: Set) -> Vec<NodeId> {
@@ -23,7 +23,8 @@ const fn majority(voters: Set, agreeing: Set) -> bool {
     voters == 0 || (voters & agreeing).count_ones() * 2 > voters.count_ones()
 }
 
-/// All pairs of sets of five nodes. Both sets may be empty.
+/// All pairs of subsets of five nodes, and the quorum that needs a majority of both subsets. A subset can be
+/// empty.
 fn quorums() -> impl Iterator<Item = (Set, Set, Quorum)> {
     let sets =
         (0..1 << 5).flat_map(|incoming: Set| (0..1 << 5).map(move |outgoing: Set| (incoming, outgoing)));
@@ -37,9 +38,8 @@ fn assignments(base: u32) -> impl Iterator<Item = [u32; 5]> {
     (0..base.pow(5)).map(move |number| std::array::from_fn(|node| number / base.pow(node as u32) % base))
 }
 
-/// Known bug C7 (openraft#1802): Each voter has reached some index. The quorum has reached the highest index that
-/// a majority of the old voters and a majority of the new voters have reached. In the reported bug two of five
-/// voters were enough.
+/// Regression test for openraft#1802: a quorum has reached an index only if a majority of the old voters and
+/// a majority of the new voters have reached it.
 #[test]
 fn a_quorum_has_reached_an_index_when_both_majorities_have() {
     let all: Vec<[u32; 5]> = assignments(3).collect();
@@ -59,8 +59,8 @@ fn a_quorum_has_reached_an_index_when_both_majorities_have() {
     }
 }
 
-/// A candidate wins when both majorities have granted their votes. It loses when one majority has become
-/// impossible.
+/// A candidate wins when both majorities have granted their votes. The candidate loses as soon as one of the
+/// majorities has become impossible.
 #[test]
 fn an_election_needs_both_majorities() {
     let all: Vec<[u32; 5]> = assignments(3).collect();
@@ -95,14 +95,15 @@ fn electorate(configuration: &Configuration) -> (Set, Set) {
     (new, if joint { set(&[Voter, Outgoing, Demoting]) } else { 0 })
 }
 
-/// Invariant (overlap): Each quorum of one configuration has a node in common with each quorum of the other one.
+/// Invariant (overlap): each quorum of one configuration has a node in common with each quorum of the other
+/// one.
 fn overlap(one: &Configuration, other: &Configuration) -> bool {
     let decides = |(new, old): (Set, Set), agreeing: Set| majority(new, agreeing) && majority(old, agreeing);
     let (one, other) = (electorate(one), electorate(other));
     (0..1 << NODES).all(|set: Set| !(decides(one, set) && decides(other, !set)))
 }
 
-/// Invariant (nested): One configuration contains all members of the other one.
+/// Invariant (nested): one configuration contains all members of the other one.
 fn nested(one: &Configuration, other: &Configuration) -> bool {
     let listed = |one: &Configuration, other: &Configuration| {
         one.members().iter().all(|member| other.member(member.id).is_some())
@@ -146,7 +147,7 @@ impl Wish {
     }
 }
 
-/// The roles that the requested changes lead to, or the error.
+/// The role of each member after the requested changes, or the error that the changes must cause.
 fn wished(before: &Roles, wishes: &[(u64, Wish)]) -> Result<Roles, ChangeError> {
     let mut after = before.clone();
     for &(number, wish) in wishes {
@@ -168,9 +169,10 @@ fn wished(before: &Roles, wishes: &[(u64, Wish)]) -> Result<Roles, ChangeError> 
     }
 }
 
-/// Known bugs E1, E16, `[Raft §6]`: Tries all 144,000 changes of all configurations of four nodes. The result is
-/// the requested configuration, or a joint one that leads to it. Each step overlaps the previous one. An invalid
-/// change returns the expected error.
+/// Regression test for the bug in single-server changes that Ongaro reported in 2015 `[Raft §6]`. The test
+/// tries all 109,375 changes of all configurations of four nodes. Each valid change leads to the requested
+/// configuration, directly or through a joint one. Each quorum of one step has a node in common with each
+/// quorum of the next step. Each invalid change returns the expected error.
 #[test]
 fn every_change_leads_to_the_requested_members_in_steps_that_overlap() {
     let configurations = pick(&[None, Some(Voter), Some(Learner), Some(Promotable)]);
@@ -189,7 +191,7 @@ fn every_change_leads_to_the_requested_members_in_steps_that_overlap() {
             let (found, expected) = (before.changed(&changes), wished(&roles(&before), wishes));
             let next = match (found, expected) {
                 (Ok(next), Ok(expected)) => {
-                    let last = if next.is_joint() { next.left() } else { next.clone() };
+                    let last = if next.is_joint() { next.after_joint() } else { next.clone() };
                     assert_eq!(roles(&last), expected, "{before:?} {wishes:?}");
                     assert!(overlap(&next, &last) && nested(&next, &last), "{next:?} {last:?}");
                     next
@@ -214,8 +216,8 @@ fn every_change_leads_to_the_requested_members_in_steps_that_overlap() {
     assert!(at_once > 1_000 && joint > 10_000, "{at_once} {joint}");
 }
 
-/// Checks the model itself: it detects two majorities without a common node. Two concurrent changes of one member
-/// can lead to them (Ongaro 2015).
+/// Tests the model itself: it must detect two majorities without a common node. Two concurrent changes of one
+/// member can lead to such majorities (Ongaro 2015).
 #[test]
 fn the_model_detects_majorities_without_a_common_node() {
     let first = members(&[(1, Voter), (2, Voter), (3, Voter), (4, Voter)]);
@@ -225,4 +227,20 @@ fn the_model_detects_majorities_without_a_common_node() {
     let one = members(&[(1, Voter), (2, Voter)]);
     let other = members(&[(3, Voter), (4, Voter)]);
     assert!(!overlap(&one, &other) && !nested(&one, &other));
+}
+
+/// A node reports the version of its program after a restart. The report changes only the version of the
+/// node. It does not undo an earlier change of the node's role, and does not add a removed node again.
+#[test]
+fn the_report_of_a_newer_program_changes_only_the_versions() {
+    let members = voters([1, 2]);
+    let version = members.cluster_version();
+    let upgrade = |number, newest_version| [MemberChange::Upgrade { id: id(number), newest_version }];
+    let one = members.changed(&upgrade(1, version + 1)).unwrap();
+    assert_eq!((one.cluster_version(), roles(&one)), (version, roles(&members)));
+    let both = one.changed(&upgrade(2, version + 2)).unwrap();
+    assert_eq!((both.cluster_version(), roles(&both)), (version + 1, roles(&members)));
+    assert_eq!(both.changed(&upgrade(3, version + 1)), Err(ChangeError::UnknownMember { id: id(3) }));
+    let too_old = ChangeError::TooOld { id: id(1), found: version, needed: version + 1 };
+    assert_eq!(both.changed(&upgrade(1, version)), Err(too_old));
 }

@@ -1,4 +1,5 @@
-//! A node refuses to start if its log and its snapshot contradict each other, or if one of them has lost data.
+//! Tests that a node refuses to start if its log and its snapshot contradict each other, or if one of them
+//! has lost data.
 
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::Recovered;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 use crate::support::{Disk, entry, id, options, voters};
 
-/// Starts a node with these terms in its log, a stored term, and a snapshot.
+/// Starts a node. `terms` has the terms of its log entries, and `current_term` is the term in its hard state.
 fn start(terms: &[u64], current_term: u64, snapshot: SnapshotMeta) -> Result<Raft, StartError> {
     let mut log = Disk::with_log(&voters(1..=3), terms).log;
     log.hard_state.current_term = Term(current_term);
@@ -26,7 +27,7 @@ fn snapshot(term: u64, index: u64) -> SnapshotMeta {
     SnapshotMeta { last: entry(term, index), configuration_index: LogIndex(1), configuration }
 }
 
-/// The last entry of the snapshot is anywhere in the log, so the node starts.
+/// A node starts if its log contains the last entry of the snapshot, at any position.
 #[test]
 fn a_log_with_the_last_entry_of_the_snapshot_is_accepted() {
     for (term, index) in [(1, 1), (1, 2), (3, 3), (3, 4)] {
@@ -35,8 +36,8 @@ fn a_log_with_the_last_entry_of_the_snapshot_is_accepted() {
     }
 }
 
-/// The log ends before the snapshot, starts after it, or has another entry at its last index. In each case entries
-/// are missing or belong to another history, so the node refuses to start.
+/// A node refuses to start if its log does not contain the last entry of the snapshot. Either entries are
+/// missing, or the log and the snapshot have different histories.
 #[test]
 fn a_log_without_the_last_entry_of_the_snapshot_is_refused() {
     for (at, found) in [(entry(3, 5), None), (entry(2, 3), Some(Term(3))), (entry(3, 2), Some(Term(1)))] {
@@ -49,8 +50,8 @@ fn a_log_without_the_last_entry_of_the_snapshot_is_refused() {
     assert!(matches!(start_on(after, snapshot(3, 7)), Err(StartError::SnapshotNotInLog { found: None, .. })));
 }
 
-/// Known bug A3 (openraft, io_ordering.md): The stored term is earlier than the term of a log entry, so the node
-/// has lost its term and its vote. It refuses to start, because it could vote twice.
+/// Regression test for openraft (io_ordering.md): a node refuses to start if its stored term is earlier than
+/// the term of a log entry. Such a node has lost its term and its vote, so it could vote twice.
 #[test]
 fn a_stored_term_before_the_last_entry_is_refused() {
     let refused = start(&[1, 1, 3, 3], 2, SnapshotMeta::NONE).expect_err("the term was lost");

@@ -1,11 +1,11 @@
-//! Disks with little room: which nodes lead, and when the cluster refuses writes.
+//! Tests when a leader reports that too few voters have room on their disks for new entries.
 
 use raft_core::{Input, RoleName};
 
 use crate::support::{ELECTION_TIMEOUT, Network};
 
-/// Node 3 is down. Nodes 1 and 2 must store each write, and node 2 has little room. So the cluster refuses writes that need room, although
-/// the disk of node 3 had room when it was last heard.
+/// A node that is down does not count as a node with room on its disk. Node 3 is down, so nodes 1 and 2 must
+/// store each write, and the disk of node 2 is full.
 #[test]
 fn a_node_that_is_down_has_no_room_for_writes() {
     let mut net = Network::of(3);
@@ -22,7 +22,8 @@ fn a_node_that_is_down_has_no_room_for_writes() {
     assert!(!net.node(1).raft.lacks_room(), "nodes 1 and 2 have room");
 }
 
-/// The leader's process was paused, and has heard no other node since. Its writes wait for answers, and not for room.
+/// A leader that was paused must not report full disks. The leader has heard from no other node since, so it
+/// cannot know whether they have room.
 #[test]
 fn a_leader_that_was_paused_does_not_lack_room() {
     let mut net = Network::of(3);

@@ -1,17 +1,22 @@
-//! Runs the scripts in `tests/scripts` and compares their output. Each script sets up nodes, gives them commands,
-//! and shows the result.
+//! Runs the scripts in `tests/scripts` and compares their output. Each script creates nodes, runs commands on
+//! them, and shows the result.
 //!
-//! Lines that start with `> ` are commands. The lines after them, up to the next empty line, are their output. All
-//! other paragraphs are explanations for the reader.
+//! Lines that start with `> ` are commands. The lines after them, up to the next empty line, are their
+//! output. All other paragraphs are explanations for the reader.
+//!
+//! Paragraphs that start with `# ` are captions. If a script has captions, [`picture`] draws the script from
+//! the first caption on. The documentation shows these pictures.
 //!
 //! After an intended change, `RAFT_SCRIPTS=rewrite cargo test -p raft-core --all-features --test it scripts`
-//! writes the new output into the files. Review the difference before you commit it.
+//! writes the new output into the files, and draws the pictures in `docs` again. Review the difference before
+//! you commit it.
 //!
-//! The output shows each message when it is *sent*, other visible effects, and each node whose state has changed.
-//! A log is shown as the terms of its entries. The entries before the bar are known to be committed.
+//! The output shows each message when it is *sent*, other visible effects, and each node whose state has
+//! changed. A log is shown as the terms of its entries. The entries before the bar are known to be committed.
 
 mod command;
 mod diff;
+mod picture;
 mod show;
 mod stage;
 
@@ -21,13 +26,16 @@ use std::path::{Path, PathBuf};
 use command::Command;
 use stage::Stage;
 
-/// Runs the commands of a script. Returns the script with the new output.
-fn run(text: &str) -> Result<String, String> {
-    let mut stage = None;
+/// Runs the commands of a script. Returns the script with the new output, and its picture.
+fn run(text: &str) -> Result<(String, Option<String>), String> {
+    let mut stage: Option<Stage> = None;
     let mut output = Vec::new();
     for paragraph in text.trim_end().split("\n\n") {
         let commands: Vec<&str> = paragraph.lines().map_while(|line| line.strip_prefix("> ")).collect();
         if commands.is_empty() {
+            if paragraph.starts_with("# ") {
+                stage.as_mut().ok_or_else(|| format!("{paragraph:?}: no nodes yet"))?.caption(paragraph);
+            }
             output.push(paragraph.to_owned());
             continue;
         }
@@ -40,7 +48,12 @@ fn run(text: &str) -> Result<String, String> {
         let commands = commands.into_iter().map(|command| format!("> {command}"));
         output.push(commands.chain(lines).collect::<Vec<_>>().join("\n"));
     }
-    Ok(output.join("\n\n") + "\n")
+    let picture = stage.and_then(|stage| stage.picture).map(|picture| picture.finish(&output[0]));
+    Ok((output.join("\n\n") + "\n", picture))
+}
+
+fn picture_of(script: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(script.replace('_', "-") + ".svg")
 }
 
 fn scripts() -> Vec<PathBuf> {
@@ -51,26 +64,38 @@ fn scripts() -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_script_has_its_expected_output() {
+fn every_script_has_its_expected_output_and_picture() {
     let rewrite = std::env::var_os("RAFT_SCRIPTS").is_some_and(|value| value == "rewrite");
-    let mut wrong = Vec::new();
+    let (mut files, mut wrong) = (Vec::new(), Vec::new());
     for path in scripts() {
-        let name = path.file_name().unwrap().to_string_lossy().into_owned();
-        let written = fs::read_to_string(&path).unwrap();
-        match run(&written) {
-            Ok(now) if now == written => {}
-            Ok(now) if rewrite => fs::write(&path, now).unwrap(),
-            Ok(now) => wrong.push(format!("{name} (- expected, + actual)\n{}", diff::of(&written, &now))),
+        let name = path.file_stem().unwrap().to_string_lossy().into_owned();
+        match run(&fs::read_to_string(&path).unwrap()) {
+            Ok((output, picture)) => {
+                files.push((path, output));
+                files.extend(picture.map(|picture| (picture_of(&name), picture)));
+            }
             Err(why) => wrong.push(format!("{name}: {why}")),
         }
     }
-    assert!(wrong.is_empty(), "{}\n(RAFT_SCRIPTS=rewrite accepts the new output)", wrong.join("\n"));
+    for (path, now) in files {
+        let written = fs::read_to_string(&path).unwrap_or_default();
+        if now != written && rewrite {
+            fs::write(&path, now).unwrap();
+        } else if now != written {
+            wrong.push(format!("{} (- expected, + actual)\n{}", path.display(), diff::of(&written, &now)));
+        }
+    }
+    assert!(
+        wrong.is_empty(),
+        "{}\n(RAFT_SCRIPTS=rewrite accepts the new output, and draws the pictures again)",
+        wrong.join("\n")
+    );
 }
 
 #[test]
 fn a_different_output_is_shown_as_a_difference_of_lines() {
     let written = "> 1 node\nnode 1: leader of term 9, log | 1\n\nThe end.\n";
-    let now = run(written).unwrap();
+    let now = run(written).unwrap().0;
     assert_eq!(now, "> 1 node\nnode 1: follower in term 1, log | 1, voters 1\n\nThe end.\n");
     let shown =
         "  > 1 node\n- node 1: leader of term 9, log | 1\n+ node 1: follower in term 1, log | 1, voters 1\n";

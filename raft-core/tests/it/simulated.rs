@@ -1,5 +1,5 @@
-//! Problems that the simulator has found, reduced to a few nodes and messages. In most of them the cluster no
-//! longer made progress.
+//! Regression tests for problems that the simulator has found, reduced to a few nodes and messages. In most
+//! of these cases, the cluster made no more progress.
 
 use raft_core::configuration::MemberRole;
 use raft_core::snapshot::SnapshotMeta;
@@ -12,13 +12,13 @@ use crate::support::{
     heartbeat, members, offer, options, voters,
 };
 
-/// Options with which a node keeps log entries that its snapshot covers.
+/// Options with which a node keeps up to 100 log entries that its snapshot covers.
 fn retaining_options() -> Options {
     Options { retained_entries: 100, ..options() }
 }
 
-/// The follower has another entry at the index just before the leader's log. Probing this entry again would never
-/// end, so the leader sends a snapshot.
+/// If a follower has another entry at the index just before the leader's log, the leader sends a snapshot.
+/// The leader could never find a common entry by probing.
 #[test]
 fn a_follower_that_conflicts_before_the_leaders_log_gets_a_snapshot() {
     let mut net = Network::with_logs(&[&[1, 3], &[1, 3], &[1, 2, 2, 2, 2]]);
@@ -36,8 +36,8 @@ fn a_follower_that_conflicts_before_the_leaders_log_gets_a_snapshot() {
     assert_eq!(net.commits(), [4, 4, 4]);
 }
 
-/// A follower restarts, and there are no new entries. The heartbeats of its leader are enough to learn again which
-/// entries are committed.
+/// A follower that restarts within a term learns from heartbeats which entries are committed, even if there
+/// are no new entries.
 #[test]
 fn a_follower_that_restarts_within_a_term_learns_the_commit_index_from_heartbeats() {
     let mut net = Network::of(3);
@@ -45,15 +45,15 @@ fn a_follower_that_restarts_within_a_term_learns_the_commit_index_from_heartbeat
     net.node(1).proposes_all(&["a", "b"]).unwrap();
     net.heartbeats(1, 2);
     let commit = net.commits()[0];
-    // The restart is so fast that no other node notices it.
+    // The restart is so fast that no other node detects it.
     net.node(2).restarts();
     assert!(net.commits()[1] < commit);
     net.heartbeats(1, 3);
     assert_eq!(net.commits(), [commit; 3]);
 }
 
-/// `[Ongaro §4.2.2]` A node has the entry that removes it, but the entry is not committed yet. It may be the only
-/// node with this entry, so it still campaigns. Otherwise no node might be able to win.
+/// `[Ongaro §4.2.2]` A node campaigns until its removal is committed. If only the removed node has the entry
+/// that removes it, no other node can win an election.
 #[test]
 fn a_voter_campaigns_until_its_removal_is_committed() {
     let removal = configuration_block(entry(2, 2), &voters([2, 3]));
@@ -69,7 +69,8 @@ fn a_voter_campaigns_until_its_removal_is_committed() {
     assert_eq!((node.role(), node.commit()), (RoleName::Follower, 2));
 }
 
-/// A damaged entry is covered by a snapshot, so no node needs it. The node can still campaign.
+/// A damaged entry that a snapshot covers does not prevent a node from campaigning, because no node needs the
+/// entry.
 #[test]
 fn a_damaged_entry_that_a_snapshot_covers_does_not_prevent_a_campaign() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]).with_options(retaining_options()).following_2_in(2);
@@ -82,8 +83,8 @@ fn a_damaged_entry_that_a_snapshot_covers_does_not_prevent_a_campaign() {
     assert_eq!((node.role(), node.log()), (RoleName::PreCandidate, vec![1, 1, 2]));
 }
 
-/// A leader finds that an entry is damaged when a slow follower needs it. Its snapshot covers the entry, so it
-/// sends the snapshot and continues to lead.
+/// A leader finds that one of its entries is damaged when a slow follower needs it. If the leader's snapshot
+/// covers the entry, the leader sends the snapshot and continues to lead.
 #[test]
 fn a_leader_sends_its_snapshot_for_a_damaged_entry() {
     let mut net = Network::with_options(&Options { cache_bytes: 1, ..retaining_options() }, &[&[1][..]; 3]);
@@ -101,7 +102,7 @@ fn a_leader_sends_its_snapshot_for_a_damaged_entry() {
     assert!(net.node(1).wants_to_send_snapshots_to().contains(&3));
 }
 
-/// The damaged entry is the last one of the block that repairs it.
+/// A node repairs a damaged entry even if it is the last entry of the received block.
 #[test]
 fn the_last_entry_of_a_block_is_repaired() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]);
@@ -112,8 +113,8 @@ fn the_last_entry_of_a_block_is_repaired() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((4, None)));
 }
 
-/// A node has been removed, and has a damaged entry. It can still get the entry from the remaining member, so it
-/// does not stop.
+/// A removed node with a damaged entry does not stop, because it can still get the entry from the remaining
+/// member.
 #[test]
 fn a_removed_node_can_still_repair_a_damaged_entry() {
     let small = Options { cache_bytes: 1, ..options() };
@@ -128,8 +129,8 @@ fn a_removed_node_can_still_repair_a_damaged_entry() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((1, Some(2))));
 }
 
-/// The entries that set the members are damaged. A snapshot covers them and contains the members, so the node uses
-/// those.
+/// If the entries that set the members are damaged, the node uses the members in a snapshot that covers these
+/// entries.
 #[test]
 fn a_snapshot_replaces_a_damaged_configuration() {
     let five = voters(1..=5);
@@ -152,8 +153,8 @@ fn a_snapshot_replaces_a_damaged_configuration() {
     assert_eq!((node.voters(), node.log()), (vec![1, 2, 3, 4, 5], vec![2]));
 }
 
-/// A follower reports its damaged entry with each answer, because a report may be lost. It stops once the entry is
-/// repaired.
+/// A follower reports a damaged entry with each answer until the entry is repaired, because a report may be
+/// lost.
 #[test]
 fn a_damaged_entry_is_reported_until_it_is_repaired() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]);
@@ -171,8 +172,8 @@ fn a_damaged_entry_is_reported_until_it_is_repaired() {
     assert_eq!(acknowledged(&node.sent_to(2)), None);
 }
 
-/// A learner does not campaign, but it also detects that its leader is silent. Otherwise it would direct clients
-/// to that leader forever.
+/// A learner does not campaign, but it detects that its leader is silent. Otherwise the learner would direct
+/// clients to that leader forever.
 #[test]
 fn a_learner_forgets_a_silent_leader() {
     let configuration = members(&[(1, MemberRole::Learner), (2, MemberRole::Voter), (3, MemberRole::Voter)]);

@@ -1,6 +1,6 @@
-//! Simulated clusters with lost, repeated and reordered messages, partitions, crashes, pauses, disk failures and
-//! membership changes. The simulator checks all safety properties after each step. The command `cargo xtask sim`
-//! runs more seeds.
+//! Runs simulated clusters with lost, repeated and reordered messages, partitions, crashes, pauses, disk
+//! failures and membership changes. The simulator checks all safety properties after each step. The command
+//! `cargo xtask sim` runs more seeds.
 
 use std::process::Command;
 
@@ -8,11 +8,11 @@ use raft_core::testing::cluster::{Action, Delivery};
 use raft_core::testing::replay::{replay, retrace};
 use raft_core::testing::world::{Plan, Recorded, Step, record_seed, run_seed};
 
-/// These seeds take a few seconds in a debug build. CI runs more seeds in a release build.
+/// The seeds that the tests run. These runs take a few seconds in a debug build. CI runs more seeds in a
+/// release build.
 const SEEDS: std::ops::Range<u64> = 0..100;
 
-/// The name of an environment variable. A test sets it for the process that it starts, which then prints the trace
-/// hash of this seed.
+/// The environment variable with which a test asks a second process to print the trace hash of a seed.
 const PRINT_TRACE_OF: &str = "SIMULATION_PRINT_TRACE_OF";
 
 fn short(seed: u64) -> Plan {
@@ -33,7 +33,7 @@ fn no_seed_violates_a_safety_property() {
         reads += report.tally.reads;
         changes += report.tally.configurations;
     }
-    // The runs must contain enough of these events to be a useful test.
+    // The test is useful only if the runs contain enough of these events.
     assert!(elections > 1_000 && crashes > 1_000, "{elections} elections, {crashes} crashes");
     assert!(installs > 100 && reads > 5_000, "{installs} snapshots installed, {reads} reads");
     assert!(changes > 100, "{changes} changes of members");
@@ -76,8 +76,8 @@ fn a_recorded_run_replays_to_the_last_message() {
     }
 }
 
-/// Two heartbeats of one leader differ only in their round and their time. A replay must still notice if the other
-/// one arrives.
+/// Two heartbeats of one leader can differ only in their read round and their send time. If a replay delivers
+/// the wrong heartbeat, it must report the difference.
 #[test]
 fn a_replay_detects_that_another_message_arrives() {
     let (seed, plan) = (1_020, short(1_020));
@@ -86,7 +86,8 @@ fn a_replay_detects_that_another_message_arrives() {
         Action::Deliver(delivery) => Some((recording.steps[*at].node, delivery)),
         _ => None,
     };
-    // A node that is down receives no messages, so these deliveries did not happen.
+    // A recording can contain deliveries to nodes that are down. Such deliveries have no effect, so the test
+    // ignores them.
     let happened = replay(&plan.setup, &recording.steps).happened;
     let arrives = |at: &usize| happened[*at] && delivery(at).is_some();
     let all: Vec<usize> = (0..recording.steps.len()).filter(arrives).collect();

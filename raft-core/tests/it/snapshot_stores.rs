@@ -1,5 +1,5 @@
-//! The simulated snapshot store passes the conformance suite. The suite rejects snapshot stores with a deliberate
-//! bug.
+//! Tests the conformance suite for snapshot stores. The simulated store passes the suite, and snapshot stores
+//! with a deliberate bug fail it.
 
 mod broken;
 
@@ -16,7 +16,7 @@ use raft_core::testing::suite::{Crash, Leaves};
 /// Events in the order of their arrival.
 type Events = Arc<Mutex<Vec<SnapshotEvent>>>;
 
-/// The disk of a [`SimSnapshots`], which outlives the store.
+/// Runs a [`SimSnapshots`], and keeps its disk when the store is closed or crashes.
 #[derive(Default)]
 struct SimHarness {
     image: SnapshotImage,
@@ -75,7 +75,7 @@ impl SnapshotHarness for SimHarness {
     }
 }
 
-/// Whether the job that is running takes effect in a crash.
+/// Whether the oldest unfinished job takes effect before the crash.
 fn keeps_job(leaves: Leaves) -> bool {
     match leaves {
         Leaves::Cache | Leaves::Medium(PowerLoss::EverythingUnsynced) => true,

@@ -1,5 +1,5 @@
-//! The state machine of these tests passes the conformance suite. The suite rejects state machines with a
-//! deliberate bug.
+//! Tests the conformance suite for state machines. [`Ledger`] passes the suite, and state machines with a
+//! deliberate bug fail it.
 
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicU64, Ordering};

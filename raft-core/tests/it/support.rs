@@ -1,7 +1,9 @@
-//! Nodes, networks and messages for the tests of [`Raft`](raft_core::Raft) and [`Driver`](raft_core::Driver).
+//! Creates nodes, networks and messages for the tests of [`Raft`](raft_core::Raft) and
+//! [`Driver`](raft_core::Driver).
 //!
-//! Nodes are numbered from 1. A log is written as the terms of its entries, as in `&[1, 1, 2]`. Its first entry sets the
-//! configuration, as in every real log. Timers, messages and clocks only move when a test moves them.
+//! Nodes are numbered from 1. A log is written as the terms of its entries: `&[1, 1, 2]` has two entries of
+//! term 1 and one of term 2. The first entry of each log sets the configuration. Clocks advance, timers fire
+//! and messages arrive only when a test calls the method for it.
 
 pub(crate) mod cluster;
 mod disk;
@@ -26,17 +28,18 @@ use raft_core::{
     Block, BlockBuilder, Configuration, EntryId, EntryKind, LogIndex, Message, NodeId, Options, Term, Time,
 };
 
-/// The shortest election timeout, and how long a follower refuses votes after it has heard its leader.
+/// The shortest election timeout. After each message of its leader, a follower refuses to vote for other
+/// nodes for the same time.
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time between two heartbeats.
+/// The time between two heartbeats.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// The options of a node, unless a test needs smaller limits.
+/// The options of the nodes in most tests.
 pub(crate) fn options() -> Options {
     Options {
         election_timeout: ELECTION_TIMEOUT,
         heartbeat_interval: HEARTBEAT,
-        // A snapshot removes all entries that it covers.
+        // With these two values, a node removes all entries that its newest snapshot covers.
         retained_entries: 0,
         max_lag_bytes: 0,
         ..Options::default()
@@ -48,12 +51,12 @@ pub(crate) fn id(number: u64) -> NodeId {
     NodeId::new(number).expect("nodes are numbered from 1")
 }
 
-/// The entry of `term` at `index`.
+/// The id of the entry of `term` at `index`.
 pub(crate) const fn entry(term: u64, index: u64) -> EntryId {
     EntryId::new(Term(term), LogIndex(index))
 }
 
-/// A member with this role.
+/// Node `number` as a member with this role.
 pub(crate) fn member(number: u64, role: MemberRole) -> Member {
     Member {
         id: id(number),
@@ -76,17 +79,18 @@ pub(crate) fn voters(numbers: impl IntoIterator<Item = u64>) -> Configuration {
     Configuration::new(1, members).expect("a sound configuration")
 }
 
-/// Adds node `number`, or changes its role.
+/// A change that adds node `number`, or sets its role.
 pub(crate) fn put(number: u64, role: MemberRole) -> MemberChange {
     MemberChange::Put(member(number, role))
 }
 
-/// Removes node `number`.
+/// A change that removes node `number`.
 pub(crate) fn remove(number: u64) -> MemberChange {
     MemberChange::Remove(id(number))
 }
 
-/// Creates commands with the given terms, starting at index `first`. Each run of equal terms becomes one block.
+/// Creates blocks of commands. The first command has index `first`, and `terms` has the term of each command.
+/// Each run of equal terms becomes one block.
 pub(crate) fn blocks(first: u64, terms: &[u64]) -> Vec<Block> {
     let mut next = first;
     let runs = terms.chunk_by(|one, other| one == other).map(|run| {
@@ -116,17 +120,17 @@ pub(crate) fn configuration_block(at: EntryId, configuration: &Configuration) ->
     builder.finish(at.index, at.term).expect("one entry")
 }
 
-/// A candidate of `term`, whose log ends with `last_entry`, requests a vote.
+/// The vote request of a candidate of `term` whose log ends with `last_entry`.
 pub(crate) const fn request_vote(term: u64, last_entry: EntryId) -> Message {
     Message::RequestVote(RequestVote { term: Term(term), last_entry, pre: false, forced: false })
 }
 
-/// The same request after the leader has told the candidate to campaign.
+/// Like [`request_vote`], from a candidate that campaigns because the leader has ordered it.
 pub(crate) const fn forced_request_vote(term: u64, last_entry: EntryId) -> Message {
     Message::RequestVote(RequestVote { term: Term(term), last_entry, pre: false, forced: true })
 }
 
-/// A node whose log ends with `last_entry` requests a pre-vote for `term`.
+/// The pre-vote request for `term` of a node whose log ends with `last_entry`.
 pub(crate) const fn pre_vote(term: u64, last_entry: EntryId) -> Message {
     Message::RequestVote(RequestVote { term: Term(term), last_entry, pre: true, forced: false })
 }
@@ -141,12 +145,13 @@ pub(crate) const fn pre_vote_answer(term: u64, granted: bool) -> Message {
     Message::RequestVoteResponse(RequestVoteResponse { term: Term(term), granted, pre: true })
 }
 
-/// A message from the leader of `term` with commands of the given terms, which follow `prev_entry`.
+/// The AppendEntries of a leader of `term`. The message contains one command for each of `terms`, after
+/// `prev_entry`. The leader's commit index is `commit`.
 pub(crate) fn append(term: u64, prev_entry: EntryId, terms: &[u64], commit: u64) -> Message {
     append_blocks(term, prev_entry, blocks(prev_entry.index.0 + 1, terms), commit)
 }
 
-/// Like [`append`], with entries of any kind.
+/// Like [`append`], with blocks that can contain entries of any kind.
 pub(crate) fn append_blocks(term: u64, prev_entry: EntryId, blocks: Vec<Block>, commit: u64) -> Message {
     Message::AppendEntries(AppendEntries {
         term: Term(term),
@@ -158,12 +163,13 @@ pub(crate) fn append_blocks(term: u64, prev_entry: EntryId, blocks: Vec<Block>, 
     })
 }
 
-/// The log of the follower matches through `match_index`.
+/// A follower's answer to AppendEntries: its log equals the leader's log through `match_index` (inclusive).
 pub(crate) const fn matched(term: u64, match_index: u64) -> Message {
     append_answer(term, AppendOutcome::Matched { match_index: LogIndex(match_index) })
 }
 
-/// The follower lacks the entry at `prev_index`. The logs may match at `hint`.
+/// A follower's answer to AppendEntries: the follower does not have the leader's entry at `prev_index`. The
+/// logs may match through `hint`.
 pub(crate) const fn conflict(term: u64, prev_index: u64, hint: EntryId) -> Message {
     append_answer(term, AppendOutcome::Conflict { prev_index: LogIndex(prev_index), hint })
 }
@@ -178,7 +184,7 @@ const fn append_answer(term: u64, outcome: AppendOutcome) -> Message {
     })
 }
 
-/// Match index and damaged entry in the last acknowledgement among these messages.
+/// The match index and the first damaged entry that the last acknowledgement among `messages` reports.
 pub(crate) fn acknowledged(messages: &[Message]) -> Option<(u64, Option<u64>)> {
     messages.iter().rev().find_map(|message| match message {
         Message::AppendEntriesResponse(AppendEntriesResponse {
@@ -190,7 +196,7 @@ pub(crate) fn acknowledged(messages: &[Message]) -> Option<(u64, Option<u64>)> {
     })
 }
 
-/// A heartbeat of the leader of `term`, which has committed through `commit`.
+/// The heartbeat of a leader of `term` whose commit index is `commit`.
 pub(crate) const fn heartbeat(term: u64, commit: u64) -> Message {
     Message::Heartbeat(Heartbeat {
         term: Term(term),
@@ -200,13 +206,14 @@ pub(crate) const fn heartbeat(term: u64, commit: u64) -> Message {
     })
 }
 
-/// The answer to [`heartbeat`] in read round `read_seq`.
+/// The answer to a heartbeat of read round `read_seq`, from a node that can campaign.
 pub(crate) const fn heartbeat_answer(term: u64, read_seq: u64) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
         term: Term(term),
         read_seq,
         sent_at,
+        answers: sent_at,
         clock,
         can_lead: true,
         disk_is_full: false,
@@ -214,13 +221,14 @@ pub(crate) const fn heartbeat_answer(term: u64, read_seq: u64) -> Message {
     })
 }
 
-/// The same answer of a node that cannot campaign.
+/// The answer to a heartbeat from a node that can neither campaign nor vote.
 pub(crate) const fn declining_answer(term: u64) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
         term: Term(term),
         read_seq: 0,
         sent_at,
+        answers: sent_at,
         clock,
         can_lead: false,
         disk_is_full: false,
@@ -228,13 +236,15 @@ pub(crate) const fn declining_answer(term: u64) -> Message {
     })
 }
 
-/// The same answer of a node that cannot campaign, and votes for candidates whose last entry is `least` or later.
+/// The answer to a heartbeat from a node that cannot campaign. The node votes only for candidates whose last
+/// entry is `least` or later.
 pub(crate) const fn voting_answer(term: u64, least: EntryId) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
         term: Term(term),
         read_seq: 0,
         sent_at,
+        answers: sent_at,
         clock,
         can_lead: false,
         disk_is_full: false,
@@ -242,23 +252,23 @@ pub(crate) const fn voting_answer(term: u64, least: EntryId) -> Message {
     })
 }
 
-/// The leader of `term` tells its successor to campaign, and has not given up the transfer.
+/// The order of the leader of `term` to campaign at once. This order never expires.
 pub(crate) const fn timeout_now(term: u64) -> Message {
     Message::TimeoutNow(TimeoutNow { term: Term(term), lapses_at: Time::MAX })
 }
 
-/// Whether a leader tells its successor to campaign.
+/// Whether `message` orders its receiver to campaign.
 pub(crate) const fn is_order(message: &Message) -> bool {
     matches!(message, Message::TimeoutNow(_))
 }
 
-/// A small snapshot file with this description.
+/// Describes a snapshot file of one byte.
 pub(crate) fn snapshot_info(meta: SnapshotMeta) -> SnapshotInfo {
     let digest = [u8::try_from(meta.last.index.0 % 251).expect("below 251"); 32];
     SnapshotInfo { meta, length: 1, chunk_bytes: 1, digest }
 }
 
-/// A snapshot offer from the leader of `term`.
+/// The offer of a snapshot by the leader of `term`.
 pub(crate) fn offer(term: u64, meta: SnapshotMeta) -> SnapshotOffer {
     SnapshotOffer { term: Term(term), info: snapshot_info(meta) }
 }

@@ -1,4 +1,4 @@
-//! Transfers of leadership `[Ongaro §3.10]`, which an operator requests or a failing disk causes.
+//! Tests transfers of leadership `[Ongaro §3.10]`, which an operator requests or a failing disk causes.
 
 use raft_core::configuration::MemberRole::{Learner, Voter};
 use raft_core::{EntryId, Input, LogIndex, NodeId, ProposeError, RoleName, TransferError};
@@ -8,8 +8,8 @@ use crate::support::{
     matched, members, timeout_now, voters, voting_answer,
 };
 
-/// The leader sends its successor all missing entries, and then orders it to campaign. The successor wins without
-/// waiting for a timeout.
+/// The leader sends its successor all missing entries, and then orders it to campaign. The successor wins
+/// without waiting for a timeout.
 #[test]
 fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
     let mut net = Network::of(3);
@@ -21,7 +21,8 @@ fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
     assert_eq!(net.node(3).log(), [1, 2, 2, 3]);
 }
 
-/// The successor lacks an entry and could not win. The leader orders it to campaign only after it has all entries.
+/// A leader orders its successor to campaign only after the successor has all entries. Before that, the
+/// successor could not win.
 #[test]
 fn a_successor_that_lacks_entries_is_not_ordered_yet() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -34,8 +35,8 @@ fn a_successor_that_lacks_entries_is_not_ordered_yet() {
     assert!(node.sent_to(2).iter().any(is_order));
 }
 
-/// During a transfer the leader refuses proposals, so that the successor gets all entries. If the successor does
-/// not win within an election timeout, the leader accepts proposals again.
+/// During a transfer the leader refuses proposals, so that the successor gets all entries. If the successor
+/// does not win within an election timeout, the leader accepts proposals again.
 #[test]
 fn a_transfer_that_fails_is_given_up_after_an_election_timeout() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -56,7 +57,7 @@ fn a_transfer_that_fails_is_given_up_after_an_election_timeout() {
     assert!(node.proposes("x").is_ok());
 }
 
-/// Known bug E12 (raft-rs#164): Only a leader can transfer leadership, and only to another voter.
+/// Regression test for raft-rs#164: only a leader can transfer leadership, and only to another voter.
 #[test]
 fn a_transfer_goes_to_another_voter_only() {
     let configuration = members(&[(1, Voter), (2, Voter), (3, Learner)]);
@@ -71,8 +72,8 @@ fn a_transfer_goes_to_another_voter_only() {
     assert_eq!(alone.hands_over_to(None), Err(TransferError::NoSuccessor));
 }
 
-/// Without a chosen successor, the leader selects the node with the most complete log among those that have
-/// answered recently.
+/// If the operator chooses no successor, the leader selects the node with the most complete log among those
+/// that have answered recently.
 #[test]
 fn the_default_successor_is_reachable_and_has_the_longest_log() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
@@ -90,8 +91,8 @@ fn the_default_successor_is_reachable_and_has_the_longest_log() {
     assert_eq!(node.hands_over_to(None), Ok(id(4)), "node 3 has not answered recently");
 }
 
-/// Known bug A14 (etcd#13527, hashicorp#503): The disk of the leader hangs, but its heartbeats keep other nodes
-/// from campaigning. It therefore transfers leadership.
+/// Regression test for etcd#13527 and hashicorp#503: a leader whose disk hangs transfers leadership.
+/// Otherwise its heartbeats would keep all other nodes from campaigning.
 #[test]
 fn a_leader_whose_disk_hangs_transfers_leadership() {
     let mut net = Network::of(3);
@@ -114,20 +115,21 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     assert_eq!(net.node(1).role(), RoleName::PreCandidate);
 }
 
-/// A leader with a full disk transfers leadership at once, because the disk reports the problem itself.
+/// A leader whose disk is full transfers leadership at once. The leader need not wait for a timeout, because
+/// the disk reports the problem itself.
 #[test]
 fn a_leader_whose_disk_is_full_transfers_leadership_at_once() {
     let mut net = Network::of(3);
     net.elect(1);
     net.node(1).step(Input::DiskFull(true));
-    assert!(net.node(1).raft.status().disk_is_stuck);
+    assert!(net.node(1).raft.status().disk_is_blocked);
     net.heartbeats(1, 1);
     assert_eq!(net.node(1).role(), RoleName::Follower);
     assert!([2, 3].contains(&net.node(2).leader().expect("a successor")));
 }
 
-/// The disk of a single-node cluster hangs. The node has no successor, so it stays leader, and can lead again
-/// after a restart.
+/// If the disk of the only node hangs, the node stays the leader, because it has no successor. The node can
+/// also lead again after a restart.
 #[test]
 fn a_single_node_stays_leader_while_its_disk_hangs() {
     let mut alone = Peer::member_of(&voters([1]), &[1]);
@@ -160,8 +162,8 @@ fn a_node_whose_disk_is_full_declines_to_campaign() {
     assert_eq!((node.role(), node.term()), (RoleName::Candidate, 3));
 }
 
-/// The successor crashes before it campaigns. The leader stays, and gives up the transfer after an election
-/// timeout.
+/// If the successor crashes before it campaigns, the leader stays, and gives up the transfer after an
+/// election timeout.
 #[test]
 fn a_transfer_to_a_node_that_crashes_is_given_up() {
     let mut net = Network::of(3);
@@ -185,8 +187,9 @@ fn a_transfer_to_a_node_that_crashes_is_given_up() {
     assert_eq!((net.node(3).role(), net.node(3).log()), (RoleName::Follower, vec![1, 2, 2, 3]));
 }
 
-/// Known bug B17 (dragonboat#223): The order to campaign arrives after the leader has given up the transfer. The
-/// successor compares the order with its clock and ignores it, so the leader stays.
+/// Regression test for dragonboat#223: an order to campaign contains the time at which it expires, by the
+/// successor's clock. If the order arrives after the leader has given up the transfer, the successor ignores
+/// it.
 #[test]
 fn a_late_order_to_campaign_is_ignored() {
     let mut net = Network::of(3);
@@ -211,8 +214,8 @@ fn a_late_order_to_campaign_is_ignored() {
     assert_eq!((net.node(1).role(), net.node(3).log()), (RoleName::Leader, vec![1, 2, 2]));
 }
 
-/// The disks of all nodes hang, and the network works. No other node would be a better leader, so the leader stays
-/// and serves reads.
+/// If the disks of all nodes hang, the leader stays and serves reads, because no other node would be a better
+/// leader.
 #[test]
 fn a_leader_whose_disk_hangs_stays_while_all_disks_hang() {
     let mut net = Network::of(3);
@@ -221,7 +224,7 @@ fn a_leader_whose_disk_hangs_stays_while_all_disks_hang() {
     (1..=3).for_each(|number| net.node(number).disk_stalls());
     net.node(1).proposes("x").unwrap();
     net.heartbeats(1, 100);
-    assert!(net.node(1).raft.status().disk_is_stuck);
+    assert!(net.node(1).raft.status().disk_is_blocked);
     let read = net.node(2).is_asked_to_read();
     net.deliver();
     assert_eq!(net.node(2).outcome(read), Some(Ok(LogIndex(2))));
@@ -234,8 +237,8 @@ fn a_leader_whose_disk_hangs_stays_while_all_disks_hang() {
     assert_eq!((net.node(3).role(), net.node(3).log()), (RoleName::Leader, vec![1, 2, 2, 2, 3]));
 }
 
-/// A leader with a full disk tries its possible successors one after the other. Between two attempts it accepts
-/// proposals again.
+/// A leader with a full disk tries its possible successors one after the other. Between two attempts it
+/// accepts proposals again.
 #[test]
 fn a_leader_with_a_full_disk_tries_its_successors_in_turn() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -255,22 +258,22 @@ fn a_leader_with_a_full_disk_tries_its_successors_in_turn() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// The leader's disk hangs, so it could not store a vote. Node 3 cannot lead, but it can vote for node 2. The leader therefore transfers
-/// leadership to node 2.
+/// If the leader's disk hangs, the leader cannot store a vote. Node 3 cannot lead, but it can vote for
+/// node 2. The leader therefore transfers leadership to node 2.
 #[test]
 fn a_voter_that_cannot_lead_still_votes_for_the_successor() {
     assert!(successors_of_a_stuck_leader(entry(2, 2)).contains(&id(2)));
 }
 
-/// Node 3 has an entry that node 2 lacks, and would refuse to vote for node 2. The leader therefore does not order
-/// node 2 to campaign.
+/// Node 3 has an entry that node 2 lacks, so node 3 would refuse to vote for node 2. The leader therefore
+/// does not choose node 2 as its successor.
 #[test]
 fn a_successor_that_would_lose_the_election_is_not_ordered_to_campaign() {
     assert_eq!(successors_of_a_stuck_leader(entry(2, 9)), []);
 }
 
-/// The successors that a leader with a hanging disk tries, if node 2 can lead and node 3 votes for candidates whose last entry is `least`
-/// or later.
+/// Returns the successors that a leader with a hanging disk tries. Node 2 can lead. Node 3 only votes, and
+/// only for candidates whose last entry is `least` or later.
 fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
     let mut node = Peer::with_log(&[1]).elected();
     node.disk_stalls();
@@ -287,8 +290,8 @@ fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
     tried
 }
 
-/// An operator chooses a successor that does not answer. The leader accepts proposals until the successor has
-/// answered.
+/// During a transfer, the leader accepts proposals until the successor has answered. An operator may have
+/// chosen a node that does not answer.
 #[test]
 fn proposals_are_accepted_until_the_successor_has_answered() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -300,7 +303,7 @@ fn proposals_are_accepted_until_the_successor_has_answered() {
     assert_eq!(node.proposes("y"), Err(ProposeError::HandingOver { to: id(3) }));
 }
 
-/// Earlier transfers have failed. A new transfer can still select one of the same nodes.
+/// After a failed transfer, a new transfer can select the same node again.
 #[test]
 fn a_failed_transfer_does_not_prevent_the_next_one() {
     let mut net = Network::of(3);
@@ -316,8 +319,8 @@ fn a_failed_transfer_does_not_prevent_the_next_one() {
     assert_eq!(net.node(1).hands_over_to(None), Ok(id(3)));
 }
 
-/// Known bug D14 (openraft#1747): The leader serves reads during a transfer. They do not delay the end of a
-/// transfer that makes no progress.
+/// Regression test for openraft#1747: a leader serves reads during a transfer. The reads do not delay the end
+/// of a transfer that makes no progress.
 #[test]
 fn reads_are_served_during_a_transfer_and_do_not_delay_its_end() {
     let mut net = Network::of(3);
@@ -334,8 +337,8 @@ fn reads_are_served_during_a_transfer_and_do_not_delay_its_end() {
     assert!(net.node(1).proposes("x").is_ok());
 }
 
-/// LeaderTransferReceiveHigherTermVote. A leader steps down during a transfer, which ends the transfer. It does
-/// not continue when the node leads again.
+/// Like `TestLeaderTransferReceiveHigherTermVote` of etcd/raft: a transfer ends when the leader steps down.
+/// The transfer does not continue when the same node leads again.
 #[test]
 fn a_transfer_ends_with_the_leadership() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -350,8 +353,8 @@ fn a_transfer_ends_with_the_leadership() {
     assert!(!node.sent_to(2).iter().any(is_order));
 }
 
-/// LeaderTransferAfterSnapshot. The successor needs a snapshot. The leader orders it to campaign after it has the
-/// snapshot and all later entries.
+/// Like `TestLeaderTransferAfterSnapshot` of etcd/raft: if the successor needs a snapshot, the leader orders
+/// it to campaign only after it has the snapshot and all later entries.
 #[test]
 fn a_successor_that_needs_a_snapshot_gets_it_first() {
     let mut net = Network::of(3);
@@ -371,8 +374,8 @@ fn a_successor_that_needs_a_snapshot_gets_it_first() {
     assert_eq!(net.node(3).role(), RoleName::Leader);
 }
 
-/// Entries that were proposed before a transfer are committed by the new leader, if the old one has not committed
-/// them.
+/// The new leader commits entries that were proposed before the transfer, even if the old leader has not
+/// committed them.
 #[test]
 fn proposals_before_a_transfer_survive_it() {
     let mut net = Network::of(5);
@@ -391,7 +394,7 @@ fn proposals_before_a_transfer_survive_it() {
     assert_eq!(net.node(2).commit(), net.node(4).commit());
 }
 
-/// A successor declines to campaign, because it cannot lead. The leader then accepts proposals again.
+/// If the successor answers that it cannot lead, the leader accepts proposals again.
 #[test]
 fn proposals_are_accepted_after_a_successor_has_declined() {
     let mut node = Peer::with_log(&[1]).elected();

@@ -1,5 +1,5 @@
-//! The in-memory transport of these tests passes the conformance suite. The suite rejects transports with a
-//! deliberate bug.
+//! Tests the conformance suite for transports. The in-memory transport passes the suite, and transports with
+//! a deliberate bug fail it.
 
 mod broken;
 
@@ -10,12 +10,12 @@ use raft_core::testing::transport_suite::{TransportHarness, TransportSentence, c
 use raft_core::transport::{Transport, TransportEvent};
 use raft_core::types::ClusterId;
 
-use crate::support::wire::{Switchboard, Wire};
+use crate::support::wire::{Connections, Wire};
 
 /// A simulated network and its nodes.
 #[derive(Default)]
 struct WireHarness {
-    switchboard: Switchboard,
+    connections: Connections,
     wires: BTreeMap<u64, Wire>,
     events: BTreeMap<u64, Vec<TransportEvent>>,
 }
@@ -28,7 +28,7 @@ impl TransportHarness for WireHarness {
         if let Some(cluster_id) = cluster_id {
             wire.set_cluster(cluster_id);
         }
-        self.switchboard.join(number, &wire);
+        self.connections.join(number, &wire);
         self.wires.insert(number, wire);
     }
 
@@ -42,7 +42,7 @@ impl TransportHarness for WireHarness {
 
     fn run(&mut self) {
         loop {
-            let events = self.switchboard.carry();
+            let events = self.connections.carry();
             if events.is_empty() {
                 return;
             }
@@ -57,7 +57,7 @@ impl TransportHarness for WireHarness {
     }
 
     fn set_link(&mut self, one: u64, other: u64, whole: bool) {
-        self.switchboard.set_link(one, other, whole);
+        self.connections.set_link(one, other, whole);
     }
 }
 

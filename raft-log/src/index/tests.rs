@@ -8,7 +8,7 @@ fn change(kind: BatchKind, base: u64, position: Option<Position>) -> Change {
     Change { kind, base: LogIndex(base), position }
 }
 
-/// Entries 1..=4 and 5..=5 in segment 1, and 6..=9 in segment 2.
+/// An index of three batches: entries 1..=4 and entry 5 in segment 1, and entries 6..=9 in segment 2.
 fn index() -> Index {
     let mut index = Index::new(LogIndex::ZERO);
     for (position, base) in [(position(1, 4, 1), 0), (position(5, 5, 1), 4), (position(6, 9, 2), 5)] {

@@ -35,7 +35,7 @@ fn refused(fs: &SimFs, floor: EntryId) -> OpenError {
     error
 }
 
-/// Checks that the text of an error about lost data warns of older copies and names the way out.
+/// Checks that an error about lost data warns of older copies, and explains how to replace the node.
 fn assert_advice(error: &OpenError) {
     let text = error.to_string();
     for part in [
@@ -46,7 +46,7 @@ fn assert_advice(error: &OpenError) {
     }
 }
 
-/// A closed log on which `script` ran.
+/// Runs `script` on a new log, and closes the log.
 fn after(script: &[Step]) -> World {
     let mut world = World::new(SimFs::new(5));
     world.run(script).unwrap();
@@ -205,7 +205,7 @@ fn a_gap_between_snapshot_and_log_is_refused() {
     script.extend([Compact(1), Settle, Prepare(9), Append(1, 10)]);
     let world = after(&script);
     let error = refused(&world.fs, EntryId::new(Term(1), LogIndex(1)));
-    let OpenError::Hole { dir, floor, base } = &error else { panic!("{error}") };
+    let OpenError::EntriesLost { dir, floor, base } = &error else { panic!("{error}") };
     assert_eq!((dir.as_path(), floor.index), (Path::new(DIR), LogIndex(1)));
     assert!(base.index > floor.index);
     assert!(error.to_string().contains("restore the newer snapshot that covered them"), "{error}");
@@ -271,7 +271,7 @@ fn a_file_whose_name_is_not_utf_8_is_ignored() {
     assert_eq!(std::fs::read(&foreign).unwrap(), b"mine");
 }
 
-/// Changes the format version of a stamped page, and its checksum to match.
+/// Changes the format version of a stamped page, and updates the checksum of the page.
 fn newer(fs: &SimFs, path: &str, page: usize) {
     let mut bytes = fs.contents(path).unwrap();
     let stamped = &mut bytes[page * 4096..(page + 1) * 4096];
@@ -293,7 +293,8 @@ fn the_error_of_a_newer_file_names_the_format_versions() {
     }
 }
 
-/// Changes one byte in the header of the batch at `offset` of the first segment, and its checksum to match.
+/// Changes one byte in the header of the batch at `offset` of the first segment, and updates the checksum of
+/// this header.
 fn forge(fs: &SimFs, offset: usize, at: usize, byte: u8) {
     let path = "/data/log/0000000000000001.seg";
     let mut bytes = fs.contents(path).unwrap();
@@ -307,7 +308,7 @@ fn forge(fs: &SimFs, offset: usize, at: usize, byte: u8) {
 
 #[test]
 fn an_unknown_kind_of_batch_is_refused_even_at_the_end_of_the_log() {
-    // This is the only batch and no mark follows it. By its place, it could be a torn tail.
+    // This is the last batch and no mark follows it, so a damaged checksum here would look like a torn tail.
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     forge(&world.fs, 4096, 64, 77);
     let error = refused(&world.fs, EntryId::ZERO);

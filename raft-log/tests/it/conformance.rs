@@ -46,7 +46,7 @@ impl LogHarness for Simulated {
         while store.step() || store.prepare() {}
         let mut events = self.events.take();
         if self.fs.crashed().is_some() {
-            // A dead process reports no failure.
+            // A crashed process cannot report a failure.
             events.retain(|event| !matches!(event, LogEvent::Failed(_)));
         }
         self.fs = match crash.leaves {

@@ -1,13 +1,14 @@
-//! Damages the files of a log in many ways: flipped bits, zeros, truncation, misplaced pages, missing files. The log
-//! must report the damage, or lose no durable data. It must never return damaged data.
+//! Damages the files of a log in many ways: flipped bits, zeros, truncation, misplaced pages, missing files.
+//! The log must report the damage, or lose no durable data. In no case may it return damaged data.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use raft_core::block::EntryKind;
 use raft_core::storage::{ReadFailure, ReadRequest};
 use raft_core::testing::SimFs;
 use raft_core::{EntryId, LogIndex};
-use raft_log::{LogOptions, Verify};
+use raft_log::{LogOptions, Verify, inspect};
 
 use crate::support::{DIR, SMALL, open_log};
 use crate::world::{Entry, State, Step, World, entries_of, snapshot};
@@ -19,7 +20,7 @@ struct Subject {
     fs: SimFs,
     image: Image,
     state: State,
-    /// Entries through this one are at or below the watermark.
+    /// The last entry whose batch is at or below the watermark.
     safe: LogIndex,
 }
 
@@ -53,13 +54,24 @@ enum Outcome {
 }
 
 impl Subject {
-    /// Opens a changed folder. Either opening fails and changes nothing, or every entry below the watermark is there,
-    /// and reads return only what was written.
+    /// Opens a changed folder. If opening fails, the folder must be unchanged. If it succeeds, every entry
+    /// through `safe` must be in the log, and reads must return only what was written.
     fn open(&self, changed: &Image, options: &LogOptions, what: &str) -> (Outcome, String) {
         let fs = self.disk(changed);
+        // An inspection always verifies everything, so it is enough to inspect the folder once.
+        let is_refused = (options.verify == Verify::All).then(|| inspect_damaged(&fs, what));
         let opening = match open_log(&fs, Path::new(DIR), options, &snapshot(EntryId::ZERO)) {
-            Ok(opening) => opening,
+            Ok(opening) => {
+                assert_ne!(
+                    is_refused,
+                    Some(true),
+                    "{what}: an inspection reports a refusal, but the log opens"
+                );
+                opening
+            }
             Err(error) => {
+                let in_segments = changed.get("meta") == self.image.get("meta");
+                assert!(is_refused != Some(false) || !in_segments, "{what}: an inspection misses: {error}");
                 assert_eq!(
                     fs.image(DIR).unwrap(),
                     *changed,
@@ -129,9 +141,26 @@ impl Subject {
     }
 }
 
+/// Inspects a folder. The inspection must not change the folder, and may return only entries that were
+/// written. Returns whether it reports that opening refuses the log.
+fn inspect_damaged(fs: &SimFs, what: &str) -> bool {
+    let before = fs.image(DIR).unwrap();
+    let Ok(log) = inspect(Path::new(DIR), fs.clone()) else { return true };
+    let written = |entry: &Entry| {
+        let name = format!("<{}@{}>", entry.id.index, entry.id.term);
+        entry.kind != EntryKind::Normal || entry.payload.starts_with(name.as_bytes())
+    };
+    for blocks in log.entries().flatten() {
+        assert!(entries_of(&blocks).iter().all(written), "{what}: {blocks:?}");
+    }
+    assert_eq!(fs.image(DIR).unwrap(), before, "{what}: an inspection has changed the folder");
+    !log.refusals.is_empty()
+}
+
 const ALL: LogOptions = LogOptions { verify: Verify::All, ..SMALL };
 
-/// Flips every bit in the first bytes of each page, where headers and tables are, and some of the other bits.
+/// Flips one bit in each of the first bytes of every page, where headers and tables are, and in some of the
+/// other bytes.
 #[test]
 fn a_flipped_bit_is_reported_or_harmless() {
     for marked in [true, false] {
@@ -165,8 +194,8 @@ fn a_sector_of_zeros_or_ones_is_reported_or_harmless() {
         let subject = subject(marked);
         for (name, bytes) in subject.files() {
             for start in (0..bytes.len()).step_by(512) {
-                // Damage to two batches at once may destroy the only record that the first was durable. So change at
-                // most one page.
+                // Damage to two batches at once may destroy the only record that the first batch was durable.
+                // So change at most one page.
                 let lengths = if start % 4096 == 0 { &[512, 4096][..] } else { &[512] };
                 for (&length, value) in lengths.iter().flat_map(|length| [(length, 0), (length, 0xFF)]) {
                     let end = start + length;
@@ -192,7 +221,7 @@ fn a_truncated_or_extended_file_is_refused() {
     }
 }
 
-/// Puts a page of the log where another page belongs, like a misdirected write.
+/// Overwrites one page of the log with another page, like a misdirected write.
 #[test]
 fn a_misplaced_page_is_reported_or_harmless() {
     for marked in [true, false] {
@@ -221,7 +250,8 @@ fn a_missing_or_copied_file_is_refused() {
         changed.remove(name);
         let (outcome, error) = subject.open(&changed, &SMALL, &format!("without {name}"));
         assert_eq!(outcome, Outcome::Refused, "without {name}");
-        // Without the oldest segment, the log starts too late, and the error names the folder instead.
+        // Without the oldest segment, the first entries are missing, and the error names the folder instead
+        // of the file.
         assert!(error.contains(name) || name.starts_with("0000000000000001"), "without {name}: {error}");
     }
     for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {

@@ -1,5 +1,5 @@
-//! Crashes the log at every operation of several scripts, with many possible states of the disk after each crash.
-//! Also shows that each sync in the code is necessary.
+//! Crashes the log at every operation of several scripts, with many possible states of the disk after each
+//! crash. Another test shows that each sync in the code is necessary.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -13,8 +13,8 @@ use raft_log::OpenError;
 use crate::support::{DIR, open_log};
 use crate::world::{Checked, Step, Violation, World, contents, snapshot};
 
-/// Together, these scripts make the log do everything that it can do, most of it more than once. A segment has room
-/// for two small batches.
+/// Together, these scripts use all features of the log, most of them more than once. A segment has space for
+/// two small batches.
 #[rustfmt::skip]
 const SCRIPTS: [(&str, &[Step]); 17] = {
     use Step::*;
@@ -88,9 +88,9 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
 struct Aftermath {
     name: String,
     fs: SimFs,
-    /// The metadata slots to damage, each on its own copy of the disk. After a kill, these are all four, because the
-    /// page cache may hide that a copy is not durable. After a power cut, it is one, because there are many power
-    /// cuts.
+    /// The metadata slots to damage, each on its own copy of the disk. After a kill, these are all four
+    /// slots, because the page cache may hide that a copy is not durable. After a power cut, this is only one
+    /// slot, because the tests simulate many power cuts.
     slots: Range<usize>,
 }
 
@@ -123,8 +123,8 @@ fn at_every_operation(
     (first..whole.fs.operations()).try_for_each(|operation| with(operation, fresh()))
 }
 
-/// Crashes a script before each of its operations, and in the middle of each write. Returns the code locations that
-/// sync.
+/// Crashes a script before each of its operations, and in the middle of each write. Returns the code
+/// locations that have called a sync.
 fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeSet<SyncSite>, Violation> {
     let mut sites = BTreeSet::new();
     at_every_operation(script, omitted, |operation, mut world| {
@@ -151,7 +151,7 @@ static UNCHANGED_CODE: LazyLock<Result<BTreeSet<SyncSite>, Violation>> = LazyLoc
     Ok(sites)
 });
 
-/// Checks everything that must hold after a crash.
+/// Checks recovery after a crash, and all properties that a recovered log must have.
 fn check(world: &World, left: Aftermath) -> Checked {
     let Aftermath { fs, slots, .. } = left;
     slots.clone().try_for_each(|slot| check_damage_to_one_copy(world, &fs, slot))?;
@@ -160,7 +160,7 @@ fn check(world: &World, left: Aftermath) -> Checked {
     let recovered = first.recovered().clone();
     first.close();
 
-    // The contents of a log that has opened are durable, even if they were only in the page cache before.
+    // After opening, the contents of the log are durable, even if they were only in the page cache before.
     let left = first.fs.power_loss(PowerLoss::NothingUnsynced);
     slots.into_iter().try_for_each(|slot| check_damage_to_one_copy(&first, &left, slot))?;
     check_damage_to_the_last_entry(&first, &left)?;
@@ -181,8 +181,8 @@ fn check(world: &World, left: Aftermath) -> Checked {
     third.recover().map_err(|found| format!("power cut after new writes: {found}"))
 }
 
-/// Checks that a durable term and vote survive damage to one copy. If a crash tore the next update at the same time,
-/// the log may refuse to open.
+/// Checks that a durable term and vote survive damage to one copy. If a crash also interrupted the next
+/// update, the log may refuse to open.
 fn check_damage_to_one_copy(world: &World, left: &SimFs, slot: usize) -> Checked {
     let fs = left.kill();
     if fs.flip_bit(Path::new(DIR).join("meta"), (slot * 4096 + 33) * 8).is_err() {
@@ -235,7 +235,8 @@ fn every_sync_is_necessary() {
     assert!(needed >= 11, "only {needed} syncs were reached");
 }
 
-/// Crashes a script at each of its operations, and then recovery at each of its own operations.
+/// Crashes a script at each of its operations. After each crash, it also crashes the recovery at each
+/// operation of the recovery.
 fn crash_recovery_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.crash_during(operation);
@@ -284,14 +285,15 @@ fn a_crash_during_recovery_does_no_harm() {
     }
 }
 
-/// Two batches are not synced yet when the power fails, and only the second survives. Opening cuts it off. Then the
-/// log writes the same first batch again, byte for byte, and the power fails again.
+/// The power fails before two batches are synced, and only the second batch survives. Opening removes it as a
+/// torn tail. Then the log writes the same first batch again, byte for byte, and the power fails again.
+/// Recovery must not accept the old second batch as the successor of the new first batch.
 #[test]
-fn a_batch_that_was_cut_off_never_returns() {
+fn a_batch_that_was_removed_as_a_torn_tail_never_returns() {
     use Step::{Append, Reopen, Truncate, Vote};
     let mut first = World::new(SimFs::new(14));
     first.options.segment_bytes = 10 * 4096;
-    // Opening writes a mark. The next opening then does not have to write one.
+    // Opening writes a mark, so the next opening does not have to write another one.
     first.run(&[Vote, Append(2, 30), Reopen]).unwrap();
     let sync = first.fs.operations() + 1;
     first.fs.crash_at(sync);
@@ -318,7 +320,8 @@ fn a_batch_that_was_cut_off_never_returns() {
     assert!(cut > 0, "no power cut left only the second batch");
 }
 
-/// A file that was a segment before contains old batches. So bytes after the end of the log have no meaning.
+/// The file of a removed segment is used again, so it contains old batches. Recovery must ignore all bytes
+/// after the end of the log.
 #[test]
 fn bytes_after_the_end_of_the_log_are_ignored() {
     let mut first = World::new(SimFs::new(15));
@@ -327,7 +330,7 @@ fn bytes_after_the_end_of_the_log_are_ignored() {
     let path = Path::new(DIR).join("0000000000000001.seg");
     let mut bytes = first.fs.contents(&path).unwrap();
     bytes[3 * 4096..].fill(7);
-    // A copy of the first batch is in the wrong place.
+    // Put a copy of the first batch at a wrong offset.
     bytes.copy_within(4096..2 * 4096, 4 * 4096);
     first.fs.set_contents(&path, bytes).unwrap();
     let mut second = first.after_crash(first.fs.kill());
@@ -336,8 +339,8 @@ fn bytes_after_the_end_of_the_log_are_ignored() {
     second.go_on().unwrap();
 }
 
-/// Makes one operation fail. The log must report this once and stop, and everything that it reported durable must be
-/// there.
+/// Runs a script once for each of its operations, and makes this operation fail. The log must report the
+/// failure once and stop. Everything that it reported durable must survive.
 fn fail_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.fail_at(operation);
@@ -355,7 +358,8 @@ fn fail_everywhere(script: &[Step]) -> Checked {
         }
         world.close();
         let failed = world.fs.operation_log()[operation as usize].kind;
-        // If the sync of a file name failed, the name still looks fine after a kill. No program can detect that.
+        // After a failed sync of a folder, the page cache still contains the new file name. So after a kill,
+        // no program can detect that the name is not durable.
         let undetectable = |left: &Aftermath| left.name == "a kill" && failed == OperationKind::SyncDir;
         aftermaths(&world.fs).into_iter().filter(|left| !undetectable(left)).try_for_each(|left| {
             let name = left.name.clone();
@@ -372,8 +376,9 @@ fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
     }
 }
 
-/// Makes one operation fail as on a full disk. The log must continue by itself, unless it was opening, or unless a file name
-/// could not be removed or synced. Everything that it reported durable must be there.
+/// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must continue by
+/// itself, except while it is opening, or if it could not remove a file or sync a file name. Everything that
+/// it reported durable must survive.
 fn refuse_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.full_at(operation);

@@ -1,4 +1,4 @@
-//! Full disks. The log reports them, and no write is lost.
+//! Tests of full disks. The log must report a full disk, and must not lose a write.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::hook_fs::{Call, HookFs};
 use crate::support::{DIR, Opening, SMALL, node_id, open_log};
 use crate::world::block;
 
-/// Longer than any step of these tests takes.
+/// The longest time to wait for an event. The tests normally take much less.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn disk() -> SimFs {
@@ -33,7 +33,7 @@ fn log(fs: &SimFs) -> Opening<SimFs> {
     open_log(fs, Path::new(DIR), &SMALL, &SnapshotMeta::NONE).unwrap()
 }
 
-/// One entry. A segment has room for two.
+/// A write with one entry. A segment has space for two such writes.
 fn entry(id: u64) -> Write {
     let append = vec![block(EntryId::new(Term(0), LogIndex(id - 1)), Term(0), 1, 50)].into();
     Write { id: WriteId(id), append, ..Write::default() }
@@ -44,7 +44,8 @@ fn vote(id: u64, term: u64) -> Write {
     Write { id: WriteId(id), hard_state, ..Write::default() }
 }
 
-/// Events as text: `D3` for a durable write, `full`, and `room`.
+/// Events as text: `D3` for a durable write, `full` for a full disk, and `room` when the disk has free space
+/// again.
 fn told(events: &[LogEvent]) -> String {
     let words = events.iter().map(|event| match event {
         LogEvent::Durable(id) => format!("D{}", id.0),
@@ -67,7 +68,7 @@ fn the_log_reports_a_full_disk_when_it_has_no_next_spare_and_uses_the_one_it_has
         events += &format!("{} | ", told(&opening.run()));
         while opening.log.prepare() {}
     }
-    // Entries 3 and 4 are in the spare.
+    // Entries 3 and 4 are in the segment that was created in advance.
     assert_eq!(events, "D1 | D2 | D3 | full D4 |  |  | ");
     opening.log.submit(vote(7, 1));
     assert_eq!(told(&opening.run()), "", "a vote after entries that wait must wait as well");
@@ -114,7 +115,7 @@ fn a_file_system_without_a_size_is_not_full() {
     assert_eq!(StdFs.available(Path::new("/proc")).unwrap(), u64::MAX);
 }
 
-/// Filling the disk with an unfinished spare would take the room that the next snapshot needs.
+/// An unfinished segment would fill the disk and use the space that the next snapshot needs.
 #[test]
 fn the_log_writes_no_part_of_a_spare_for_which_the_disk_has_no_room() {
     let fs = disk();
@@ -128,7 +129,8 @@ fn the_log_writes_no_part_of_a_spare_for_which_the_disk_has_no_room() {
     assert_eq!(fs.image(DIR).unwrap()["spare"].len(), 0);
 }
 
-/// Only a snapshot shortens the log. On a small disk, the spare could take the room that the snapshot needs.
+/// The log can remove old entries only after a snapshot. So on a small disk, a segment that is created in
+/// advance must not use the space for the snapshot.
 #[test]
 fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
     let disk = disk();
@@ -146,7 +148,8 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
     assert_eq!(prepare(whole + 99, 99), ("room".into(), whole));
     assert_eq!(prepare(98, 98), (String::new(), whole));
     assert_eq!(prepare(98, 99), ("full".into(), 0));
-    // The log uses the room if it has to write to the next segment: deletes must go on.
+    // The log uses the reserved space when its segment is full, because the application must still be able to
+    // delete data.
     fs.free.store(whole, Ordering::SeqCst);
     let events = (1..=3).map(|id| {
         opening.log.submit(entry(id));
@@ -155,8 +158,9 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
     assert_eq!(events.collect::<Vec<_>>(), ["D1", "D2", "room D3"]);
 }
 
-/// A sparse or shared copy of a segment needs room for each write, and so does every write on some file systems. After a
-/// failed sync, the kernel does not write the bytes again by itself.
+/// On some file systems, every write needs new disk space. A write to a sparse or shared copy of a segment
+/// needs new space on any file system. After a failed sync, the kernel does not write the bytes again, so the
+/// log must do this.
 #[test]
 fn a_write_that_finds_no_room_in_an_existing_file_waits_and_is_written_again() {
     for refused in 0..2 {

@@ -1,4 +1,4 @@
-//! The disk operations of one step, and their order.
+//! Tests which disk operations one step of the log needs, and in which order.
 
 use std::path::Path;
 
@@ -33,8 +33,8 @@ fn vote(write: Write, term: u64) -> Write {
     Write { hard_state: Some(hard_state), ..write }
 }
 
-/// Runs one step. Returns its disk operations as letters: `m` and `M` write and sync the metadata, `w` and `W` write
-/// and sync a segment, `?` is anything else.
+/// Runs one step. Returns its disk operations as letters: `m` and `M` write and sync the metadata, `w` and
+/// `W` write and sync a segment, `?` is anything else.
 fn operations(fs: &SimFs, opening: &mut Opening<SimFs>) -> (String, Vec<LogEvent>, bool) {
     let before = fs.operations() as usize;
     let more = opening.log.step();
@@ -88,7 +88,7 @@ fn a_hard_state_after_entries_waits_until_they_are_durable() {
     opening.log.submit(vote(entry(3), 1));
     let (letters, events, more) = operations(&fs, &mut opening);
     assert_eq!((letters.as_str(), durable(&events), more), ("wW", vec![1], true));
-    // The third write has the same hard state, so it shares the sync of the second.
+    // The third write has the same hard state as the second, so both writes share one sync.
     let (letters, events, more) = operations(&fs, &mut opening);
     assert_eq!((letters.as_str(), durable(&events), more), ("mMmMwW", vec![3], false));
 }
@@ -121,8 +121,8 @@ fn a_full_segment_is_sealed_after_the_next_one_exists() {
         assert_eq!(operations(&fs, &mut opening).0, "wW");
     }
     opening.log.submit(entry(3));
-    // Creates a file and fills it. Then writes its header, renames it, and syncs the folder. Then writes the seal, then the
-    // entry.
+    // The log creates a file and fills it with zeros. It writes the header, renames the file, and syncs the
+    // folder. Then it writes the seal, and finally the entry.
     let (letters, events, _) = operations(&fs, &mut opening);
     assert_eq!((letters.as_str(), durable(&events)), ("?wWwW??wWwW", vec![3]));
     assert_eq!(opening.log.stats().unprepared_segments.get(), 1);
@@ -160,8 +160,8 @@ fn a_segment_created_in_advance_is_extended_if_it_is_too_small() {
     assert_eq!(names, ["0000000000000001.seg", "0000000000000002.seg", "lock", "meta"]);
 }
 
-/// An error while the next segment is created in advance does not stop the log. It stops only if it still cannot create
-/// the segment when it needs it.
+/// An error while the log creates the next segment in advance does not stop the log. The log stops only if
+/// the segment still cannot be created when the log needs it.
 #[test]
 fn a_segment_that_cannot_be_created_in_advance_is_created_when_it_is_needed() {
     for operation in 0..3 {

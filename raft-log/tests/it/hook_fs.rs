@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_core::fs::{File, Fs};
 
-/// The next operation.
+/// The kind of the next operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     /// Changes file names, or opens a file for writing.
@@ -25,7 +25,7 @@ type Hook = Arc<dyn Fn(Call) -> io::Result<()> + Send + Sync>;
 pub(crate) struct HookFs<F> {
     inner: F,
     hook: Hook,
-    /// Bytes that the disk reports as free, at most.
+    /// The disk reports at most this number of free bytes.
     pub(crate) free: Arc<AtomicU64>,
 }
 

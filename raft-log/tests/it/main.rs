@@ -9,6 +9,7 @@ mod full_disk;
 mod golden;
 mod group_commit;
 mod hook_fs;
+mod inspection;
 mod model;
 mod step;
 mod support;

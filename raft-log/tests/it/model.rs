@@ -64,7 +64,8 @@ proptest! {
     }
 }
 
-/// Read entries use the memory map. They stay valid when the files, the log and the folder are gone.
+/// Reads return bytes of the memory map. These bytes must stay valid after the files, the log and the folder
+/// are removed.
 #[test]
 fn entries_stay_valid_after_compaction_and_after_the_log_is_closed() {
     let dir = tempfile::tempdir().unwrap();
@@ -93,7 +94,7 @@ fn entries_stay_valid_after_compaction_and_after_the_log_is_closed() {
 }
 
 #[test]
-fn a_removed_segment_without_readers_becomes_room_for_the_next_one() {
+fn the_file_of_a_removed_segment_is_used_again_if_no_reader_needs_it() {
     let mut world = World::new(SimFs::new(1));
     let mut script = vec![Step::Vote];
     for _ in 0..6 {

@@ -5,7 +5,7 @@
 pub(crate) enum Step {
     /// Starts a new term and votes in it.
     Vote,
-    /// Appends entries: their number, and the bytes of each.
+    /// Appends the given number of entries. The second value is the size of each payload in bytes.
     Append(u64, usize),
     /// Appends a configuration entry.
     Configure,
@@ -13,30 +13,32 @@ pub(crate) enum Step {
     Overwrite(u64),
     /// Removes the given number of last entries.
     Truncate(u64),
-    /// Publishes a snapshot that ends the given number of entries after the log. It replaces the log, and one entry
-    /// follows.
+    /// Publishes a snapshot whose last entry is the given number of entries after the end of the log. The log
+    /// then starts again after the snapshot, with one new entry.
     Reset(u64),
-    /// Publishes a snapshot that covers all but the given number of last entries. The log may remove the covered
-    /// entries.
+    /// Publishes a snapshot that covers all but the given number of last entries. The log may remove the
+    /// covered entries.
     Compact(u64),
     /// Runs the log until it is idle.
     Settle,
-    /// Marks everything as durable.
+    /// Runs the log until it is idle, and then writes a mark.
     Mark,
-    /// Flips a bit in the payload of an entry, the given number of entries before the last one. That entry must be
-    /// durable, and a later batch as well. Otherwise its damage looks like a torn tail.
+    /// Flips a bit in the payload of the entry that is the given number of entries before the last entry. The
+    /// batch of this entry and a later batch must be durable. Otherwise the damage looks like a torn tail.
     Rot(u64),
-    /// Like [`Rot`](Self::Rot), but damages the header of the batch. With `true`, damages its tables.
+    /// Like [`Rot`](Self::Rot), but damages the batch that contains the entry: the tables if the second value
+    /// is `true`, or else the header.
     RotBatch(u64, bool),
-    /// Reads everything, and gives damaged entries back to the log.
+    /// Reads all entries, and replaces damaged ones by a fill.
     Mend,
-    /// Replaces the given number of last entries by the same entries, damaged or not.
+    /// Writes the given number of last entries again by a fill, whether they are damaged or not.
     Fill(u64),
-    /// Does the given number of pieces of the work in the background: removes segments and creates the next one.
+    /// Calls `SegmentedLog::prepare` the given number of times, which removes old segments and creates the
+    /// next one.
     Prepare(u64),
-    /// Fills the disk. Writes may wait from now on.
+    /// Fills the disk. From then on, writes may wait.
     FillDisk,
-    /// Gives the disk room again.
+    /// Frees disk space again.
     MakeRoom,
     /// Closes the log and opens it again.
     Reopen,

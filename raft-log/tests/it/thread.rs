@@ -19,10 +19,10 @@ use crate::hook_fs::{Call, HookFs};
 use crate::support::{DIR, SMALL, node_id, open_log};
 use crate::world::{block, contents, entries_of};
 
-/// Segments with room for all writes of a test.
+/// Segments that have space for all writes of a test.
 const ROOMY: LogOptions = LogOptions { segment_bytes: 64 << 10, ..SMALL };
 
-/// Far longer than any step of these tests takes.
+/// The longest time to wait for an event. The tests normally take much less.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn spawn<F: Fs>(fs: &F, dir: &Path, floor: &SnapshotMeta) -> (LogThread, Recovered, Receiver<LogEvent>) {
@@ -74,7 +74,7 @@ fn dropping_the_thread_finishes_the_queued_work_and_marks_the_log() {
     let durable: Vec<_> = durable.collect();
     assert!(durable.is_sorted() && durable.last() == Some(&WriteId(300)), "{durable:?}");
     assert_eq!((stats.writes.get(), stats.entries.get()), (300, 300));
-    assert!(stats.log_syncs.get() < 300, "{} syncs", stats.log_syncs.get());
+    assert!(stats.syncs.read().count() < 300, "{} syncs", stats.syncs.read().count());
 
     let reopened = open_log(&StdFs, &path, &SMALL, &SnapshotMeta::NONE).unwrap();
     assert_eq!(contents(&reopened.log, &reopened.opened.recovered).unwrap().entries.len(), 300);
@@ -83,7 +83,7 @@ fn dropping_the_thread_finishes_the_queued_work_and_marks_the_log() {
     assert_eq!(report.torn_tail, None);
 }
 
-/// Creates a log that already has a spare. The background thread then changes nothing.
+/// Creates a log that already has a file for its next segment. The background thread then has nothing to do.
 fn create_with_spare(fs: &SimFs, options: &LogOptions) {
     fs.create_dir_all(Path::new("/data")).unwrap();
     create(Path::new(DIR), fs.clone(), options, node_id()).unwrap();
@@ -121,7 +121,7 @@ fn damage_to_the_newest_batch_of_an_idle_log_is_not_mistaken_for_a_torn_tail() {
         for what in ["the append", "the mark"] {
             syncs.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("{what} was not synced"));
         }
-        // The process is killed now, while the log is idle. So nothing closes the log.
+        // Simulate a kill of the process while the log is idle, so that the log is not closed.
         let corrupted = fs.kill();
         let payload = (number * 2 - 1) * 4096 + 160;
         corrupted.flip_bit("/data/log/0000000000000001.seg", payload as usize * 8).unwrap();
@@ -173,7 +173,8 @@ fn the_next_segment_is_created_while_the_log_writes() {
     assert!(whole(), "the next process keeps the spare");
 }
 
-/// The disk hangs while the next segment is created. The node must still learn that the log has failed.
+/// The disk hangs while the log creates the next segment. The log must still write entries, and must still
+/// report a failure.
 #[test]
 fn creating_the_next_segment_delays_no_write_and_no_failure() {
     let (begun, making) = channel();
@@ -185,7 +186,7 @@ fn creating_the_next_segment_delays_no_write_and_no_failure() {
     let hanging = HookFs::new(fs.clone(), move |call| {
         if call == Call::Write && std::thread::current().name() == Some("raft-log-files") {
             _ = begun.lock().unwrap().send(());
-            // Returns once the test drops the sender.
+            // This call blocks until the test drops the sender.
             _ = gate.lock().unwrap().recv();
         }
         Ok(())
@@ -216,7 +217,7 @@ fn a_slow_read_delays_no_write() {
     fs.create_dir_all(Path::new("/data")).unwrap();
     let fs = HookFs::new(fs, move |call| {
         if call == Call::Read && hold.load(Ordering::SeqCst) {
-            // Returns once the test drops the sender.
+            // This call blocks until the test drops the sender.
             let _ = gate.lock().unwrap().recv();
         }
         Ok(())
@@ -284,7 +285,8 @@ fn a_disk_error_is_reported_once_and_names_the_file() {
     assert_eq!(events.iter().count(), 0, "the log reports nothing after a failure");
 }
 
-/// Adapts the log on its threads to the conformance suite. The log counts as idle when all requests are answered.
+/// Adapts the log on its threads to the conformance suite. The log counts as idle when all requests are
+/// answered.
 struct Threaded {
     dir: tempfile::TempDir,
 }
@@ -331,7 +333,8 @@ impl LogHarness for Threaded {
 
     fn run(&mut self, store: &mut Self::Store) -> Vec<LogEvent> {
         let mut events = Vec::new();
-        // Compaction reports nothing. So submit an empty write after it, which does.
+        // The log reports nothing after a compaction. So submit an empty write after it, and wait until this
+        // write is durable.
         let idle = if store.compacts { store.submitted.next() } else { store.submitted };
         if std::mem::take(&mut store.compacts) {
             store.log.submit(Write { id: idle, ..Write::default() });

@@ -1,4 +1,5 @@
-//! A log on a simulated disk, with a model of its contents. The model decides which states are valid after a crash.
+//! A log on a simulated disk, with a model of its contents. The model decides which states are valid after a
+//! crash.
 
 use std::path::Path;
 
@@ -14,7 +15,7 @@ use raft_log::{LogOptions, RecoveryReport, SegmentedLog, create};
 pub(crate) use crate::step::Step;
 use crate::support::{DIR, Opening, SMALL, node_id, open_log};
 
-/// What a check found wrong.
+/// The reason why a check has failed, as text.
 pub(crate) type Violation = String;
 
 pub(crate) type Checked = Result<(), Violation>;
@@ -67,7 +68,7 @@ impl State {
         *self = self.stages(write).pop().expect("at least one");
     }
 
-    /// The state after opening with the snapshot that ends at `floor`.
+    /// The state of the log after it was opened with a snapshot that ends at `floor`.
     fn above(mut self, floor: EntryId) -> Self {
         let contains = floor == self.base || self.entries.iter().any(|entry| entry.id == floor);
         if floor.index > self.base.index && !contains {
@@ -76,7 +77,8 @@ impl State {
         self
     }
 
-    /// The state without the entries through `base`. `None` if `base` is neither the current base nor an entry.
+    /// The state without the entries through `base`. `None` if `base` is neither the current base nor an
+    /// entry.
     fn compacted(mut self, base: EntryId) -> Option<Self> {
         if base != self.base {
             let at = self.entries.iter().position(|entry| entry.id == base)?;
@@ -113,7 +115,7 @@ pub(crate) fn entries_of(blocks: &[Block]) -> Vec<Entry> {
     entries.map(|entry| Entry { id: entry.id, kind: entry.kind, payload: entry.payload.to_vec() }).collect()
 }
 
-/// Reads everything in a log that has just opened.
+/// Reads all entries of a log that was just opened.
 pub(crate) fn contents<F: Fs>(log: &SegmentedLog<F>, recovered: &Recovered) -> Result<State, Violation> {
     let Recovered { hard_state, base, last, .. } = recovered.clone();
     let request = ReadRequest { id: 0, from: base.index.next(), through: last.index, max_bytes: usize::MAX };
@@ -140,7 +142,7 @@ pub(crate) fn block(last: EntryId, term: Term, count: u64, bytes: usize) -> Bloc
     builder.finish(last.index.next(), term).unwrap()
 }
 
-/// A block with only this entry.
+/// A block that contains only `entry`.
 fn block_of(entry: &Entry) -> Block {
     let mut builder = BlockBuilder::new();
     builder.push(entry.kind, &[&entry.payload]);
@@ -174,7 +176,7 @@ pub(crate) struct World {
     writes: Vec<Write>,
     /// Last entry of the newest published snapshot.
     pub(crate) floor: EntryId,
-    /// Compaction may have removed the entries through this one.
+    /// The last entry that compaction may have removed.
     compacted: LogIndex,
     created: bool,
     /// Whether a step has damaged the disk.
@@ -182,7 +184,7 @@ pub(crate) struct World {
     is_full: bool,
     /// Whether the log has reported a full disk.
     reports_full: bool,
-    /// Failures of earlier logs on this disk.
+    /// Number of segments that earlier logs on this disk could not create in advance.
     failed_preparations: u64,
 }
 
@@ -253,7 +255,8 @@ impl World {
         Ok(())
     }
 
-    /// Does what the core does about damaged entries: it fills them with the same entries from elsewhere.
+    /// Replaces damaged entries by the same entries. The core does this after it has received them from
+    /// another node.
     pub(crate) fn mend(&self, opening: &mut Opening<SimFs>) -> Checked {
         let known: Vec<_> = self.states.iter().flat_map(|state| &state.entries).collect();
         let last = known.iter().map(|entry| entry.id.index).max().unwrap_or_default();
@@ -274,7 +277,8 @@ impl World {
                 Err(failure) => return Err(format!("{failure:?}")),
             };
             let mut same = known.iter().filter(|entry| entry.id.index == index);
-            // The log refuses an entry of another term.
+            // The log refuses a fill whose term differs from that of the damaged entry, so try every known
+            // entry with this index.
             let is_mended = same.any(|entry| {
                 opening.log.submit(Write { fill: vec![block_of(entry)].into(), ..Write::default() });
                 matches!(opening.run()[..], [LogEvent::Durable(_)])
@@ -286,7 +290,8 @@ impl World {
         Ok(())
     }
 
-    /// Damages the batch of an entry, or only its payload.
+    /// Flips a bit near the payload of an entry. `at` gets the offset of the payload in the file, and returns
+    /// the byte to damage.
     fn rot(&mut self, entry: &Entry, at: impl Fn(usize) -> usize) -> Checked {
         self.is_damaged = true;
         for (name, bytes) in self.fs.image(DIR).map_err(show)? {
@@ -298,7 +303,7 @@ impl World {
         Err(format!("entry {} is not on the disk", entry.id))
     }
 
-    /// Carries out the steps that damage or fill the disk, and what follows from that.
+    /// Runs the steps that damage, repair or fill the disk, and the steps for work in the background.
     fn step_on_disk(&mut self, step: Step, state: &State) -> Checked {
         match step {
             Step::Rot(before) | Step::RotBatch(before, _) => {
@@ -376,7 +381,7 @@ impl World {
                 self.submit(Write { truncate_from, ..Write::default() });
             }
             Step::Reset(ahead) => {
-                // The term of the sender is durable before its snapshot is published.
+                // A node stores the term of the leader durably before it publishes the leader's snapshot.
                 self.settle()?;
                 let base = EntryId::new(term, LogIndex(last.index.0 + ahead));
                 self.floor = base;
@@ -421,7 +426,7 @@ impl World {
     fn settle(&mut self) -> Checked {
         self.run_until_idle()?;
         if self.reports_full && !self.is_full {
-            // The disk has room again, so the next attempt succeeds.
+            // The disk has free space again, so the next attempt succeeds.
             self.run_until_idle()?;
         }
         match self.states.len() {
@@ -445,7 +450,7 @@ impl World {
         Ok(())
     }
 
-    /// Accepts the contents of an opened log if a crash may leave such a state now.
+    /// Checks that a crash at this time may leave the contents `found`, and returns them.
     pub(crate) fn judge(&self, found: State) -> Result<State, Violation> {
         let mut allowed = vec![self.states[0].clone()];
         let pending = &self.writes[self.writes.len() + 1 - self.states.len()..];
@@ -469,7 +474,8 @@ impl World {
         ))
     }
 
-    /// A new world for the disk `fs`, as a crash left it. It knows what was durable and what was submitted.
+    /// A new world for `fs`, the disk after a crash. The model still contains the durable and the submitted
+    /// writes.
     pub(crate) fn after_crash(&self, fs: SimFs) -> Self {
         Self {
             fs,
@@ -487,8 +493,8 @@ impl World {
         }
     }
 
-    /// Opens the log after a crash. Its contents become the only durable state. If the crash came during creation,
-    /// the log may not exist yet, and this creates it.
+    /// Opens the log after a crash. Its contents become the only durable state of the model. If the crash
+    /// interrupted the creation of the log, this creates the log again.
     pub(crate) fn recover(&mut self) -> Checked {
         match self.try_recover() {
             Err(_) if self.fs.crashed().is_some() => Ok(()),
@@ -534,7 +540,7 @@ impl World {
         }
     }
 
-    /// The events of the log if it gets more work after a failure.
+    /// Submits a write to a log that has failed, and returns its events.
     pub(crate) fn events_after_failure(&mut self) -> Vec<LogEvent> {
         let last = self.states.last().expect("there is a newest state").last();
         let Some(opening) = &mut self.log else { return Vec::new() };

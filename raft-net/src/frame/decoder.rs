@@ -1,11 +1,11 @@
-//! Cuts a read buffer into frames.
+//! Splits a read buffer into frames.
 
 use bytes::{Buf, BytesMut};
 
 use super::{Frame, FrameError, FrameLimits, HEADER_BYTES, checksum};
 use crate::preamble::PREAMBLE_BYTES;
 
-/// Removes frames from the front of a read buffer. Holds no bytes itself.
+/// Removes frames from the start of a read buffer. The decoder itself stores no bytes.
 #[derive(Clone, Debug)]
 pub struct FrameDecoder {
     limits: FrameLimits,
@@ -31,8 +31,8 @@ impl FrameDecoder {
         self.offset
     }
 
-    /// Removes the next complete frame from `buffer`; `None` if more bytes are needed. Reserves memory for the
-    /// rest of a frame only after the CRC has confirmed its length.
+    /// Removes the next complete frame from `buffer`. Returns `None` if more bytes are needed. Reserves
+    /// memory for the rest of a frame only after the CRC has confirmed the length.
     ///
     /// # Errors
     /// [`FrameError`]: the bytes are not a frame. Close the stream.
@@ -64,10 +64,11 @@ impl FrameDecoder {
         Ok(Some(Frame { head, tail: frame }))
     }
 
-    /// Checks that a stream that has ended did not end inside a frame. `rest` is what the read buffer still holds.
+    /// Checks that a stream did not end inside a frame. `rest` contains the bytes that are left in the read
+    /// buffer.
     ///
     /// # Errors
-    /// [`FrameError::Truncated`] if it ended inside a frame.
+    /// [`FrameError::Truncated`] if the stream ended inside a frame.
     pub const fn finish(&self, rest: &[u8]) -> Result<(), FrameError> {
         match rest.len() {
             0 => Ok(()),

@@ -1,4 +1,4 @@
-//! Collects frames for writing. Copies small parts, and keeps large payloads by reference.
+//! Collects frames for writing. Copies small payloads, and keeps references to large ones.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -7,14 +7,16 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{FrameLimits, HEADER_BYTES, TooLong, checksum};
 
-/// A payload shorter than this, in bytes, is copied. That costs less than one more slice in the system call.
+/// Payloads with fewer bytes than this are copied. This costs less than an additional slice in the system
+/// call.
 const GATHER_BELOW: usize = 1024;
 
-/// Encoded frames that wait to be written. Implements [`Buf`], so that one vectored write sends them all.
+/// Encoded frames that wait to be written. The buffer implements [`Buf`], so that one vectored write can send
+/// all of them.
 #[derive(Debug)]
 pub struct WriteBuffer {
     limits: FrameLimits,
-    /// Completed chunks, in order. They precede the bytes in `gathered`. No chunk is empty.
+    /// Completed chunks, in order. The bytes in `gathered` come after them. No chunk is empty.
     sealed: VecDeque<Bytes>,
     gathered: BytesMut,
     remaining: usize,
@@ -38,8 +40,8 @@ impl WriteBuffer {
         self.remaining += bytes.len();
     }
 
-    /// Appends a frame. Its tail is the concatenation of the given parts. Copies the head and the small parts of
-    /// the tail.
+    /// Appends a frame. Its tail is the concatenation of the given parts. Copies the head and the small parts
+    /// of the tail.
     ///
     /// # Errors
     /// [`TooLong`]: the peer would refuse the frame. Nothing was appended.

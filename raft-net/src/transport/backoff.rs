@@ -13,8 +13,8 @@ pub struct BackoffBounds {
     pub longest: Duration,
 }
 
-/// Pauses that double, with jitter. Each pause is between half of its nominal length and all of it. So the peers
-/// of a restarted node do not all reconnect at the same moment.
+/// Pauses that double, with a random part (jitter). Each pause lasts at least half of its nominal length, and
+/// at most all of it. So the peers of a restarted node do not all reconnect at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     bounds: BackoffBounds,
@@ -36,7 +36,7 @@ impl Backoff {
         half + Duration::from_nanos(jitter)
     }
 
-    /// Returns to the shortest pause. To be called after a successful attempt.
+    /// Returns to the shortest pause. Call this after a successful attempt.
     pub(crate) const fn reset(&mut self) {
         self.next = self.bounds.shortest;
     }

@@ -1,6 +1,7 @@
 //! Cancels a task's work when the task's owner drops a [`CancelOnDrop`].
 //!
-//! Unlike an aborted task, a cancelled one can still report the result, such as the end of a snapshot transfer.
+//! An aborted task just ends. A cancelled task can still report its result, for example the end of a snapshot
+//! transfer.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -8,20 +9,20 @@ use std::future::Future;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// The owner's half. Dropping it cancels the work.
+/// The half of a cancellation pair that the owner of the task keeps. Dropping it cancels the work.
 #[derive(Debug)]
 pub(crate) struct CancelOnDrop {
     _sender: oneshot::Sender<Infallible>,
 }
 
-/// The task's half.
+/// The half of a cancellation pair that the task keeps.
 #[derive(Debug)]
 pub(crate) struct CancelToken {
     /// `None` after the cancellation.
     receiver: Option<oneshot::Receiver<Infallible>>,
 }
 
-/// Creates a connected pair.
+/// Creates the two halves of a cancellation.
 pub(crate) fn cancellation() -> (CancelOnDrop, CancelToken) {
     let (sender, receiver) = oneshot::channel();
     (CancelOnDrop { _sender: sender }, CancelToken { receiver: Some(receiver) })
@@ -38,7 +39,8 @@ pub(crate) fn spawn_cancellable(
 }
 
 impl CancelToken {
-    /// Runs `work` to its end. Returns `None` if it is cancelled first; every later call then returns `None` at once.
+    /// Runs `work` to its end. Returns `None` if the work is cancelled first. Every later call then returns
+    /// `None` at once.
     pub(crate) async fn run_until_cancelled<F: Future>(&mut self, work: F) -> Option<F::Output> {
         let receiver = self.receiver.as_mut()?;
         tokio::select! {

@@ -1,18 +1,18 @@
 //! Encodes messages into frames, and decodes them.
 //!
 //! ```text
-//! head  the message's header in postcard format; for AppendEntries, then for each block: block header | table
+//! head  message header in postcard format; for AppendEntries, then for each block: block header | table
 //! tail  the payloads of all blocks, concatenated; or the bytes of a snapshot chunk
 //! ```
-//! Block headers and tables have the layout of [`raft_core::block`], which is also the layout on disk. A decoded
-//! block shares the memory of the read buffer.
+//! Block headers and tables have the layout of [`raft_core::block`], which is also the layout on disk. A
+//! decoded block shares the memory of the read buffer.
 //!
-//! postcard writes the number of the variant, then the fields in order. So a message never gains fields. A change
-//! adds a variant at the end, and a node sends it only if the connection's protocol version allows it. Tests
-//! compare the encoded bytes.
+//! postcard encodes the number of the variant, and then the fields by position. So do not add fields to a
+//! message. Add a variant at the end instead, and send it only if the protocol version of the connection
+//! allows it. Tests compare the encoded bytes.
 //!
-//! Invariant (checked-on-arrival): a decoded message holds valid, contiguous blocks whose payloads match their
-//! checksums. A decoded chunk matches its checksum.
+//! Invariant (checked-on-arrival): a decoded message contains valid, contiguous blocks whose payloads match
+//! their checksums. A decoded chunk matches its checksum.
 
 mod snapshot;
 #[cfg(test)]
@@ -53,10 +53,10 @@ pub enum CodecError {
     Field {
         /// The kind of message.
         what: &'static str,
-        /// The field.
+        /// Name of the field.
         field: &'static str,
     },
-    /// A block violates the block invariant, or its payload does not match its checksum.
+    /// A block is malformed, or its payload does not match its checksum.
     #[error(transparent)]
     Block(#[from] BlockError),
     /// A block does not continue at the index after the preceding entry.
@@ -70,7 +70,7 @@ pub enum CodecError {
     /// The configuration in a snapshot offer is invalid.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
-    /// A snapshot chunk changed on its way.
+    /// A snapshot chunk was changed during transmission.
     #[error("snapshot chunk {number}: crc is {found:#010x} (expected {expected:#010x})")]
     Chunk {
         /// Number of the chunk.
@@ -85,14 +85,15 @@ pub enum CodecError {
     Length {
         /// The kind of message.
         what: &'static str,
-        /// Which part.
+        /// The part with the wrong length.
         part: FramePart,
         /// Length that arrived, in bytes.
         found: usize,
-        /// Length that the header states, in bytes; 0 for bytes after the end of the message.
+        /// Length according to the header, in bytes. 0 if there are bytes after the end of the message.
         expected: usize,
     },
-    /// The encoded message exceeds the frame limits of the connection. Raise them above the largest command.
+    /// The encoded message exceeds the frame limits of the connection. Set these limits above the largest
+    /// command.
     #[error("the message exceeds the frame limits: {0}")]
     TooLong(#[from] TooLong),
 }
@@ -157,7 +158,7 @@ impl Encoder {
     /// Appends the frame of `message` to `out`. Payloads are not copied (see [`WriteBuffer::push`]).
     ///
     /// # Errors
-    /// [`CodecError::TooLong`]: nothing was appended.
+    /// [`CodecError::TooLong`]: the message exceeds the frame limits of `out`, and nothing was appended.
     pub fn message(&mut self, message: &Message, out: &mut WriteBuffer) -> Result<(), CodecError> {
         self.start("message", &Header::of(message))?;
         let blocks = match message {
@@ -179,10 +180,11 @@ impl Encoder {
     }
 }
 
-/// Decodes the message in `frame`. Its blocks share the frame's memory. Verifies their payload checksums.
+/// Decodes the message in `frame`, and verifies the checksums of its payloads. The blocks share the frame's
+/// memory.
 ///
 /// # Errors
-/// [`CodecError`]: the sender has a bug or speaks another protocol. Close the connection.
+/// [`CodecError`]: the sender has a bug or uses another protocol. Close the connection.
 pub fn decode_message(frame: Frame) -> Result<Message, CodecError> {
     let (header, rest) = split_header::<Header>("message", &frame.head)?;
     let message = match header {
@@ -210,8 +212,8 @@ fn decode_append(
     mut tail: Bytes,
 ) -> Result<AppendEntries, CodecError> {
     const WHAT: &str = "AppendEntries";
-    // Reserve memory only for as many blocks as the head can hold, whatever the header claims. Each block has at
-    // least one table row.
+    // The header may contain a wrong number of blocks. So reserve memory only for as many blocks as fit into
+    // the head. Each block has at least one table row.
     let mut blocks = Blocks::with_capacity((header.blocks as usize).min(head.len() / ROW_BYTES));
     let mut expected = header.prev_entry.index.next();
     for _ in 0..header.blocks {

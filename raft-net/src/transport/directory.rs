@@ -1,5 +1,5 @@
-//! Stores what is known about nodes: this node, its cluster, the members, and callers that no configuration lists
-//! yet.
+//! Stores what this node knows about itself, its cluster, the members, and callers that no configuration
+//! lists yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,12 +14,13 @@ use crate::transport::handshake::{Hello, Lane, Local};
 #[derive(Debug)]
 pub(crate) struct Directory {
     local: Local,
-    /// The cluster of the first member that connected while this node had no cluster. This node then refuses
-    /// callers of other clusters. It reports the cluster as its own only after [`set_cluster`](Self::set_cluster).
+    /// The cluster of the first member that connected while this node had no cluster. From then on, this node
+    /// refuses callers of other clusters. It reports this cluster as its own only after
+    /// [`set_cluster`](Self::set_cluster).
     greeted: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
-    /// Clusters and addresses from callers' hellos, kept while the caller stays connected. A new node needs them
-    /// to answer its leader before it has a configuration.
+    /// Clusters and addresses from the hellos of callers that are still connected. With these addresses, a
+    /// new node can answer its leader before it has a configuration.
     learned: BTreeMap<NodeId, (ClusterId, String)>,
 }
 
@@ -32,7 +33,7 @@ impl Directory {
         &self.local
     }
 
-    /// The facts that the handshake's rules need.
+    /// The values that the rules of the handshake need.
     pub(crate) fn receiver(&self) -> Receiver<'_> {
         Receiver {
             node_id: self.local.node_id,
@@ -56,7 +57,8 @@ impl Directory {
         addresses
     }
 
-    /// Records an admitted caller. Returns its cluster if this node has none yet.
+    /// Records an accepted caller. If this node has no cluster yet, returns the cluster that the transport
+    /// must report to the node.
     pub(crate) fn learn(&mut self, caller: &Hello) -> Option<ClusterId> {
         if caller.body.lane == Lane::Greeting {
             return None;

@@ -8,8 +8,8 @@ use crate::preamble::PreambleError;
 use crate::transport::codec::CodecError;
 use crate::transport::handshake::Refused;
 
-/// Why a connection failed or ended. The connection is closed, and no other connection is affected. The side that
-/// opened it tries again.
+/// Why a connection failed or ended. The connection is closed, and no other connection is affected. The side
+/// that opened it tries again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectionError {
@@ -30,11 +30,11 @@ pub enum ConnectionError {
     /// The peer closed the connection between two frames.
     #[error("the peer closed the connection")]
     Closed,
-    /// This node closed the connection. A newer connection replaced it, or the peer was removed.
+    /// This node closed the connection, because a newer connection replaced it or the peer was removed.
     #[error("closed by this node: a newer connection replaced it, or the peer is no longer a member")]
     Superseded,
-    /// This node closed the connection before its handshake, because too many newer ones were also waiting for
-    /// theirs.
+    /// This node closed the connection before its handshake, because too many newer connections were also
+    /// waiting for theirs.
     #[error(
         "closed by this node: too many connections without a handshake (allowed {allowed} at a time); find out \
          which programs connect to this port"
@@ -57,7 +57,7 @@ pub enum ConnectionError {
     /// The operating system reported an error.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The peer speaks another protocol.
+    /// The peer uses another protocol.
     #[error(transparent)]
     Preamble(#[from] PreambleError),
     /// The received bytes are not a frame.
@@ -72,7 +72,8 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether the peer closed an established connection. An operating system also does so when a process ends.
+    /// Whether the peer closed an established connection. The operating system also does this when the peer's
+    /// process ends.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
         match self {

@@ -8,16 +8,16 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
+use crate::connector::BoxStream;
 use crate::frame::{Frame, FrameDecoder, FrameLimits, WriteBuffer};
 use crate::preamble::{PREAMBLE_BYTES, Preamble};
 use crate::transport::codec::{CodecError, Encoder};
-use crate::transport::connector::BoxStream;
 use crate::transport::error::ConnectionError;
 
 /// Size of one read, in bytes. One read can return many small frames.
 const READ_BYTES: usize = 64 * 1024;
 
-/// A connection. One task owns it. Every wait is cancel-safe.
+/// A connection, which one task owns. The task can cancel any wait without losing data.
 pub(crate) struct FramedStream {
     stream: BoxStream,
     decoder: FrameDecoder,
@@ -28,7 +28,7 @@ pub(crate) struct FramedStream {
 }
 
 impl FramedStream {
-    /// `stall_timeout` limits each write that makes no progress, and each wait in
+    /// Creates the stream. A write fails if it makes no progress for `stall_timeout`, and so does a wait in
     /// [`expect_frame`](Self::expect_frame).
     pub(crate) fn new(stream: BoxStream, limits: FrameLimits, stall_timeout: Duration) -> Self {
         Self {
@@ -41,13 +41,13 @@ impl FramedStream {
         }
     }
 
-    /// Replaces the frame limits. To be called after the handshake, because a known peer may send longer frames.
+    /// Replaces the frame limits. Call this after the handshake, because a known peer may send longer frames.
     pub(crate) fn set_limits(&mut self, limits: FrameLimits) {
         self.decoder.set_limits(limits);
         self.outbox.set_limits(limits);
     }
 
-    /// Queues what `encode` writes. [`flush`](Self::flush) sends it.
+    /// Queues the frames that `encode` writes. [`flush`](Self::flush) sends them.
     pub(crate) fn push(
         &mut self,
         encode: impl FnOnce(&mut Encoder, &mut WriteBuffer) -> Result<(), CodecError>,

@@ -1,32 +1,33 @@
-//! Greetings: asking a node for its identity without exchanging messages. A new node finds or founds its cluster
-//! this way.
+//! Greetings: two nodes exchange their identities, but no Raft messages. A new node uses greetings to find
+//! its cluster, or to create one.
 
 use std::fmt;
 use std::time::Duration;
 
-use crate::transport::connector::Connector;
+use crate::connector::Connector;
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Dialed, Timeouts, dial};
 use crate::transport::handshake::{Hello, Lane, Local, Refused};
 
-/// The answer of a node, and the connection it came on.
+/// The answer to a greeting, and its connection.
 ///
-/// The node closes the connection when it joins a cluster or stops, so the answer is valid while the connection
-/// lasts. Dropping this value closes the connection.
+/// The node that has answered closes the connection when it joins a cluster or stops. So the answer is valid
+/// while the connection is open. Dropping this value closes the connection.
 pub struct Greeting {
     /// The node's description of itself.
     pub hello: Hello,
-    /// Why the node would refuse messages from this one. `None` if it would accept them, or if neither has a
-    /// cluster yet.
+    /// Why the other node would refuse messages from this one. `None` if it would accept them, or if neither
+    /// node has a cluster yet.
     pub objection: Option<Refused>,
     connection: FramedStream,
 }
 
-/// Connects to `address`, sends the identity of `local`, and waits for the answer. `timeout` covers everything,
-/// name resolution included.
+/// Connects to `address`, sends the identity of `local`, and waits for the answer. `timeout` limits the whole
+/// operation, including name resolution.
 ///
-/// A node answers every greeting, also from other clusters and from itself. Compare the ids to detect the latter.
+/// A node answers every greeting, even from another cluster or from itself. If the answer contains the id of
+/// `local`, the node has connected to itself.
 ///
 /// # Errors
 /// [`ConnectionError`]: no node answers at the address, or its program is incompatible. Try again later.

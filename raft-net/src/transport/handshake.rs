@@ -1,16 +1,17 @@
-//! The handshake: the first frame in each direction on a peer connection. It names the sender, its cluster, the
-//! receiver, and the purpose of the connection.
+//! The handshake: the first frame in each direction on a peer connection. It contains the sender, its
+//! cluster, the receiver, and the purpose of the connection.
 //!
 //! ```text
 //! head  opening | body in postcard format
 //! opening = oldest protocol u16 | newest protocol u16 | node id u64 | name length u16 | name
 //! ```
-//! The layout of the opening is the same in every protocol version; its numbers are little-endian. So two programs
-//! without a common version can still report that, with their names. The layout of the body depends on the
-//! protocol version.
+//! The layout of the opening is the same in every protocol version. Its numbers are little-endian. So if two
+//! nodes have no common version, they can still report this with their names. The layout of the body depends
+//! on the protocol version.
 //!
-//! The caller sends a [`Hello`]. The receiver replies with an [`Answer`]: its own hello, or a [`Refusal`]. `rules`
-//! decides, without I/O. `exchange` sends and receives the frames.
+//! The caller sends a [`Hello`]. The receiver replies with an [`Answer`], which contains its own hello or a
+//! [`Refusal`]. The module `rules` decides whether the receiver accepts or refuses a hello, without I/O. The
+//! module `exchange` sends and receives the frames.
 
 pub(crate) mod exchange;
 mod refusal;
@@ -32,7 +33,8 @@ use crate::transport::codec::CodecError;
 /// The versions of the peer protocol that this program supports.
 pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 1 };
 
-/// The id of the only Raft group. The hello contains it already, because its layout is hard to change later.
+/// The id of the only Raft group. The hello already contains a group id, so that a later version can support
+/// several groups without a new layout of the hello.
 pub const GROUP: u64 = 0;
 
 /// Frame limits during the handshake. They are low because the peer is not known yet.
@@ -65,7 +67,7 @@ impl fmt::Display for ProtocolRange {
     }
 }
 
-/// Id and name of a node, for messages.
+/// Id and name of a node, for logs and errors.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NodeLabel {
     /// The node's id.
@@ -84,14 +86,14 @@ impl fmt::Display for NodeLabel {
 /// messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Lane {
-    /// Votes, heartbeats, replies, leadership transfers.
+    /// Carries votes, heartbeats, replies and leadership transfers.
     Control,
-    /// AppendEntries.
+    /// Carries AppendEntries messages.
     Append,
-    /// One snapshot transfer.
+    /// Carries one snapshot transfer.
     Snapshot,
-    /// Two nodes exchange their identities and stay connected, without Raft messages. They need not know each
-    /// other.
+    /// Two nodes exchange their identities and stay connected, but send no Raft messages. They do not have to
+    /// know each other.
     Greeting,
 }
 
@@ -127,11 +129,11 @@ pub struct Hello {
 /// The part of a [`Hello`] that depends on the protocol version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloBody {
-    /// The sender's cluster; `None` until it belongs to one.
+    /// The sender's cluster, or `None` if it belongs to no cluster yet.
     pub cluster_id: Option<ClusterId>,
     /// The purpose of the connection.
     pub lane: Lane,
-    /// The node that the sender wants to reach; `None` on the greeting lane.
+    /// The node that the sender wants to reach, or `None` on the greeting lane.
     pub receiver: Option<NodeId>,
     /// The Raft group, always [`GROUP`].
     pub group: u64,
@@ -139,8 +141,9 @@ pub struct HelloBody {
     pub peer_address: String,
     /// `host:port` at which clients reach the sender.
     pub client_address: String,
-    /// Peer addresses that the sender's operator has listed. If its own address is among them, they are the
-    /// founders of a new cluster. Otherwise they are members of the cluster that the sender is to join.
+    /// Peer addresses that the sender's operator has listed. If the sender's own address is among them, they
+    /// are the first members of a new cluster. Otherwise, they are members of the cluster that the sender
+    /// should join.
     pub join: Vec<String>,
 }
 
@@ -149,7 +152,7 @@ pub struct HelloBody {
 pub struct Answer {
     /// The receiver's opening.
     pub opening: Opening,
-    /// The reply itself.
+    /// The receiver's decision.
     pub body: AnswerBody,
 }
 
@@ -161,7 +164,7 @@ pub enum AnswerBody {
     Welcome {
         /// The receiver's hello, addressed to the caller.
         hello: HelloBody,
-        /// On the greeting lane: why the receiver would refuse the caller on any other lane.
+        /// Only for greetings: why the receiver would refuse Raft messages of the caller.
         objection: Option<Refusal>,
     },
     /// The receiver refuses the connection and closes it.
@@ -171,22 +174,22 @@ pub enum AnswerBody {
 /// The identity of this node, from which its hellos are built.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Local {
-    /// Its id, created together with its data folder.
+    /// The node's id, which is created together with its data folder.
     pub node_id: NodeId,
-    /// Its name, chosen by the operator.
+    /// The node's name, chosen by the operator.
     pub name: String,
-    /// `host:port` at which members reach it.
+    /// `host:port` at which members reach the node.
     pub peer_address: String,
-    /// `host:port` at which clients reach it.
+    /// `host:port` at which clients reach the node.
     pub client_address: String,
-    /// Its cluster; `None` until it belongs to one.
+    /// The node's cluster, or `None` if it belongs to no cluster yet.
     pub cluster_id: Option<ClusterId>,
-    /// Peer addresses that its operator has listed; see [`HelloBody::join`].
+    /// Peer addresses that the operator has listed, see [`HelloBody::join`].
     pub join: Vec<String>,
 }
 
 impl Local {
-    /// Id and name of this node, for messages.
+    /// Id and name of this node, for logs and errors.
     #[must_use]
     pub fn label(&self) -> NodeLabel {
         NodeLabel { id: self.node_id, name: self.name.clone() }
@@ -198,7 +201,8 @@ impl Local {
         Opening { protocol: PROTOCOL, node: self.label() }
     }
 
-    /// The hello for a connection to `receiver` for `lane`. `None` accepts any receiver.
+    /// Creates the hello for a connection to `receiver` for `lane`. Use `None` only on the greeting lane,
+    /// where any node may answer.
     #[must_use]
     pub fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
         let body = HelloBody {

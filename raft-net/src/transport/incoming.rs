@@ -1,14 +1,13 @@
 //! Accepts incoming connections and delivers their messages.
 //!
-//! This node only receives on an incoming connection. It sends its own messages to the same peer on a connection
-//! that it opened itself. So each connection has one sender, and each node decides alone when to give up its own
-//! connections.
+//! This node only receives on an incoming connection. To send messages to the same peer, this node opens its
+//! own connection. So each connection has one sender, and the sender alone decides when to reconnect.
 //!
-//! Connections without a handshake have a limit of their own (`pending_handshakes`). So they never use up the
-//! connections that peers need.
+//! Connections without a completed handshake have a separate limit (`pending_handshakes`). So they never use
+//! up the connections that peers need.
 //!
-//! Invariant (greeted-first): while this node has no cluster, each connection reports the caller's cluster before
-//! any message. So the node can store the cluster before it acts on a message.
+//! Invariant (greeted-first): while this node has no cluster, each connection reports the caller's cluster
+//! before any message. So the node can store the cluster before it acts on a message.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,8 +18,8 @@ use raft_core::types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::connector::{Accepted, BoxStream, Listener};
 use crate::transport::codec::decode_message;
-use crate::transport::connector::{BoxStream, Listener};
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Answered, answer};
@@ -29,10 +28,11 @@ use crate::transport::pending_handshakes::{PendingHandshake, PendingHandshakes};
 use crate::transport::shared::{IncomingConnection, Shared};
 use crate::transport::snapshot_transfer::receive_snapshot;
 
-/// Pause after the operating system has failed to accept a connection, for example because of too many open files.
+/// Pause after the operating system has failed to accept a connection, for example because of too many open
+/// files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections until the future is dropped. Dropping it closes all of them.
+/// Accepts connections until the future is dropped. This also closes all accepted connections.
 pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Listener>) {
     let mut connections = JoinSet::new();
     let handshakes = PendingHandshakes::new(shared.options.max_pending_handshakes);
@@ -41,7 +41,7 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
         tokio::select! {
             biased;
             accepted = listener.accept(), if has_room => match accepted {
-                Ok((stream, remote)) => {
+                Ok(Accepted { stream, remote, .. }) => {
                     connections.spawn(serve(Arc::clone(&shared), stream, remote, handshakes.begin()));
                 }
                 Err(error) => {
@@ -81,7 +81,8 @@ async fn serve(shared: Arc<Shared>, stream: BoxStream, remote: String, mut hands
     }
 }
 
-/// Serves an accepted connection until it ends. Returns `Ok` if its purpose is fulfilled.
+/// Serves an accepted connection until it ends. Returns `Ok` only if a snapshot connection has ended
+/// normally.
 async fn run_lane(
     shared: &Arc<Shared>,
     mut stream: FramedStream,
@@ -108,8 +109,8 @@ async fn run_lane(
     Err(ended.unwrap_or(ConnectionError::Superseded))
 }
 
-/// Delivers a peer's messages to the node. One read can return many messages. While the event queue is full, this
-/// task reads nothing, and the peer's own bounded queue fills up.
+/// Delivers a peer's messages to the node. One read can return many messages. While the event queue is full,
+/// this task reads nothing, and the peer's own bounded queue fills up.
 async fn read_messages(
     shared: &Shared,
     from: NodeId,
@@ -118,7 +119,7 @@ async fn read_messages(
     let statistics = &shared.statistics;
     loop {
         let frame = stream.next_frame().await?;
-        statistics.bytes_received.add(frame.encoded_len());
+        statistics.bytes_received.add(frame.encoded_len() as u64);
         let message = decode_message(frame)?;
         statistics.messages_received.add(1);
         shared.report(TransportEvent::Message { from, message }).await?;
@@ -130,7 +131,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     shared.statistics.callers_refused.add(1);
     let subject = match error {
         ConnectionError::Refused(refused) => refused.sender.id.to_string(),
-        // The port is different for each attempt.
+        // Omit the port, because it is different for each attempt.
         _ => remote.rsplit_once(':').map_or(remote, |(host, _port)| host).to_owned(),
     };
     match shared.is_new(&subject, error.to_string()) {
@@ -139,7 +140,8 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     }
 }
 
-/// Does the same for a caller whose greeting is accepted, but whose messages would be refused.
+/// Logs that a greeting was accepted, although this node would refuse messages from the same caller. Does not
+/// repeat the warning.
 fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
     match shared.is_new(&objection.sender.id.to_string(), objection.to_string()) {
         true => {

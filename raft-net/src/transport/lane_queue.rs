@@ -1,8 +1,8 @@
 //! The bounded queue of messages for one outgoing connection.
 //!
-//! Invariant (lane-bound): queued messages and messages being written together stay within [`LaneBounds`]. One
-//! exception exists: an empty queue accepts a message that is longer than the byte limit. Otherwise that message
-//! could never be sent.
+//! Invariant (lane-bound): queued messages and messages being written together stay within [`LaneBounds`].
+//! The only exception is an empty queue, which also accepts a message that is longer than the byte limit.
+//! Otherwise, such a message could never be sent.
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard};
@@ -11,7 +11,7 @@ use raft_core::block::Block;
 use raft_core::message::Message;
 use tokio::sync::Notify;
 
-/// Limits of one lane to one peer. The queue rejects a message that does not fit.
+/// Limits of the message queue for one lane to one peer. The queue rejects a message that does not fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneBounds {
     /// Maximum number of messages.
@@ -92,8 +92,8 @@ impl LaneQueue {
         true
     }
 
-    /// Frees the room of the messages that [`take`](Self::take) returned last. To be called when the kernel has
-    /// accepted them.
+    /// Frees the space of the messages that [`take`](Self::take) returned last. Call this when the kernel has
+    /// accepted these messages.
     pub(crate) fn written(&self) {
         self.state().writing = Load::default();
     }

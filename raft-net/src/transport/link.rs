@@ -1,4 +1,5 @@
-//! One outgoing connection. It carries this node's messages of one lane to one peer.
+//! An outgoing connection, on which this node sends its messages of one lane to one peer. The link reconnects
+//! after failures.
 //!
 //! ```text
 //!        dialing, queue open ──failed──► waiting, queue closed ◄─broken─┐
@@ -7,13 +8,13 @@
 //!               │                             ▼   │                     │
 //!               └──welcomed──► connected ◄─welcomed─ dialing, queue closed
 //! ```
-//! The queue is open during the first attempt to connect, so that a node loses no messages at its start. Later it
-//! is open only while the connection exists. So a message to an unreachable peer is rejected at once, and does not
-//! arrive late when the peer returns.
+//! The queue is open during the first attempt to connect, so that a node loses no messages when it starts.
+//! After that, the queue is open only while the connection exists. So a message to an unreachable peer is
+//! rejected at once, and does not arrive late when the peer is reachable again.
 //!
-//! When a process ends, its operating system closes its connections and refuses new ones. So after the peer has
-//! closed a connection, the link reconnects soon. If the address then refuses the connection, the link reports
-//! that the peer is gone.
+//! When a process ends, its operating system closes its connections and refuses new ones. So after the peer
+//! has closed a connection, the link reconnects quickly. If the address refuses the new connection, the link
+//! reports that the peer's process has ended.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -34,12 +35,13 @@ use crate::transport::handshake::exchange::{Dialed, dial};
 use crate::transport::lane_queue::{LaneQueue, Rejected};
 use crate::transport::shared::Shared;
 
-/// Number of quick attempts to reconnect after the peer has closed a connection. The first attempt can still reach
-/// a process that is ending.
+/// Number of quick attempts to reconnect after the peer has closed a connection. One attempt may not be
+/// enough, because it can still reach a process that is ending.
 const PROMPT_DIALS: u32 = 3;
 
-/// Pause before each quick attempt. The peer's own connections end at the same time, and their end can make this
-/// link superfluous.
+/// Pause before each quick attempt. When the peer closes this connection, it usually closes its own
+/// connections to this node as well. During the pause, this node notices that. If no configuration lists the
+/// peer, this node then closes the link and does not reconnect.
 const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.
@@ -87,13 +89,13 @@ struct Outgoing {
     lane: Lane,
     queue: Arc<LaneQueue>,
     backoff: Backoff,
-    /// The last logged error. `None` after a successful connect.
+    /// The last logged error. `None` after a successful attempt to connect.
     last_error: Option<String>,
 }
 
 impl Outgoing {
     async fn run(mut self) {
-        // Whether the peer closed the last established connection. If so, its process may have ended.
+        // Whether the peer closed the last established connection. In this case, its process may have ended.
         let mut was_closed = false;
         let mut prompt_dials = 0;
         loop {
@@ -114,8 +116,8 @@ impl Outgoing {
             };
             self.disconnected(&error).await;
             if was_closed && error.is_refused_connection() {
-                // Report every refused attempt. A message that was under way can arrive after the first report and
-                // contradict it.
+                // Report every refused attempt. After the first report, an older message of the peer can
+                // still arrive. The node then assumes that the peer is running, until the next report.
                 self.report_gone().await;
             }
             if prompt_dials > 0 && error.is_closed_by_peer() {
@@ -128,7 +130,8 @@ impl Outgoing {
         }
     }
 
-    /// Only the control lane reports it, on behalf of all lanes.
+    /// Reports that the peer's process has ended. Only the link of the control lane does this, so that the
+    /// lanes do not repeat the report.
     async fn report_gone(&self) {
         let peer = self.peer;
         if self.lane == Lane::Control
@@ -172,18 +175,18 @@ impl Outgoing {
             }
             let bytes = stream.flush().await?;
             self.queue.written();
-            statistics.messages_sent.add(messages);
-            statistics.bytes_sent.add(bytes);
+            statistics.messages_sent.add(messages as u64);
+            statistics.bytes_sent.add(bytes as u64);
             statistics.writes.add(1);
         }
     }
 
-    /// Reports the end of a connection or a failed attempt. The node gets an event if the queue was open until
-    /// now. The log gets a message if the error is new.
+    /// Reports the end of a connection or a failed attempt. The node gets an event if the queue was still
+    /// open. The error is logged if it differs from the last one.
     async fn disconnected(&mut self, error: &ConnectionError) {
         let closed = self.queue.close();
         let dropped = closed.unwrap_or(0);
-        self.shared.statistics.messages_dropped.add(dropped);
+        self.shared.statistics.messages_dropped.add(dropped as u64);
         let (peer, address, lane) = (self.peer, &self.address, self.lane);
         let text = error.to_string();
         if self.last_error.as_ref() != Some(&text) {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Number of subjects to remember. If there are more, a message can be logged again.
+/// Maximum number of subjects whose last message is stored. If there are more subjects, a message can be
+/// logged again.
 const MAX_SUBJECTS: usize = 256;
 
 /// The last message about each subject.
@@ -12,7 +13,7 @@ pub(crate) struct LogOnce {
 }
 
 impl LogOnce {
-    /// Whether `message` differs from the last one about `subject`. Remembers it.
+    /// Returns whether `message` differs from the last message about `subject`, and stores `message`.
     pub(crate) fn is_new(&mut self, subject: &str, message: String) -> bool {
         if self.last.get(subject) == Some(&message) {
             return false;

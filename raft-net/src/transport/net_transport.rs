@@ -10,8 +10,8 @@ use raft_core::transport::{SendError, TransferId, Transport, TransportEvent};
 use raft_core::types::{ClusterId, NodeId};
 use tokio::sync::mpsc;
 
+use crate::connector::{Connector, Listener};
 use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
-use crate::transport::connector::{Connector, Listener};
 use crate::transport::handshake::Local;
 use crate::transport::incoming::accept_callers;
 use crate::transport::options::Options;
@@ -19,13 +19,14 @@ use crate::transport::shared::Shared;
 use crate::transport::snapshot_transfer::send_snapshot;
 use crate::transport::statistics::Statistics;
 
-/// Manages the connections to and from all peers. Its tasks run on the tokio runtime that is current at the start;
-/// a current-thread runtime works too. They end when the transport is dropped.
+/// Manages the connections to and from all peers. Its tasks run on the tokio runtime in which it is started,
+/// and end when the transport is dropped. A current-thread runtime works too.
 ///
-/// Events go to a bounded channel. While it is full, the transport reads nothing from peers. Their queues then
-/// fill up, and their sends fail. So the node that receives the events must never wait for the network.
+/// The transport sends events to a bounded channel. While the channel is full, the transport reads nothing
+/// from peers. The peers' queues then fill up, and their sends fail. So the node that receives the events
+/// must never wait for the network.
 ///
-/// Two nodes in one process, over an in-memory network:
+/// This example connects two nodes in one process, over an in-memory network:
 ///
 /// ```
 /// # use std::sync::Arc;
@@ -77,8 +78,8 @@ pub struct NetTransport {
 }
 
 impl NetTransport {
-    /// Starts to accept connections on `listener`. Answers greetings at once. Connects to the members when the
-    /// cluster and a configuration are known.
+    /// Starts to accept connections on `listener`, and answers [greetings](crate::greet) at once. Connects to
+    /// the members when the cluster and a configuration are known.
     ///
     /// # Panics
     /// If it is called outside a tokio runtime.

@@ -10,8 +10,8 @@ use crate::transport::lane_queue::LaneBounds;
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Longest frame, the same on every node. The tail must hold the largest AppendEntries that the core sends,
-    /// and a snapshot chunk.
+    /// The longest frame. Use the same limits on every node. The tail must have space for the largest
+    /// AppendEntries that the core sends, and for a snapshot chunk.
     pub limits: FrameLimits,
     /// Limits of the control lane's queue, per peer.
     pub control: LaneBounds,
@@ -23,16 +23,16 @@ pub struct Options {
     pub stall_timeout: Duration,
     /// Pauses between attempts to connect.
     pub backoff: BackoffBounds,
-    /// Seed of the jitter. It is combined with the node's id.
+    /// Seed for the random part of these pauses. The transport combines it with the node's id.
     pub jitter_seed: u64,
-    /// Maximum number of snapshot chunks in flight to one receiver. Together with the chunk length it limits the
-    /// receiver's memory.
+    /// Maximum number of snapshot chunks in flight to one receiver. The receiver needs memory for at most
+    /// this number of chunks.
     pub snapshot_window: u32,
-    /// Maximum number of incoming connections. More of them wait in the operating system's backlog. It must exceed
-    /// `max_pending_handshakes` by at least four for each peer.
+    /// Maximum number of incoming connections. Further connections wait in the backlog of the operating
+    /// system. This must be at least `max_pending_handshakes` plus four for each peer.
     pub max_incoming: usize,
-    /// Maximum number of incoming connections without a completed handshake. At the limit, a new connection closes
-    /// the oldest one.
+    /// Maximum number of incoming connections without a completed handshake. At the limit, a new connection
+    /// closes the oldest one.
     pub max_pending_handshakes: usize,
 }
 

@@ -1,8 +1,9 @@
-//! Limits how many incoming connections wait for their handshake at a time.
+//! Limits how many incoming connections can wait for their handshake at the same time.
 //!
-//! Any program can connect and send nothing. So connections without a handshake have a limit of their own, and cannot
-//! use up the connections that peers need. At the limit, a new connection closes the one that has waited longest. A peer
-//! completes its handshake within moments, so it is rarely the oldest.
+//! Any program can connect and send nothing. So connections without a completed handshake have a separate
+//! limit, and cannot use up the connections that peers need. At the limit, a new connection closes the one
+//! that has waited longest. The closed connection rarely belongs to a peer, because peers complete their
+//! handshakes quickly.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -10,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
 
-/// The set of pending handshakes. Clones share it.
+/// The set of pending handshakes. Clones share the same set.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingHandshakes(Arc<Mutex<State>>);
 
@@ -18,7 +19,7 @@ pub(crate) struct PendingHandshakes(Arc<Mutex<State>>);
 struct State {
     limit: usize,
     last_number: u64,
-    /// By number, so the oldest is first.
+    /// Pending handshakes by number, so that the oldest is first.
     pending: BTreeMap<u64, CancelOnDrop>,
 }
 

@@ -1,5 +1,5 @@
-//! State that the tasks of one transport share: known nodes, connections in both directions, and the channel to
-//! the node.
+//! The state that the tasks of one transport share: known nodes, connections in both directions, and the
+//! channel to the node.
 //!
 //! Each task holds an [`Arc`] of this state, and the state holds the [`CancelOnDrop`] of each task.
 //! [`Shared::shut_down`] breaks this cycle.
@@ -15,8 +15,8 @@ use raft_core::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+use crate::connector::Connector;
 use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
-use crate::transport::connector::Connector;
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::Welcome;
@@ -28,7 +28,7 @@ use crate::transport::options::Options;
 use crate::transport::snapshot_transfer::Transfers;
 use crate::transport::statistics::Statistics;
 
-/// Maximum number of open greeting connections. At the limit, a new one replaces the oldest.
+/// Maximum number of open greeting connections. At the limit, a new connection replaces the oldest one.
 const MAX_GREETINGS: usize = 64;
 
 /// State that all tasks of a transport share.
@@ -41,7 +41,8 @@ pub(crate) struct Shared {
     state: Mutex<State>,
 }
 
-/// The part behind the lock. Tasks hold the lock for a few map operations, and never while they wait.
+/// The part of [`Shared`] that its lock protects. Tasks hold the lock only for a few map operations, and
+/// never while they wait.
 pub(crate) struct State {
     pub directory: Directory,
     pub transfers: Transfers,
@@ -72,7 +73,8 @@ pub(crate) struct IncomingConnection {
     shared: Arc<Shared>,
     key: (NodeId, Lane),
     number: u64,
-    /// The caller's cluster, if this node has none yet. To be reported before any message.
+    /// The caller's cluster, if this node has none yet. The transport must report it to the node before any
+    /// message.
     pub greeted: Option<ClusterId>,
     /// Cancelled when a newer connection replaces this one, or when the caller is removed.
     pub cancel: CancelToken,
@@ -129,13 +131,13 @@ impl Shared {
         });
     }
 
-    /// Whether `message` should be logged: it differs from the last one about `subject`.
+    /// Whether `message` differs from the last message about `subject`, so that it should be logged.
     pub(crate) fn is_new(&self, subject: &str, message: String) -> bool {
         self.state().log_once.is_new(subject, message)
     }
 
-    /// Decides whether to accept a caller. An accepted connection replaces the older one from the same node for
-    /// the same lane.
+    /// Decides whether to accept a caller. An accepted connection replaces the older one from the same node
+    /// for the same lane.
     pub(crate) fn admit(self: &Arc<Self>, caller: &Hello) -> Result<Welcome<IncomingConnection>, Refusal> {
         let (id, lane) = (caller.opening.node.id, caller.body.lane);
         let mut state = self.state();
@@ -185,8 +187,8 @@ impl Shared {
         self.connect_peers(&mut state);
     }
 
-    /// Sets the cluster. Closes the greeting connections on which this node has reported another cluster or none,
-    /// so that their callers ask again. Closes the connections from nodes of other clusters.
+    /// Sets the cluster of this node. If it has changed, closes all greeting connections, so that the callers
+    /// reconnect and get the new cluster id. Also closes the connections from nodes of other clusters.
     pub(crate) fn set_cluster(self: &Arc<Self>, cluster_id: ClusterId) {
         let mut state = self.state();
         let news = state.directory.local().cluster_id != Some(cluster_id);
@@ -200,7 +202,8 @@ impl Shared {
         self.connect_peers(&mut state);
     }
 
-    /// Updates the links to match the directory: one per peer and lane, at the peer's address.
+    /// Opens and closes links, so that there is one for each known peer and lane, at the peer's current
+    /// address.
     fn connect_peers(self: &Arc<Self>, state: &mut State) {
         if state.shut_down {
             return;
@@ -237,8 +240,8 @@ impl Shared {
 }
 
 impl State {
-    /// Any program may send a greeting. So open greeting connections must not use up the connections that peers
-    /// need.
+    /// Closes the oldest greeting connection if there are too many. Any program can open greeting
+    /// connections, and they must not use up the connections that peers need.
     fn make_room_for_greeting(&mut self) {
         let greetings = self.incoming.iter().filter(|((_, lane), _)| *lane == Lane::Greeting);
         if greetings.clone().count() >= MAX_GREETINGS

@@ -1,17 +1,17 @@
-//! The snapshot lane. The sender, which is the leader, opens one connection for each transfer.
+//! Sends and receives snapshots. The sender, which is the leader, opens one connection for each transfer.
 //!
 //! ```text
 //! sender    Offer ──────────────► Chunk* ─────► Done ─────────────►
 //! receiver  ──────► Have | Refuse ─────► Credit* ───► Finished { complete }
 //! ```
-//! The receiver first grants credit for a few chunks, then one more credit for each chunk that it has written. So
-//! neither side holds more than this window in memory. While the receiver's disk is busy with verifying or
-//! syncing, the receiver sends `Working`. A transfer fails if one side is silent for too long, but it has no total
-//! time limit.
+//! The sender may send one chunk for each credit. The receiver first grants credits for a few chunks, and
+//! then one more for each chunk that it has written. So neither side needs memory for more than these few
+//! chunks. While the receiver's disk is busy with verifying or syncing, the receiver sends `Working`. A
+//! transfer fails if one side sends nothing for too long, but it has no total time limit.
 //!
-//! Invariant (one-final-event): each `send_snapshot` leads to exactly one [`TransportEvent::SnapshotSent`]. Each
-//! `accept_snapshot` leads to exactly one [`TransportEvent::SnapshotReceived`], after its sink was dropped. The
-//! only exception is that the transport itself is dropped.
+//! Invariant (one-final-event): each `send_snapshot` causes exactly one [`TransportEvent::SnapshotSent`].
+//! Each `accept_snapshot` causes exactly one [`TransportEvent::SnapshotReceived`], after its sink was
+//! dropped. There is one exception: if the transport itself is dropped, it reports nothing.
 
 mod receive;
 mod send;
@@ -60,7 +60,7 @@ type Decision = Option<Box<dyn ChunkSink>>;
 #[derive(Default)]
 pub(crate) struct Transfers {
     sending: BTreeMap<NodeId, (TransferId, CancelOnDrop)>,
-    /// Offers that wait for the node's decision. The node decides on each of them.
+    /// Offers that wait for the node's decision. The node must decide on each of them.
     offered: BTreeMap<TransferId, Offered>,
     last_id: u64,
 }
@@ -105,8 +105,8 @@ impl Transfers {
         (id, decided)
     }
 
-    /// Passes on the node's decision about an offer. Returns the final event if the node accepted, but the sender
-    /// has left.
+    /// Passes the node's decision to the task of the transfer. If the node has accepted, but the sender has
+    /// already closed the connection, returns the final event.
     pub(crate) fn decide(&mut self, id: TransferId, decision: Decision) -> Option<TransportEvent> {
         let Offered { from, offer, decision: waiting } = self.offered.remove(&id)?;
         match waiting.send(decision) {

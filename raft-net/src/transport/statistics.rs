@@ -1,26 +1,9 @@
-//! Counters of the network traffic of one transport. They only grow. They are relaxed atomics, so they order no
-//! other memory access.
+//! Counters of the network traffic of one transport.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use raft_core::metrics::Counter;
 
-/// A counter that only grows.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    pub(crate) fn add(&self, count: usize) {
-        self.0.fetch_add(count as u64, Ordering::Relaxed);
-    }
-
-    /// The current value.
-    #[must_use]
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Counters of one transport. Byte counts include the frames of the control and append lanes, and the snapshot
-/// chunks.
+/// Counters of one transport. Byte counts include the frames of the control and append lanes, and the
+/// snapshot chunks.
 #[derive(Debug, Default)]
 pub struct Statistics {
     /// Messages written to the kernel.

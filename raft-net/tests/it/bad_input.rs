@@ -1,5 +1,5 @@
-//! Callers that do not speak the peer protocol, or stop in the middle. Their connection ends with a typed error,
-//! and no other connection is affected.
+//! Tests callers that use another protocol, or that stop in the middle of a message. The node must close
+//! their connections with a specific error. No other connection may be affected.
 
 use std::time::Duration;
 
@@ -40,8 +40,8 @@ impl Scene {
         raw
     }
 
-    /// Checks that the caller's connection was closed with one log line that has `parts`, and that the two nodes
-    /// are not affected.
+    /// Checks that the caller's connection was closed with one log line that has `parts`, and that the two
+    /// nodes are not affected.
     async fn check(mut self, mut caller: Raw, parts: &[&str]) {
         caller.closed().await;
         self.traces.assert_once(parts);
@@ -51,7 +51,7 @@ impl Scene {
             assert_eq!(one.message().await, (2, heartbeat(number)));
         }
         let mut warnings = self.traces.lines_with(&["WARN"]);
-        // Ignore the failed attempts to connect to the caller, which does not listen.
+        // Ignore the failed attempts of node 1 to connect to the caller, which does not listen.
         warnings.retain(|line| !line.contains("cannot connect to n3:1"));
         assert_eq!(warnings.len(), 1, "{warnings:#?}");
         let statistics = two.transport.statistics();
@@ -186,7 +186,8 @@ async fn a_message_on_the_greeting_lane_ends_the_connection() {
     scene.check(caller, &["incoming connection dropped", "n3", "greeting", "unexpected byte"]).await;
 }
 
-/// Silent callers that stay connected for a day do not use up the connections that peers need.
+/// Callers that stay connected for a day without sending anything must not use up the connections that peers
+/// need.
 #[tokio::test(start_paused = true)]
 async fn peers_can_connect_while_hundreds_of_silent_callers_stay() {
     let wires = Wires::default();

@@ -1,4 +1,4 @@
-//! `NetTransport` fulfils the contract of `Transport`.
+//! Runs raft-core's conformance suite for transports on `NetTransport`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,13 +11,16 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::support::{Node, Wires, local, options};
 
-/// Capacity of the event channel, for all events between two reads of the suite.
+/// Capacity of the event channel. The channel has space for all events that arrive between two reads of the
+/// suite.
 const EVENTS: usize = 1 << 16;
 
-/// Longer than any pause between attempts to connect, and than any handshake.
+/// How long [`TransportHarness::run`] lets the nodes run. This is longer than any pause between attempts to
+/// connect, and than any handshake.
 const RUN: Duration = Duration::from_secs(6);
 
-/// Longer than the suite takes to answer an offer. The suite lets time pass in between.
+/// Stall timeout of the nodes. It must be longer than the time that the suite takes to answer a snapshot
+/// offer.
 const STALL: Duration = Duration::from_secs(600);
 
 /// Nodes on one thread. Their time passes only while the suite lets them run.
@@ -54,7 +57,8 @@ impl TransportHarness for NetHarness<'_> {
         std::iter::from_fn(|| node.events.try_recv().ok()).collect()
     }
 
-    /// Changes the link by the addresses of both nodes. No other nodes use it.
+    /// Cuts or repairs all connections to both nodes. The suite has no third node while it uses this
+    /// function.
     fn set_link(&mut self, one: u64, other: u64, whole: bool) {
         for number in [one, other] {
             match whole {
@@ -68,7 +72,7 @@ impl TransportHarness for NetHarness<'_> {
 #[test]
 fn the_transport_fulfils_its_contract() {
     let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    // A transport starts tasks, which needs a runtime.
+    // `NetTransport::start` spawns tasks, so it must run inside a runtime.
     let _inside = runtime.enter();
     let fresh = || NetHarness { runtime: &runtime, wires: Wires::default(), nodes: BTreeMap::new() };
     check_transport(fresh).unwrap_or_else(|failure| panic!("{failure}"));

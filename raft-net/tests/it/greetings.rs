@@ -10,7 +10,7 @@ use crate::support::{
     CLUSTER, Node, PATIENCE, Raw, Traces, Wires, configuration, heartbeat, id, local, options,
 };
 
-/// Waits for the end of a connection. Fails if it does not come.
+/// Waits for the end of a connection. Fails if the connection does not end.
 async fn ended(greeting: &mut Greeting) -> ConnectionError {
     timeout(PATIENCE, greeting.ended()).await.expect("the end in time")
 }
@@ -57,7 +57,7 @@ async fn a_node_with_a_lost_folder_learns_that_it_is_unknown_and_which_member_ha
     for _ in 0..3 {
         let greeting = greet(&wires, "n1:1", &wiped, PATIENCE).await.unwrap();
         assert_eq!(greeting.hello.body.cluster_id, Some(CLUSTER));
-        let refusal = Refusal::Stranger { cluster_id: CLUSTER, holder: Some(id(2)) };
+        let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: Some(id(2)) };
         let receiver = NodeLabel { id: id(1), name: "n1".into() };
         let objection = Refused { sender: wiped.label(), receiver, refusal };
         assert_eq!(greeting.objection, Some(objection));

@@ -1,5 +1,5 @@
-//! Tests transports against each other and against misbehaving peers, in memory with paused time, and over
-//! loopback.
+//! Tests transports with each other and with invalid peers, over in-memory streams with paused time and over
+//! loopback TCP.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails is a failed test")]
 

@@ -1,4 +1,4 @@
-//! Tests each reason to refuse a caller: the caller learns the reason, and both nodes log it once.
+//! Tests each reason to refuse a caller. The caller must get the reason, and both nodes must log it once.
 
 use raft_core::transport::Transport;
 use raft_core::types::ClusterId;
@@ -31,10 +31,10 @@ async fn a_refused_caller_gets_the_reason_and_the_connection_is_closed() {
     let unknown = Local { cluster_id: None, ..local(8) };
     for (caller, meant, refusal) in [
         (wrong_cluster, 1, Refusal::WrongCluster { sender: other, receiver: CLUSTER }),
-        (local(1), 1, Refusal::Oneself),
+        (local(1), 1, Refusal::SameNode),
         (local(2), 9, Refusal::WrongReceiver { meant: Some(id(9)) }),
-        (wiped, 1, Refusal::Stranger { cluster_id: CLUSTER, holder: Some(id(2)) }),
-        (unknown, 1, Refusal::Stranger { cluster_id: CLUSTER, holder: None }),
+        (wiped, 1, Refusal::UnknownSender { cluster_id: CLUSTER, holder: Some(id(2)) }),
+        (unknown, 1, Refusal::UnknownSender { cluster_id: CLUSTER, holder: None }),
     ] {
         assert_eq!(answer_to(caller, meant).await, AnswerBody::Refused(refusal));
     }

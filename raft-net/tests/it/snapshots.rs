@@ -41,7 +41,8 @@ async fn received(node: &mut Node) -> bool {
     .await
 }
 
-/// Transfers the snapshot of `source` from node 1 to `sink` on node 2. Returns both results and the received file.
+/// Transfers the snapshot of `source` from node 1 to `sink` on node 2. Returns both results and the received
+/// file.
 async fn transfer(source: Box<Source>, sink: Sink) -> (bool, bool, Arc<Mutex<Received>>) {
     let wires = Wires::default();
     let [mut one, mut two] = Node::start_cluster(&wires);
@@ -269,7 +270,7 @@ async fn a_corrupted_chunk_is_not_written() {
     traces.assert_once(&["snapshot not received", "snapshot chunk 3: crc is"]);
 }
 
-/// Runs in real time, because paused time does not advance while a background thread works.
+/// This test runs in real time, because paused time does not advance while a background thread works.
 #[tokio::test]
 async fn a_transfer_survives_a_receivers_disk_that_is_busy_for_longer_than_the_stall_timeout() {
     let wires = Wires::default();
@@ -295,7 +296,7 @@ async fn a_transfer_survives_a_receivers_disk_that_is_busy_for_longer_than_the_s
             }
             _ => {}
         }
-        // The receiver sends one each quarter of the stall timeout.
+        // The receiver sends one `Working` in each quarter of the stall timeout.
         if working == 6 {
             release.send(()).unwrap();
         }

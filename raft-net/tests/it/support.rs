@@ -1,4 +1,5 @@
-//! Helpers: nodes, a network with faults, a peer that the test controls by hand, and captured log lines.
+//! Helpers: nodes, a network with faults, a peer that the test controls frame by frame, and recorded log
+//! lines.
 
 pub(crate) mod files;
 mod raw;
@@ -26,7 +27,7 @@ use tokio::time::timeout;
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(crate) const LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 1 << 20 };
 
-/// Longer than any step takes. With paused time it passes at once.
+/// The longest time to wait for an event. Tests with paused time do not really wait.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn id(bits: u64) -> NodeId {
@@ -64,7 +65,7 @@ pub(crate) fn configuration(members: &[Local]) -> Arc<Configuration> {
     Arc::new(Configuration::new(1, members.iter().map(member).collect()).unwrap())
 }
 
-/// A control message with a recognisable `number`.
+/// A heartbeat that contains `number`, so that a test can recognise the message.
 pub(crate) fn heartbeat(number: u64) -> Message {
     let (term, leader_commit, sent_at) = (Term(1), LogIndex(0), Time::ZERO);
     Message::Heartbeat(Heartbeat { term, leader_commit, read_seq: number, sent_at })
@@ -96,7 +97,7 @@ impl Node {
         Self::start_with_events(wires, local, options, 1024)
     }
 
-    /// Like [`Self::start`], with room for `capacity` events.
+    /// Like [`Self::start`], with a channel for `capacity` events.
     pub(crate) fn start_with_events(wires: &Wires, local: Local, options: Options, capacity: usize) -> Self {
         let (sender, events) = mpsc::channel(capacity);
         let listener = Box::new(wires.network.listen(&local.peer_address));
@@ -119,12 +120,12 @@ impl Node {
         self.transport.send(id(to), message).unwrap();
     }
 
-    /// Waits for the next event. Fails if none comes.
+    /// Waits for the next event. Fails if there is none.
     pub(crate) async fn event(&mut self) -> TransportEvent {
         timeout(PATIENCE, self.events.recv()).await.expect("an event in time").expect("a running transport")
     }
 
-    /// Waits for the next event that is `wanted`, and skips others.
+    /// Waits for the next event that `wanted` accepts, and ignores all others.
     pub(crate) async fn event_where<T>(&mut self, wanted: impl Fn(TransportEvent) -> Option<T>) -> T {
         loop {
             if let Some(found) = wanted(self.event().await) {
@@ -133,7 +134,7 @@ impl Node {
         }
     }
 
-    /// Waits for the next message, and skips other events. Returns the sender too.
+    /// Waits for the next message, and ignores other events. Also returns the sender.
     pub(crate) async fn message(&mut self) -> (u64, Message) {
         self.event_where(|event| match event {
             TransportEvent::Message { from, message } => Some((from.get(), message)),

@@ -70,8 +70,8 @@ async fn three_nodes_exchange_messages_and_reconnect_to_a_restarted_one() {
     three.reach(2, &mut two, heartbeat(8)).await;
 }
 
-/// The transport reports that a peer's process has ended when the connection is closed and the address refuses a
-/// new one. Followers use this report to replace their leader without waiting for a timeout.
+/// The transport reports that a peer's process has ended when the connection is closed and the address
+/// refuses a new one. Followers use this report to replace their leader without waiting for a timeout.
 #[tokio::test]
 async fn a_peer_whose_process_ends_is_reported_gone() {
     let ((first, first_address), (second, second_address)) =
@@ -80,7 +80,8 @@ async fn a_peer_whose_process_ends_is_reported_gone() {
         Local { peer_address: first_address, ..local(1) },
         Local { peer_address: second_address, ..local(2) },
     ];
-    // With this limit, every connection counts as one that has lasted.
+    // The transport reconnects quickly only if the last connection lasted for at least `shortest`. With this
+    // value, every connection lasts long enough.
     let backoff = BackoffBounds { shortest: Duration::from_nanos(2), longest: Duration::from_millis(50) };
     let options = Options { backoff, ..options() };
     let mut one = start(locals[0].clone(), first, options.clone());

@@ -1,5 +1,5 @@
-//! Runs raft-core's conformance suite for snapshot stores: without threads on a simulated disk, and on a thread with
-//! a real disk.
+//! Runs raft-core's conformance suite for snapshot stores: without threads on a simulated disk, and on a
+//! thread with a real disk.
 
 use std::io::Read;
 use std::mem;
@@ -181,7 +181,7 @@ fn the_store_meets_the_contract_on_a_simulated_disk() {
 #[test]
 fn the_store_meets_the_contract_on_its_thread_with_a_real_disk() {
     let passed = check_snapshot_store(Threaded::new).unwrap_or_else(|failure| panic!("{failure}"));
-    // Skips the checks that need a failing disk or a power cut.
+    // The suite skips the checks that need a failing disk or a power cut.
     let skipped = [SnapshotSentence::NothingLost, SnapshotSentence::DurableFirst, SnapshotSentence::Atomic];
     assert_eq!(passed.skipped, skipped);
 }

@@ -1,5 +1,5 @@
-//! Damages each part of a snapshot file. Opening or the reader must report the damage. The store must never return
-//! wrong data.
+//! Damages each part of a snapshot file. Opening or the reader must report the damage. The store must never
+//! return wrong data.
 
 use std::io::{ErrorKind, Read};
 
@@ -17,8 +17,8 @@ fn two_snapshots() -> (SimFs, String) {
     (fs, format!("{DIR}/{}", file_name(20)))
 }
 
-/// Puts damaged bytes in place of snapshot 20. Opening must report the damage and use snapshot 10. A reader that was
-/// created before must return an error, and only correct bytes before that.
+/// Replaces snapshot 20 by damaged bytes. Opening must report the damage and use snapshot 10. A reader that
+/// was created before the damage must return only correct bytes, and then an error.
 fn check(fs: &SimFs, path: &str, damaged: Vec<u8>, what: &str) {
     let whole = fs.contents(path).unwrap();
     assert_ne!(whole, damaged, "{what}");
@@ -129,8 +129,8 @@ fn truncation_during_a_read_is_found() {
         reader.read_exact(&mut served).unwrap();
         fs.set_contents(&path, whole[..length].to_vec()).unwrap();
         match reader.read_to_end(&mut served) {
-            // The reader has read the trailer at the beginning, so this truncation removes nothing that it still
-            // needs.
+            // The reader has already read the trailer, so a truncation inside the trailer removes nothing
+            // that the reader still needs.
             Ok(_) => assert!(length >= whole.len() - 60 && served == state_at(20), "{length}"),
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::InvalidData, "{length}: {error}");

@@ -1,10 +1,13 @@
-//! Kills the process or cuts the power at every operation of several scenarios, and then checks what opening finds.
+//! Kills the process or cuts the power at every operation of several scenarios, and then checks what opening
+//! finds.
 //!
 //! For each operation, and for each possible state of the disk after it, the following must hold:
 //! * Opening succeeds. It accepts no invalid file, and reports no damage that the scenario has not caused.
-//! * Every snapshot that was reported as published, or accepted by an earlier opening, is there, or a newer one is.
+//! * If a snapshot was reported as published, or accepted by an earlier opening, the folder contains it or a
+//!   newer one.
 //! * A finished transfer resumes without sending any chunk.
-//! * Opening again finds the same snapshot, also if the first opening crashed, or if the power failed right after it.
+//! * Opening again finds the same snapshot. This also holds if the first opening crashed, or if the power
+//!   failed right after it.
 //! * The store can create a new snapshot, which survives a power cut.
 
 use std::collections::BTreeSet;
@@ -68,7 +71,8 @@ fn create_receive_and_publish(fs: &SimFs) -> Reported {
     reported
 }
 
-/// Copies snapshots into the folder without a sync. Once opening has accepted the newest, it must not be lost.
+/// Copies snapshots into the folder without a sync. Once opening has accepted the newest snapshot, no crash
+/// may lose this snapshot.
 fn copy_files_then_create(fs: &SimFs) -> Reported {
     let mut reported = Reported { may_be_damaged: &[10, 20], ..Reported::default() };
     if copy_snapshots(fs).is_ok()
@@ -151,7 +155,7 @@ pub(crate) fn explore(without: Option<SyncSite>) -> Result<Explored, String> {
 }
 
 impl Explored {
-    /// Checks all disk states that a crash may leave now.
+    /// Checks all states of the disk that a crash at this point may leave.
     fn judge(&mut self, fs: &SimFs, reported: &Reported) -> Result<(), String> {
         let killed = fs.kill();
         self.judge_image(&killed, reported).map_err(|found| format!("killed: {found}"))?;
@@ -194,7 +198,8 @@ impl Explored {
         go_on(&first, newest)
     }
 
-    /// Opens the store and compares it with what was reported before. Returns the index of the newest snapshot.
+    /// Opens the store and compares it with what was reported before. Returns the index of the newest
+    /// snapshot.
     fn open_and_check(&mut self, image: &SimFs, reported: &Reported) -> Result<u64, String> {
         self.openings += 1;
         let mut store = Store::try_open(DIR, image.clone(), SMALL).map_err(|error| error.to_string())?;

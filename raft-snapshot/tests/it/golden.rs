@@ -1,4 +1,5 @@
-//! Golden files: the store must read the files of every format version, and must write exactly the same bytes again.
+//! Golden files: the store must read the files of every format version, and must write exactly the same bytes
+//! again.
 //!
 //! A golden file never changes. A new format version adds a file.
 
@@ -9,7 +10,7 @@ use crate::support::*;
 
 const VERSION_1: &[u8] = include_bytes!("golden/version_1.snap");
 
-/// A state that no change of the code can affect.
+/// A fixed state, so that changes of the test helpers do not affect the expected bytes.
 fn state() -> Vec<u8> {
     (0..400u32).map(|at| (at % 251) as u8).collect()
 }

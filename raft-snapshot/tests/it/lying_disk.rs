@@ -1,4 +1,5 @@
-//! A disk that reports successful syncs, but stores other bytes. The store finds this when it reads the file back.
+//! Tests with a disk that reports successful syncs, but stores wrong bytes. The store must find this when it
+//! reads the file back.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -109,7 +110,7 @@ fn flip_a_bit(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// An intact file with another state of the same entry.
+/// Returns an intact snapshot file that ends at the same entry but contains another state.
 fn another_state(_: Vec<u8>) -> Vec<u8> {
     let fs = disk();
     let mut store = Store::open(&fs);

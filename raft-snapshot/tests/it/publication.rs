@@ -169,7 +169,8 @@ fn a_view_that_ignores_a_failed_write_publishes_nothing() {
     }
     let fs = disk();
     let mut store = Store::open(&fs);
-    // The first operation creates the file, and the second writes the page with the header. Pages of the body follow.
+    // The first operation creates the file, and the second writes the page with the header. Pages of the body
+    // follow.
     for page in 2..5 {
         fs.fail_at(fs.operations() + page);
         store.files.create(meta_at(10), Box::new(Ignoring(state_at(10))));
@@ -233,7 +234,8 @@ fn a_full_disk_fails_the_job_and_its_file_is_removed() {
     store.create(20);
 }
 
-/// The measured room is enough for another snapshot like the newest one, but the state has grown.
+/// The simulated disk reports unlimited free space, so the store keeps two snapshots. The third one is larger
+/// than the space that is really free.
 #[test]
 fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
     let fs = disk();

@@ -1,5 +1,5 @@
-//! Sends and receives snapshots: chunks in any order, missing and wrong chunks, wrong offers, resumed and replaced
-//! transfers.
+//! Sends and receives snapshots: chunks in any order, missing and wrong chunks, wrong offers, resumed and
+//! replaced transfers.
 
 use std::io::ErrorKind;
 
@@ -276,7 +276,8 @@ fn a_newer_sink_replaces_the_older_one() {
         assert!(error.to_string().contains("another transfer has replaced this one"), "{error}");
     }
     assert!(later.write_chunk(0, &garbage).unwrap_err().to_string().contains("after `finish`"));
-    // This sink is created after the transfer was finished. It has all chunks and may not write.
+    // This sink is created after the transfer was finished. It reports all chunks as present and must not
+    // write.
     let mut last = store.sink(&info);
     assert!(last.have().unwrap().contains(0));
     last.write_chunk(0, &garbage).unwrap_err();

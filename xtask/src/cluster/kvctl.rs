@@ -22,7 +22,8 @@ pub(crate) struct ClusterStatus {
     nodes: Vec<NodeStatus>,
 }
 
-/// The status of one node. If the node does not answer, only the first fields are present.
+/// The status of one node. If the node does not answer, only `client_address`, `reachable` and `error` have a
+/// value.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct NodeStatus {
@@ -42,9 +43,9 @@ pub(crate) struct NodeStatus {
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct LogStatus {
-    /// Calls of fdatasync.
+    /// Number of calls of fdatasync.
     pub(crate) syncs: u64,
-    /// Entries written.
+    /// Number of entries that the log has written.
     pub(crate) entries: u64,
 }
 
@@ -68,7 +69,7 @@ impl NodeStatus {
 }
 
 impl Kvctl {
-    /// Wraps `program` with these addresses.
+    /// Creates a `Kvctl` that runs `program` for the nodes with these addresses.
     pub(crate) const fn new(program: PathBuf, endpoints: String) -> Self {
         Self { program, endpoints }
     }

@@ -47,7 +47,7 @@ impl From<anyhow::Error> for Failure {
 }
 
 impl<'a> Launch<'a> {
-    /// Starts the time limit, but no node.
+    /// Creates a launch and starts its time limit. Does not start a node yet.
     pub(crate) fn new(cluster: &'a mut Cluster, lock: &'a Lock) -> Self {
         Self { cluster, lock, started: Vec::new(), end: Instant::now() + LIMIT }
     }
@@ -60,7 +60,8 @@ impl<'a> Launch<'a> {
     /// Starts the node at `position`, and stores its process in the state file.
     ///
     /// # Errors
-    /// The node cannot be started, or the state file cannot be written. Call [`abort`](Self::abort).
+    /// The node cannot be started, or the state file cannot be written. Call
+    /// [`abort`](Self::abort).
     pub(crate) fn start(&mut self, position: usize) -> Result<(), Failure> {
         let (kvd, peers) = (self.cluster.bin_dir.join("kvd"), self.cluster.peers());
         let node = &mut self.cluster.nodes[position];
@@ -122,7 +123,8 @@ impl<'a> Launch<'a> {
         Ok(())
     }
 
-    /// Prints the reason and the last log lines of the affected nodes. Stops the nodes that this launch started.
+    /// Prints the reason and the last log lines of the affected nodes. Stops the nodes that this
+    /// launch started.
     ///
     /// # Errors
     /// A process cannot be stopped, or the state file cannot be written.
@@ -170,7 +172,7 @@ impl Goal {
         }
     }
 
-    /// Why the goal is not reached; `None` if it is.
+    /// Returns the reason why the goal is not reached. Returns `None` if it is reached.
     pub(crate) fn missing(self, cluster: &Cluster, status: &ClusterStatus) -> Option<Failure> {
         let answers = |address: &str| status.of(address).is_some_and(|node| node.reachable);
         let needed = self.positions(cluster);

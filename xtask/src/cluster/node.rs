@@ -1,4 +1,4 @@
-//! One node of the local cluster: its addresses, folder and process.
+//! One node of the local cluster, with its addresses, its folder and its process.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
@@ -25,7 +25,7 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) client_address: String,
     pub(crate) peer_address: String,
-    /// Contains only the data folder and the log file.
+    /// The folder of the node. It contains only the data folder and the log file.
     dir: PathBuf,
     pub(crate) data_dir: PathBuf,
     pub(crate) log_file: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct Node {
 /// A process that this call of xtask has started.
 #[derive(Debug)]
 pub(crate) struct Started {
-    /// Index of its node in the cluster.
+    /// The index of the node in the cluster.
     pub(crate) position: usize,
     pub(crate) child: Child,
     /// Length of the log file before the start, in bytes.
@@ -59,18 +59,18 @@ impl Node {
         }
     }
 
-    /// Whether its process runs or is frozen.
+    /// Whether the process of the node exists. It may be frozen.
     pub(crate) fn is_running(&self) -> bool {
         self.running().is_some()
     }
 
-    /// Its process, if it runs or is frozen.
+    /// The process of the node, if it exists. It may be frozen.
     pub(crate) fn running(&self) -> Option<Process> {
         self.process.filter(|process| process.is_running())
     }
 
-    /// Starts its process in a process group of its own. So it survives the end of xtask and Ctrl-C in the
-    /// terminal.
+    /// Starts the process of the node in its own process group, so that it survives the end of
+    /// xtask and Ctrl-C in the terminal.
     ///
     /// # Errors
     /// The folder is not writable, or the program cannot be started.
@@ -90,14 +90,15 @@ impl Node {
         Ok(Started { position, child, log_start })
     }
 
-    /// Returns at most the last `count` lines of its log, and none from before byte `start`.
+    /// Returns at most the last `count` lines of the node's log. Ignores the text before byte
+    /// `start`.
     pub(crate) fn last_log_lines(&self, start: u64, count: usize) -> Vec<String> {
         let text = read_tail(&self.log_file, start).unwrap_or_default();
         let lines: Vec<_> = String::from_utf8_lossy(&text).lines().map(str::to_owned).collect();
         lines[lines.len().saturating_sub(count)..].to_vec()
     }
 
-    /// Describes which of its ports another process uses, in one sentence per port.
+    /// Returns a sentence for each port of the node that another process uses.
     pub(crate) fn taken_ports(&self) -> Vec<String> {
         let own = self.process.map(|process| process.pid);
         let taken = |address: &String| {
@@ -112,7 +113,7 @@ impl Node {
         [&self.client_address, &self.peer_address].into_iter().filter_map(taken).collect()
     }
 
-    /// Removes its data folder and its log file.
+    /// Removes the data folder and the log file of the node.
     ///
     /// # Errors
     /// The folder cannot be removed.

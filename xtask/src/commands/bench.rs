@@ -1,8 +1,8 @@
 //! `bench`: measures puts and linearizable gets on the local cluster, and their costs.
 //!
-//! `kvctl bench` sends the requests and measures latencies. This command reads the cluster's own counters and CPU
-//! times before and after. The load generator shares the cores with the cluster, so compare results only with
-//! others from the same machine.
+//! `kvctl bench` sends the requests and measures latencies. This command reads the cluster's own
+//! counters and CPU times before and after. The load generator shares the cores with the cluster,
+//! so compare results only with others from the same machine.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,10 +26,11 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 5)]
     seconds: u32,
     /// Numbers of concurrent callers
-    #[arg(long, value_delimiter = ',', value_name = "N,N,..", default_values_t = [1, 64, 256])]
+    #[arg(long, value_delimiter = ',', value_name = "N,N,..", default_values_t = [1, 64, 256], value_parser = clap::value_parser!(u32).range(1..))]
     callers: Vec<u32>,
-    /// Number of connections that the callers share; each load is also measured with one connection per caller
-    #[arg(long, default_value_t = 8)]
+    /// Number of connections that the callers share; each load is also measured with one connection
+    /// per caller
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
     connections: u32,
     /// Write machine, command and measurements to this file as JSON
     #[arg(long, value_name = "FILE")]
@@ -53,26 +54,26 @@ struct Load {
     p999_us: f64,
 }
 
-/// The cluster's counters at one moment.
+/// The counters of the cluster at one moment. `entries` and `syncs` are those of the leader's log.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counters {
     term: u64,
-    /// From the leader's log.
     entries: u64,
-    /// From the leader's log.
     syncs: u64,
-    /// Sum over all nodes.
+    /// The CPU time of all nodes.
     cpu: Duration,
 }
 
-/// One line of the table.
+/// One line of the printed table.
 #[derive(Clone, Debug, Serialize)]
 struct Measurement {
     #[serde(flatten)]
     load: Load,
-    /// On the leader. `None` if there was no sync or the leader changed.
+    /// The number of entries for each sync of the leader. `None` if there was no sync or the leader
+    /// changed.
     entries_per_sync: Option<f64>,
-    /// Sum over all nodes. `None` if there was no operation.
+    /// The CPU time of all nodes for each operation, in microseconds. `None` if there was no
+    /// operation.
     cpu_us_per_operation: Option<f64>,
     leader_changed: bool,
 }
@@ -112,8 +113,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Pairs of callers and connections: with shared connections, and with one connection per caller. Has no
-/// duplicates.
+/// Returns the numbers of callers and connections to measure. Each number of callers is measured
+/// with shared connections, and with one connection per caller.
 fn loads(callers: &[u32], connections: u32) -> BTreeSet<(u32, u32)> {
     callers
         .iter()
@@ -138,6 +139,8 @@ fn measure(cluster: &Cluster, op: &str, callers: u32, connections: u32, seconds:
 }
 
 impl Counters {
+    /// Reads the current counters.
+    ///
     /// # Errors
     /// No node leads, or a node does not run. Such a cluster is not measured.
     fn read(cluster: &Cluster) -> Result<Self> {

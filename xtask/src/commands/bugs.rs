@@ -15,10 +15,10 @@ use anyhow::{Context, Result};
 use crate::seeded_bugs::copy::{Copy, Planted};
 use crate::workspace;
 
-/// Seeds for each bug. Nearly all bugs need fewer than 1000.
+/// The maximum number of seeds for each bug. Nearly all bugs need fewer than 1000.
 const SEEDS: u64 = 4000;
 
-/// The table that `--table` makes, relative to the workspace root.
+/// The document with the results of an earlier run, relative to the workspace root.
 const TABLE: &str = "docs/seeded-bugs.md";
 
 #[derive(Debug, clap::Args)]
@@ -30,7 +30,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = SEEDS)]
     seeds: u64,
     /// Write the table to this file, in Markdown
-    #[arg(long, value_name = "FILE", conflicts_with = "quick")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["quick", "only"])]
     table: Option<PathBuf>,
     /// Begin with the seeds that noticed the bugs when docs/seeded-bugs.md was made
     #[arg(long)]
@@ -38,36 +38,39 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// What every change must pass.
+    /// The arguments of the run that every change must pass.
     pub(crate) const fn all() -> Self {
         Self { only: Vec::new(), seeds: SEEDS, table: None, quick: true }
     }
 }
 
 const INTRODUCTION: &str = "\
-# Seeded bugs, and what notices them
+# Seeded bugs, and the checks that detect them
 
-`cargo xtask bugs --table docs/seeded-bugs.md` makes this table. The command fails if a bug is not noticed.
+`cargo xtask bugs --table docs/seeded-bugs.md` creates this table. The command fails if no check detects a bug.
 
-Each bug of `tests/seeded-bugs.txt` in raft-core, raft-log and raft-snapshot is planted alone. The simulator runs seeds from 0 on until
-a check fails, with the real stores if the bug is in one of them. *Noticed by* is the name of the broken rule
-(`raft_core::testing::rules::Rule`), *seeds* how many seeds it took. *Steps* is the length of the shortest way to a violation, where
-`cargo xtask explore` finds one within small bounds. Most of the others need what exploration leaves out: leases, snapshots, damage, or
-time.
+The files `tests/seeded-bugs.txt` of raft-core, raft-log and raft-snapshot list the bugs. The command plants one bug at a time. The
+simulator then runs seeds from 0 on until a check fails. If the bug is in a store, the simulation uses the real stores.
+
+* *Noticed by* is the rule that was broken, see `raft_core::testing::rules::Rule`.
+* *Seeds* is the number of seeds until then.
+* *Steps* is the length of the shortest execution that breaks a rule. `cargo xtask explore` finds it for some bugs. Most others need
+  leases, snapshots, damage or time, which the exploration does not cover.
 
 ";
 
-/// What has become of a bug.
+/// The results for one bug.
 struct Fate<'a> {
     planted: &'a Planted,
-    /// The check that has noticed it, and after how many seeds.
+    /// The check that has detected the bug, and the number of seeds until then.
     noticed: Option<(String, u64)>,
-    /// Length of the shortest way to a violation.
+    /// The length of the shortest path to a violation, if the exploration has found one.
     steps: Option<usize>,
 }
 
 impl Fate<'_> {
-    /// The simulator notices every bug, and exploration those for which the catalogue gives bounds.
+    /// Whether the expected checks have detected the bug. The simulator must detect every bug. The
+    /// exploration must detect the bugs for which the catalogue contains bounds.
     const fn is_noticed(&self) -> bool {
         self.noticed.is_some() && self.planted.bug.bounds.is_some() == self.steps.is_some()
     }
@@ -99,7 +102,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// By bug, the seed that noticed it when the table was made. Other traces have made some of them useless since.
+/// Returns for each bug the seed that detected it when the table was created. After a change of the
+/// code, a seed may no longer detect its bug.
 fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
     let path = workspace::root().join(TABLE);
     let table = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -114,7 +118,7 @@ fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
 /// The seeds to run for a bug, in this order.
 type Plan<'a> = &'a (dyn Fn(&Planted) -> Vec<Range<u64>> + Sync);
 
-/// One process for each bug, as many at a time as there are cores.
+/// Runs the simulator and the exploration for all bugs. Uses one process for each core.
 fn hunt_all<'a>(copy: &Copy, bugs: &[&'a Planted], plan: Plan<'_>) -> Result<Vec<Fate<'a>>> {
     let (next, fates) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -140,7 +144,7 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, plan: Vec<Range<u64>>) -> Result<
         let mut simulator = copy.program("sim", planted);
         let found = simulator.args(["--seeds", &format!("{start}..{end}"), "--first-failure"]).output();
         let found = String::from_utf8(found.context("cannot start the simulator")?.stdout)?;
-        // `NAME after COUNT seeds`, or nothing.
+        // The simulator prints `NAME after COUNT seeds`, or nothing.
         noticed = found.trim().split_once(" after ").and_then(|(check, count)| {
             Some((check.to_owned(), count.split_whitespace().next()?.parse().ok()?))
         });
@@ -153,7 +157,8 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, plan: Vec<Range<u64>>) -> Result<
         Some(bounds) => {
             let explored = copy.program("explore", planted).arg("--quiet").args(bounds).output();
             let explored = explored.context("cannot start the exploration")?;
-            // Each step of the way has a line that starts with its number.
+            // The exploration prints a line for each step, which starts with the number of the
+            // step.
             let text = String::from_utf8_lossy(&explored.stdout).into_owned();
             let number = |line: &str| line.trim_start().split_once(". ")?.0.parse::<usize>().ok();
             text.lines().filter_map(number).max()

@@ -1,4 +1,5 @@
-//! `cluster-down`: stops the local cluster. Stops the leader last, so that no election is necessary.
+//! `cluster-down`: stops the local cluster. Stops the leader last, so that no election is
+//! necessary.
 
 use std::process::ExitCode;
 
@@ -63,7 +64,7 @@ fn stop(cluster: &mut Cluster, lock: &Lock) -> Result<()> {
     Ok(())
 }
 
-/// The index of the leader; `None` if there is none or no node answers.
+/// Returns the index of the leader. Returns `None` if there is no leader or no node answers.
 fn leader(cluster: &Cluster) -> Option<usize> {
     if !cluster.any_running() {
         return None;

@@ -1,6 +1,8 @@
-//! `cluster-up`: starts a local cluster and waits until it serves requests, or prints why it does not.
+//! `cluster-up`: starts a local cluster and waits until it serves requests, or prints why it does
+//! not.
 //!
-//! Repeating it is safe: it starts the nodes that do not run and leaves the others unchanged.
+//! The command can be repeated. It starts the nodes that do not run, and does not change the
+//! others.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,7 +14,6 @@ use crate::cluster::{
     Cluster, ClusterStatus, Failure, Goal, LOOK_LIMIT, Launch, Location, Lock, PEER_PORT_OFFSET, render,
 };
 use crate::command;
-use crate::workspace;
 
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7101;
@@ -23,7 +24,8 @@ pub(crate) struct Args {
     /// Number of nodes [default: 3, or the nodes of the existing cluster]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(MOST_NODES)))]
     nodes: Option<u16>,
-    /// Client port of n1; n2 uses the next one, and so on. Peer ports are 100 higher [default: 7101]
+    /// Client port of n1; n2 uses the next one, and so on. Peer ports are 100 higher [default:
+    /// 7101]
     #[arg(long, value_name = "PORT",
           value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PEER_PORT_OFFSET - MOST_NODES)))]
     base_port: Option<u16>,
@@ -79,8 +81,8 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
             args.location.flag()
         );
     }
-    // This cluster never served a client, so its folders contain no acknowledged writes. They refer to the old
-    // ports.
+    // This cluster never served a client, so its folders contain no acknowledged writes. They refer
+    // to the old ports and are removed.
     for node in &present.nodes {
         node.remove_folder()?;
     }
@@ -102,15 +104,7 @@ fn programs(args: &Args) -> Result<PathBuf> {
     if let Some(bin_dir) = &args.bin_dir {
         return Ok(std::path::absolute(bin_dir)?);
     }
-    let mut build = command::cargo(["build"]);
-    if !args.debug {
-        build.arg("--release");
-    }
-    build.args(["-p", "kv-service", "--bin", "kvd", "-p", "kv-client", "--bin", "kvctl"]);
-    build.args(["--features", "kv-client/cli"]);
-    command::run(&mut build)?;
-    let profile = if args.debug { "debug" } else { "release" };
-    Ok(workspace::metadata(workspace::root())?.target_directory.join(profile))
+    command::build_programs(if args.debug { "debug" } else { "release" })
 }
 
 /// Starts the nodes that do not run, waits for a leader, and checks that the cluster works.

@@ -1,7 +1,8 @@
 //! `outages`: measures how long writes stop when the leader fails.
 //!
-//! In each round, `kvctl bench` writes with 16 callers, and this command disturbs the leader meanwhile. The outage
-//! is the longest time in which no write succeeded. The node is repaired before the next round.
+//! In each round, `kvctl bench` writes with 16 callers, and this command disturbs the leader
+//! meanwhile. The outage is the longest time in which no write succeeded. The node is repaired
+//! before the next round.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::thread;
@@ -14,14 +15,14 @@ use serde::Deserialize;
 
 use crate::cluster::{Cluster, Goal, LOOK_LIMIT, Launch, Location, Lock, STOP_LIMIT, columns};
 use crate::machine::Machine;
-use crate::process::POLL;
+use crate::process::{POLL, Process};
 
 const CALLERS: &str = "16";
 /// The duration of a round's measurement in seconds. It must be longer than any outage.
 const SECONDS: &str = "2";
 /// The fault happens this long after the start of `kvctl bench`, which warms up for half a second.
 const FAULT_AFTER: Duration = Duration::from_millis(900);
-/// A cluster that is not repaired after this time ends the measurement.
+/// The measurement fails if the cluster is not repaired after this time.
 const REPAIR_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
@@ -36,7 +37,7 @@ pub(crate) struct Args {
     location: Location,
 }
 
-/// What happens to the leader.
+/// A fault of the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Fault {
     /// Its process is killed (SIGKILL)
@@ -71,7 +72,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Measures one outage. Afterwards all nodes run again.
+/// Measures one outage. When this function returns, all nodes run again.
 fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration> {
     let leader = settled_leader(cluster)?;
     let mut bench = cluster.kvctl().command();
@@ -79,13 +80,10 @@ fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration>
     let bench = bench.stdout(Stdio::piped()).spawn().context("cannot start kvctl")?;
     thread::sleep(FAULT_AFTER);
     let process = cluster.nodes[leader].running().context("the leader has ended")?;
-    match fault {
-        Fault::Kill => drop(process.signal(Signal::KILL)?),
-        Fault::Term => drop(process.signal(Signal::TERM)?),
-        Fault::Freeze => drop(process.signal(Signal::STOP)?),
-        Fault::Move => succeed(cluster.kvctl().command().args(["leader", "move"]))?,
-    }
+    let caused = cause(fault, cluster, process);
+    // `kvctl bench` ends by itself, even if this command could not cause the fault.
     let output = bench.wait_with_output().context("kvctl bench")?;
+    caused?;
     match fault {
         Fault::Kill | Fault::Term => restart(cluster, lock, leader)?,
         Fault::Freeze => drop(process.signal(Signal::CONT)?),
@@ -97,7 +95,17 @@ fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration>
     Ok(Duration::from_micros(load.longest_gap_us))
 }
 
-/// Waits until all nodes have applied what is committed. Returns the position of the leader.
+fn cause(fault: Fault, cluster: &Cluster, leader: Process) -> Result<()> {
+    let signal = match fault {
+        Fault::Kill => Signal::KILL,
+        Fault::Term => Signal::TERM,
+        Fault::Freeze => Signal::STOP,
+        Fault::Move => return succeed(cluster.kvctl().command().args(["leader", "move"])),
+    };
+    leader.signal(signal).map(drop)
+}
+
+/// Waits until all nodes have applied all committed entries. Returns the position of the leader.
 fn settled_leader(cluster: &Cluster) -> Result<usize> {
     let end = Instant::now() + REPAIR_LIMIT;
     while Instant::now() < end {

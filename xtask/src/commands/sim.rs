@@ -9,19 +9,21 @@ use anyhow::{Context, Result};
 use crate::command;
 use crate::seeded_bugs::copy::Copy;
 
-/// They take about 20 seconds.
+/// The seeds that run with the real stores. They take about 20 seconds.
 const REAL_LOG_SEEDS: &str = "0..70";
 
 #[derive(Debug, Default, clap::Args)]
 #[command(disable_help_flag = true)]
 pub(crate) struct Args {
-    /// Arguments of the program; --help lists them. With --bug NAME first, the program contains that seeded bug
+    /// Arguments of the program; --help lists them. With --bug NAME first, the program contains
+    /// that seeded bug
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     arguments: Vec<OsString>,
 }
 
 impl Args {
-    /// The default seeds. All of them must pass, and together they must reach every mark.
+    /// The default seeds. All of these seeds must pass. Together, they must reach every mark, which is a rare
+    /// state that the simulator knows.
     pub(crate) fn slice() -> Self {
         Self { arguments: ["--report", "--require-marks"].map(OsString::from).to_vec() }
     }
@@ -37,7 +39,7 @@ pub(crate) fn simulate_tested(programs: &Path, args: &Args) -> Result<ExitCode> 
     command::status(Command::new(programs.join("examples/sim")).args(&args.arguments))
 }
 
-/// Without arguments, runs the seeds that every change must pass.
+/// Runs the simulator. Without arguments, it runs the seeds that every change must pass.
 pub(crate) fn simulate(args: &Args) -> Result<ExitCode> {
     let slice = Args::slice();
     run("sim", if args.arguments.is_empty() { &slice } else { args })

@@ -1,4 +1,5 @@
-//! `test`: runs all tests of the workspace, a part of the simulation and all seeded bugs, and prints the total count.
+//! `test`: runs all tests of the workspace, a part of the simulation and all seeded bugs, and
+//! prints the total count.
 
 use std::fmt;
 use std::io::{BufRead, BufReader};
@@ -8,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 
 use crate::command;
-use crate::commands::{bugs, sim};
+use crate::commands::{bugs, clients, sim};
 use crate::workspace;
 
 #[derive(Debug, clap::Args)]
@@ -16,13 +17,16 @@ pub(crate) struct Args {
     /// Test only this crate; can be repeated
     #[arg(short, long = "package", value_name = "CRATE")]
     packages: Vec<String>,
+    #[command(flatten)]
+    clients: clients::ClientArgs,
     /// Arguments for cargo test, for example: cargo xtask test -- --test it some_name
     #[arg(last = true)]
     arguments: Vec<String>,
 }
 
 impl Args {
-    /// Whether to run the simulation. It belongs to raft-core, and does not run if particular tests are selected.
+    /// Whether to run the simulation. The simulation belongs to raft-core, and does not run if particular
+    /// tests are selected.
     fn covers_simulation(&self) -> bool {
         let core = self.packages.is_empty() || self.packages.iter().any(|package| package == "raft-core");
         core && self.arguments.is_empty()
@@ -39,14 +43,17 @@ struct Count {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let begin = Instant::now();
-    // Build programs and tests together, with the tests' profile. So the tests find all programs, including those
-    // of crates without tests.
+    // Builds programs and tests together, with the profile of the tests. The tests then find all
+    // programs, including those of crates without tests.
     let mut build = command::cargo(["build", "--profile", "test", "--all-features"]);
     build.args(selection(&with_programs(&args.packages))).args(["--bins", "--tests", "--examples"]);
     command::run(&mut build)?;
     let built = Instant::now();
 
     let bin_dir = workspace::metadata(workspace::root())?.target_directory.join("debug");
+    if args.clients.is_set() {
+        return clients::run(&args.clients, &bin_dir);
+    }
     let mut test = command::cargo(["test", "--all-features", "--no-fail-fast"]);
     test.args(selection(&args.packages)).args(&args.arguments);
     test.env("KVD", bin_dir.join("kvd")).env("KVCTL", bin_dir.join("kvctl"));
@@ -69,7 +76,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(if success && simulated { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The tests of kv-service and kv-client start the programs of both crates.
+/// Returns the packages to build. The tests of kv-service and kv-client start the programs of both
+/// crates.
 fn with_programs(packages: &[String]) -> Vec<String> {
     const PROGRAMS: [&str; 2] = ["kv-service", "kv-client"];
     let mut packages = packages.to_vec();
@@ -86,7 +94,8 @@ fn selection(packages: &[String]) -> Vec<&str> {
     packages.iter().flat_map(|package| ["-p", package]).collect()
 }
 
-/// Runs `cargo test`, prints its output and adds up the results. Also returns whether its exit status was 0.
+/// Runs `cargo test`, prints its output and adds up the results. Also returns whether its exit
+/// status was 0.
 fn counted(test: &mut Command) -> Result<(Count, bool)> {
     command::echo(test);
     let mut child = test.stdout(Stdio::piped()).spawn().context("cannot start cargo")?;
@@ -101,7 +110,8 @@ fn counted(test: &mut Command) -> Result<(Count, bool)> {
 }
 
 impl Count {
-    /// Adds a line like `test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; …`. Ignores other lines.
+    /// Adds a line like `test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; …`. Ignores
+    /// other lines.
     fn add(&mut self, line: &str) {
         let Some((_, result)) = line.split_once("test result: ") else { return };
         let Some((_, numbers)) = result.split_once(". ") else { return };
@@ -146,6 +156,7 @@ mod tests {
     #[test]
     fn the_simulation_runs_unless_other_crates_or_particular_tests_are_selected() {
         let args = |packages: &[&str], arguments: &[&str]| Args {
+            clients: clients::ClientArgs::default(),
             packages: packages.iter().map(|&package| package.to_owned()).collect(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
         };

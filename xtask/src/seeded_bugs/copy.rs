@@ -1,4 +1,5 @@
-//! A copy of the crates with seeded bugs. It contains all of them, and one can be chosen when a program starts.
+//! Builds a copy of the crates that contains all seeded bugs. An environment variable enables one of these
+//! bugs when a program starts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,10 +11,10 @@ use anyhow::{Context, Result, anyhow};
 use super::{Bug, CRATES, Edit, Fault, catalogue, parse, plant};
 use crate::{command, workspace};
 
-/// The variable of the environment that names the bug.
+/// The environment variable with the name of the enabled bug.
 const CHOICE: &str = "SEEDED_BUG";
 
-/// The built copy.
+/// The built copy of the crates.
 #[derive(Debug)]
 pub(crate) struct Copy {
     pub(crate) bugs: Vec<Planted>,
@@ -28,7 +29,8 @@ pub(crate) struct Planted {
 }
 
 impl Copy {
-    /// Copies the crates to the target folder, plants all bugs, and builds the simulator and the exploration.
+    /// Copies the crates to the target folder, plants all bugs, and builds the simulator and the
+    /// exploration.
     ///
     /// # Errors
     /// An edit of a catalogue does not match the source, or the copy cannot be written or built.
@@ -44,7 +46,8 @@ impl Copy {
         let folder = target.join("seeded-bugs");
 
         let manifest = read(&root.join("Cargo.toml"))?;
-        // With the same version, cargo would take the copy for the crates themselves, and not build these again.
+        // The copy needs its own version. With the same version, cargo would use the built copy
+        // instead of the original crates.
         let manifest = manifest.lines().map(|line| match line.split_once(" = ") {
             Some(("members", _)) => format!("members = {CRATES:?}"),
             Some(("version", version)) => format!("version = {}+seeded\"", version.trim_end_matches('"')),
@@ -57,11 +60,13 @@ impl Copy {
             write(&folder.join(home).join("src/seeded.rs"), &chooser(&bugs))?;
         }
 
-        // This profile takes much less time to build, and the programs are as fast.
+        // The test profile takes much less time to build than the release profile, and the programs
+        // are as fast.
         let mut build =
             command::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
         build.args(["--example", "sim", "--example", "explore"]).current_dir(&folder);
-        // Most dependencies are built already. The next build of raft-core itself puts its own programs back.
+        // The build uses the target folder of the workspace, which already contains most
+        // dependencies. The next build of raft-core overwrites the programs in this folder.
         command::run(build.env("CARGO_TARGET_DIR", &target))?;
         for program in ["sim", "explore"] {
             let built = target.join("debug/examples").join(program);
@@ -74,7 +79,7 @@ impl Copy {
     /// The bug called `name`.
     ///
     /// # Errors
-    /// There is none. The message lists all names.
+    /// No bug has this name. The message lists all names.
     pub(crate) fn bug(&self, name: &str) -> Result<&Planted> {
         self.bugs.iter().find(|planted| planted.bug.name == name).with_context(|| {
             let names: Vec<_> = self.bugs.iter().map(|planted| planted.bug.name.as_str()).collect();
@@ -82,7 +87,8 @@ impl Copy {
         })
     }
 
-    /// The command that runs the example `program` with a bug. The simulator uses the real stores if the bug is in one of them.
+    /// The command that runs the example `program` with a bug. The simulator uses the real stores
+    /// if the bug is in one of them.
     pub(crate) fn program(&self, program: &str, Planted { home, bug }: &Planted) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.env(CHOICE, &bug.name);
@@ -97,7 +103,7 @@ fn wrong(home: &str, fault: &Fault) -> anyhow::Error {
     anyhow!("{}:{}: {}", catalogue(home), fault.line, fault.what)
 }
 
-/// The edits in the crate `home`, with the numbers of their bugs.
+/// Returns the edits in the crate `home` by file, with the numbers of their bugs.
 fn edits_by_file<'a>(home: &str, bugs: &'a [Planted]) -> BTreeMap<PathBuf, Vec<(usize, &'a Edit)>> {
     let mut files: BTreeMap<PathBuf, Vec<(usize, &Edit)>> = BTreeMap::new();
     for (planted, number) in bugs.iter().zip(1..).filter(|(planted, _)| planted.home == home) {
@@ -108,7 +114,8 @@ fn edits_by_file<'a>(home: &str, bugs: &'a [Planted]) -> BTreeMap<PathBuf, Vec<(
     files
 }
 
-/// The module that tells which bug this process has.
+/// Returns the source of the module `seeded`. Its function `planted` returns the number of the
+/// enabled bug.
 fn chooser(bugs: &[Planted]) -> String {
     let arms =
         bugs.iter().zip(1..).map(|(planted, number)| format!("Ok({:?}) => {number},\n", planted.bug.name));
@@ -121,7 +128,8 @@ fn chooser(bugs: &[Planted]) -> String {
     )
 }
 
-/// Copies the crate `home` without its tests. Writes only what has changed, so that cargo builds only that.
+/// Copies the crate `home` without its tests. Writes only files that have changed, so that cargo
+/// rebuilds only what is necessary.
 fn copy_crate(
     home: &str,
     from: &Path,

@@ -1,11 +1,12 @@
-//! Planting: every edited place becomes a `match` with one arm for each bug, and one for the original code.
+//! Inserts seeded bugs into source code. Each edited place becomes a `match` with one arm for each
+//! bug, and one for the original code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::{Edit, Fault};
 
-/// The source without white space, and where each of its bytes stands.
+/// The source without white space, and the original position of each byte.
 struct Compact {
     bytes: Vec<u8>,
     places: Vec<usize>,
@@ -44,7 +45,8 @@ impl Compact {
     }
 }
 
-/// Adds a switch for each edit to a file. `edits` come with the numbers of their bugs.
+/// Adds a `match` for each edited place to a source file. `edits` contains each edit with the
+/// number of its bug.
 ///
 /// # Errors
 /// The code of an edit is not in the file, or is there more than once, or two edits overlap.

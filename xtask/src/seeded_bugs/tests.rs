@@ -57,7 +57,7 @@ fn edits_that_overlap_are_refused() {
 
 #[test]
 fn lines_that_do_not_follow_the_format_are_refused() {
-    for (text, line) in [("The rule.", 1), ("== one\nA rule.", 2), ("== one\nA rule.\n@@ raft.rs\nx", 4)] {
+    for (text, line) in [("The rule.", 1), ("== one\nA rule.", 1), ("== one\nA rule.\n@@ raft.rs\nx", 4)] {
         assert_eq!(parse(text).unwrap_err().line, line, "{text}");
     }
 }

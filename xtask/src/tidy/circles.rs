@@ -1,5 +1,6 @@
-//! The rule about circles: folders next to each other do not import each other in a circle, directly or through other folders.
-//! At the root of raft-core, this is true for every module.
+//! The rule about circular imports: folders with the same parent do not import each other in a
+//! circle, directly or through other folders. In the root of raft-core, the rule applies to every
+//! module.
 //!
 //! A folder and the folder that contains it may use each other.
 
@@ -14,7 +15,7 @@ type Module = Vec<String>;
 /// The first import of one module by another: file and line.
 type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 
-/// No circle of imports.
+/// There are no circular imports.
 pub(crate) fn import_circles(tree: &Tree) -> Vec<Finding> {
     let crates: BTreeSet<&str> =
         tree.files.iter().filter_map(|file| Some(file.path.split_once("/src/")?.0)).collect();
@@ -26,7 +27,7 @@ fn circles(tree: &Tree, name: &str) -> Vec<Finding> {
     let modules: BTreeSet<Module> =
         tree.rust().filter_map(|(file, _)| Some(module(file.path.strip_prefix(&root)?))).collect();
     let exports = exports(tree, &root, &modules);
-    // A module counts if it is a folder, or stands at the root of raft-core.
+    // The rule applies to modules that are folders, and to all modules in the root of raft-core.
     let is_folder =
         |module: &Module| modules.iter().any(|other| other.len() > module.len() && other.starts_with(module));
     let counts = |module: &Module| is_folder(module) || name == "raft-core" && module.len() == 1;
@@ -46,7 +47,8 @@ fn circles(tree: &Tree, name: &str) -> Vec<Finding> {
             }
         }
     }
-    // Every circle has an import in the order of the alphabet. One finding for each circle is enough.
+    // Every circle contains an import in which the imported module follows the importing one in alphabetical
+    // order. Report only such imports, because one finding for each circle is enough.
     let closes = |(from, to): &(Module, Module)| from < to && reaches(&imports, to, from);
     let closing = imports.iter().filter(|(edge, _)| closes(edge));
     let finding = |((from, to), (path, line)): (&(Module, Module), &(&str, usize))| {
@@ -69,14 +71,14 @@ fn reaches(imports: &Imports<'_>, from: &Module, to: &Module) -> bool {
     false
 }
 
-/// The module of a file, given its path in `src`. The root has no names.
+/// The module of a file, given its path in `src`. The module is empty if the file is the root of the crate.
 fn module(inside: &str) -> Module {
     let path = inside.trim_end_matches(".rs").trim_end_matches("/mod");
     let is_root = path == "lib" || path == "main";
     if is_root { Vec::new() } else { path.split('/').map(str::to_owned).collect() }
 }
 
-/// The module that `path`, used in the module `own`, leads to.
+/// Returns the module to which `path` refers. `own` is the module whose code contains the path.
 fn resolved(
     own: &Module,
     path: &NamePath,

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::{Finding, Tree};
 use crate::workspace::Package;
 
-/// Each crate of the workspace, with the crates of the workspace that it may depend on. Dev-dependencies are not
-/// restricted.
+/// Each crate of the workspace, with the crates of the workspace that it may depend on.
+/// Dev-dependencies are not restricted.
 const EDGES: [(&str, &[&str]); 7] = [
     ("raft-core", &[]),
     ("raft-log", &["raft-core"]),
@@ -45,7 +45,8 @@ pub(crate) fn workspace_members(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// A crate depends only on the crates that [`EDGES`] allows. kv-client uses only the framing of raft-net.
+/// A crate depends only on the crates that [`EDGES`] allows. kv-client uses only the framing of
+/// raft-net.
 pub(crate) fn crate_edges(tree: &Tree) -> Vec<Finding> {
     let ours = |name: &str| EDGES.iter().any(|(ours, _)| *ours == name);
     let mut findings = Vec::new();

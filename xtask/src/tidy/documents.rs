@@ -67,7 +67,8 @@ pub(crate) fn documents(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
-/// ARCHITECTURE.md has a section for each crate. The section names each module and program of the crate.
+/// ARCHITECTURE.md has a section for each crate. The section names each module and program of the
+/// crate.
 pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
     let path = "ARCHITECTURE.md";
     let Some(file) = tree.file(path) else { return Vec::new() };
@@ -104,7 +105,8 @@ fn modules(tree: &Tree, package: &str) -> BTreeSet<(String, String)> {
     modules
 }
 
-/// The lines under each heading that names `package`, up to the next heading of the same or a higher level.
+/// The lines under each heading that names `package`, up to the next heading of the same or a
+/// higher level.
 fn section(text: &str, package: &str) -> String {
     let mut section = String::new();
     let mut level = None;
@@ -122,7 +124,7 @@ fn section(text: &str, package: &str) -> String {
     section
 }
 
-/// The level of a heading; `None` for another line.
+/// Returns the level of a heading. Returns `None` for any other line.
 fn heading(line: &str) -> Option<usize> {
     let depth = line.bytes().take_while(|byte| *byte == b'#').count();
     (depth > 0 && line[depth..].starts_with(' ')).then_some(depth)
@@ -133,7 +135,7 @@ fn mentions(text: &str, module: &str) -> bool {
     text.match_indices(module).any(|(at, _)| {
         let before = text[..at].chars().next_back();
         let after = &text[at + module.len()..];
-        let starts = before.is_none_or(|c| !c.is_alphanumeric() && c != '_');
+        let starts = before.is_none_or(|c| !c.is_alphanumeric() && c != '_' && c != '-');
         let quoted = before == Some('`') && after.starts_with('`');
         starts && (quoted || [".rs", "/", "::"].iter().any(|end| after.starts_with(end)))
     })

@@ -32,7 +32,7 @@ fn exists(tree: &Tree, from: &str, target: &str) -> bool {
     let (path, heading) = target.split_once('#').unwrap_or((target, ""));
     let path = if path.is_empty() { from.to_owned() } else { resolve(from, path) };
     let Some(file) = tree.file(&path) else {
-        // It is a folder, or a file that is not text.
+        // The target is a folder, or a file that is not text.
         return heading.is_empty() && tree.root_holds(&path);
     };
     heading.is_empty() || file.text.lines().filter_map(anchor).any(|anchor| anchor == heading)
@@ -52,7 +52,7 @@ fn resolve(from: &str, path: &str) -> String {
     parts.join("/")
 }
 
-/// The anchor of a heading; `None` for another line.
+/// Returns the anchor of a heading. Returns `None` for any other line.
 fn anchor(line: &str) -> Option<String> {
     let title = line.trim_start_matches('#').strip_prefix(' ').filter(|_| line.starts_with('#'))?;
     let kept = title.trim().chars().filter(|c| c.is_alphanumeric() || "-_ ".contains(*c));

@@ -6,7 +6,7 @@ use super::{Finding, Tree};
 /// The modules of raft-core that may do I/O and use a runtime.
 const SHELLS: [&str; 3] = ["node", "fs", "testing"];
 
-/// Names that no path may contain, and what to do instead.
+/// Names that no path in raft-core may contain, and what to do instead.
 const NAMES: [(&str, &str); 9] = [
     ("tokio", "use it in module node"),
     ("async", "take inputs and return effects; module node waits"),
@@ -22,8 +22,8 @@ const NAMES: [(&str, &str); 9] = [
 /// Modules of std that do I/O or start threads.
 const STD_MODULES: [&str; 5] = ["fs", "net", "thread", "process", "env"];
 
-/// Outside of [`SHELLS`], raft-core uses no async runtime, I/O, threads, clock, external randomness or unordered
-/// collection.
+/// Outside of [`SHELLS`], raft-core uses no async runtime, I/O, threads, clock, external randomness
+/// or unordered collection.
 pub(crate) fn core_purity(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust() {

@@ -5,7 +5,8 @@ use super::{Finding, Tree};
 const MOST_FILE_LINES: usize = 600;
 const MOST_FUNCTION_LINES: usize = 70;
 
-/// Every Rust file can be split into tokens. The other rules would skip a file that cannot.
+/// Every Rust file can be split into tokens. The other rules ignore files for which this is not
+/// possible.
 pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
     let broken = tree.files.iter().filter(|file| file.path.ends_with(".rs") && file.rust.is_none());
     broken.map(|file| Finding::new(&file.path, 1, "is not valid Rust; see the error of rustc")).collect()
@@ -22,7 +23,8 @@ pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     long.map(|(file, lines)| Finding::new(&file.path, MOST_FILE_LINES + 1, what(lines))).collect()
 }
 
-/// Every function except tests has at most [`MOST_FUNCTION_LINES`] lines, from `fn` through the closing brace.
+/// Every function except tests has at most [`MOST_FUNCTION_LINES`] lines, from `fn` through the
+/// closing brace.
 pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust() {

@@ -1,7 +1,7 @@
 //! Splits Rust files into tokens. Comments, strings and layout are removed; line numbers are kept.
 //!
-//! The rules use tokens instead of syntax trees. Tokens are the same inside and outside macros, and every rule is
-//! a short search.
+//! The rules use tokens instead of syntax trees. Tokens are the same inside and outside macros, and
+//! every rule is a short search.
 
 use std::iter::Peekable;
 
@@ -12,7 +12,7 @@ use proc_macro2::{Delimiter, Group, Spacing, TokenStream, TokenTree};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
     pub(crate) text: String,
-    /// Counted from 1.
+    /// Line number, counted from 1.
     pub(crate) line: usize,
 }
 
@@ -72,7 +72,8 @@ impl Shipped {
     }
 }
 
-/// The `[...]` of an attribute that starts with `token`, and whether it is an inner attribute (`#![...]`).
+/// The `[...]` of an attribute that starts with `token`, and whether it is an inner attribute
+/// (`#![...]`).
 fn attribute(token: &TokenTree, rest: &mut Peekable<IntoIter>) -> Option<(bool, Group)> {
     if !is_mark(token, '#') {
         return None;
@@ -99,7 +100,8 @@ fn is_cfg_test(attribute: &Group) -> bool {
     }
 }
 
-/// Skips further attributes and one item, through its body or its semicolon. Returns the name of a `mod name;`.
+/// Skips further attributes and one item, through its body or its semicolon. Returns the name of a
+/// `mod name;`.
 fn skip_item(rest: &mut Peekable<IntoIter>) -> Option<String> {
     let mut words = Vec::new();
     for token in rest {
@@ -170,7 +172,8 @@ pub(crate) fn functions(stream: &TokenStream) -> Vec<Function> {
     functions
 }
 
-/// The first braces, unless a semicolon precedes them.
+/// Returns the body of a function: the first group in braces. Returns `None` if a semicolon comes first,
+/// because the function then has no body.
 fn body(tokens: &[TokenTree]) -> Option<&Group> {
     for token in tokens {
         match token {
@@ -182,7 +185,8 @@ fn body(tokens: &[TokenTree]) -> Option<&Group> {
     None
 }
 
-/// Returns every path in expressions, types, `use` trees and macros. A single name is a path with one segment.
+/// Returns every path in expressions, types, `use` trees and macros. A single name is a path with
+/// one segment.
 pub(crate) fn paths(stream: &TokenStream) -> Vec<NamePath> {
     let mut walk =
         PathWalk { prefix: Vec::new(), path: Vec::new(), joined: false, line: 0, found: Vec::new() };

@@ -1,4 +1,5 @@
-//! Loads the input of the rules: the text files of a workspace, and its manifests as cargo reads them.
+//! Loads the input of the rules: the text files of a workspace, and its manifests as cargo reads
+//! them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use crate::workspace::{self, Package};
 #[derive(Debug)]
 pub(crate) struct Tree {
     root: PathBuf,
-    /// Its text files, sorted by path.
+    /// The text files of the workspace, sorted by path.
     pub(crate) files: Vec<SourceFile>,
     pub(crate) packages: Vec<Package>,
 }
@@ -50,7 +51,7 @@ pub(crate) struct Code {
 
 /// Folders that contain no sources.
 const SKIPPED_FOLDERS: [&str; 3] = ["target", ".git", ".kv"];
-const SUFFIXES: [&str; 7] = ["rs", "toml", "md", "lock", "sh", "json", "txt"];
+const SUFFIXES: [&str; 8] = ["rs", "py", "toml", "md", "lock", "sh", "json", "txt"];
 const SCRIPTS: [&str; 1] = [".ci/run"];
 
 impl Tree {

@@ -1,5 +1,5 @@
-//! Tests xtask as a program: its exit status and output. They use shell scripts instead of kvd and kvctl, and
-//! small temporary workspaces.
+//! Tests the exit status and the output of xtask. The tests use shell scripts instead of kvd and
+//! kvctl, and small temporary workspaces.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

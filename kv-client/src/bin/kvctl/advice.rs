@@ -1,4 +1,5 @@
-//! Finds out why no node serves requests, and what the operator can do. Uses the status of the nodes.
+//! Finds out from the status of the nodes why no node serves requests, and what the operator can
+//! do.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The command `bench`. A fixed number of callers send requests, and each waits for its answer before it sends the
-//! next one.
+//! The command `bench`. A fixed number of callers send requests. Each caller waits for an answer
+//! before it sends the next request.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cli::Global;
-use crate::clients::Clients;
+use crate::clients;
 use crate::format::{self, Format};
 
-/// Requests in this first part of the benchmark do not count. The client finds the leader and opens its
-/// connections and sessions in this time.
+/// The length of the first part of the benchmark, whose requests do not count. In this time, the
+/// clients find the leader, and open their connections and sessions.
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// The longest latency that the histogram can represent, in microseconds.
@@ -43,7 +43,8 @@ pub(crate) struct BenchArgs {
     /// Length of the values in bytes; each put writes new random bytes
     #[arg(long, value_name = "B", default_value_t = 256)]
     value_bytes: usize,
-    /// Number of keys, chosen at random for each request; a benchmark of gets first writes all of them
+    /// Number of different keys; each request uses a random key, and a benchmark of gets first
+    /// writes all keys
     #[arg(long, value_name = "K", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
 }
@@ -58,7 +59,7 @@ enum Operation {
     Get,
 }
 
-/// The result of the benchmark. Its times are in microseconds.
+/// The result of the benchmark. The fields that end with `_us` are in microseconds.
 #[derive(Debug, Serialize)]
 struct Report {
     op: Operation,
@@ -95,11 +96,14 @@ struct Tally {
     last_error: Option<kv_client::Error>,
 }
 
-pub(crate) async fn bench(to: &Clients<'_>, global: &Global, args: BenchArgs) -> Result<()> {
+/// Runs a benchmark with new clients, which the caller closes.
+pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: BenchArgs) -> Result<()> {
     let connections = args.connections.min(args.callers);
-    let clients = (0..connections).map(|_| to.connect()).collect::<Result<Vec<_>>>()?;
+    for _ in 0..connections {
+        clients.push(clients::connect(global, true)?);
+    }
     if args.op == Operation::Get {
-        fill(&clients, &args).await?;
+        fill(clients, &args).await?;
     }
     let from = Instant::now() + WARM_UP;
     let seconds = Duration::try_from_secs_f64(args.seconds).context("--seconds")?;
@@ -164,7 +168,8 @@ async fn call(client: Client, load: Arc<Load>) {
 }
 
 impl Load {
-    /// Counts a request if it started after the warm-up and ended before the benchmark did.
+    /// Records the result of a request. Counts its latency if the request started after the warm-up
+    /// and ended before the end of the benchmark.
     fn count(&self, started: Instant, done: Result<(), kv_client::Error>) {
         let now = Instant::now();
         let mut tally = self.tally.lock().expect("no caller panics while it counts");
@@ -190,7 +195,7 @@ impl Tally {
         Self { micros, served_at: from, longest_gap: Duration::ZERO, errors: 0, last_error: None }
     }
 
-    /// Notes that a request succeeded at `now`. The time before the measurement does not count.
+    /// Records that a request succeeded at `now`. The time before the measurement does not count.
     fn served(&mut self, now: Instant) {
         self.longest_gap = self.longest_gap.max(now.saturating_duration_since(self.served_at));
         self.served_at = self.served_at.max(now);
@@ -225,7 +230,7 @@ fn print(output: Option<Format>, args: &BenchArgs, connections: u32, tally: &Tal
         longest_gap_us: u64::try_from(tally.longest_gap.as_micros()).unwrap_or(u64::MAX),
     };
     if output == Some(Format::Json) {
-        return format::json(&mut io::stdout().lock(), &report);
+        return Ok(format::json(&mut io::stdout().lock(), &report)?);
     }
     let header =
         ["OP", "CALLERS", "CONNECTIONS", "OPS/S", "P50 US", "P99 US", "P99.9 US", "MAX US", "ERRORS"];

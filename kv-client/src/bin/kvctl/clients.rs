@@ -1,53 +1,53 @@
-//! The clients of one run of the program. Their sessions are closed at its end, also after an error or a signal.
+//! Creates the clients of the program and closes their sessions.
 
-use std::cell::RefCell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_client::{Client, Options};
+use kv_client::tls::{Tls, TlsConnector, TlsFiles};
+use kv_client::{Client, Connector, Options, TcpConnector};
 use tokio::task::JoinSet;
 
-use crate::cli::Global;
+use crate::cli::{Global, TlsArgs};
+use crate::exit::Usage;
 
-/// The maximum time to close the sessions. A session that stays open costs little, because the cluster removes the
-/// oldest ones when there are too many. So a failure is not reported.
+/// The maximum time to close the sessions. The program does not report a session that stays open,
+/// because the cluster removes idle sessions when there are too many.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
-/// Creates clients and closes them. See the module documentation.
-pub(crate) struct Clients<'a> {
-    global: &'a Global,
-    /// Whether the writes of the command use sessions. A single write without one costs one commit instead of three.
-    exactly_once: bool,
-    open: RefCell<Vec<Client>>,
+/// Creates a client for the endpoints of the command line. With `exactly_once`, the writes of the
+/// client belong to a session. A single write needs three commits with a session, and one commit
+/// without a session.
+pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
+    let options = Options {
+        deadline: global.timeout,
+        exactly_once,
+        endpoints_only: global.endpoints_only,
+        serializable_anywhere: true,
+        credentials: global.login.credentials.clone(),
+        ..Options::default()
+    };
+    Ok(Client::with_connector(&global.endpoints, options, connector(&global.tls)?)?)
 }
 
-impl<'a> Clients<'a> {
-    pub(crate) const fn new(global: &'a Global, exactly_once: bool) -> Self {
-        Self { global, exactly_once, open: RefCell::new(Vec::new()) }
-    }
+/// Returns the connector for the options of the command line.
+pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
+    let TlsArgs { tls_ca, tls_cert, tls_key } = args.clone();
+    let files = match (tls_ca, tls_cert, tls_key) {
+        (None, None, None) => return Ok(Arc::new(TcpConnector)),
+        (Some(authority), Some(certificate), Some(key)) => {
+            TlsFiles { authority, identity: Some((certificate, key)) }
+        }
+        (Some(authority), None, None) => TlsFiles { authority, identity: None },
+        _ => return Err(Usage("--tls-cert and --tls-key belong together, and need --tls-ca").into()),
+    };
+    Ok(Arc::new(TlsConnector::new(TcpConnector, Arc::new(Tls::load(files)?))))
+}
 
-    /// Creates another client for the endpoints of the command line.
-    pub(crate) fn connect(&self) -> Result<Client> {
-        let deadline = self.global.timeout;
-        let exactly_once = self.exactly_once;
-        let endpoints_only = self.global.endpoints_only;
-        let options = Options {
-            deadline,
-            exactly_once,
-            endpoints_only,
-            serializable_anywhere: true,
-            ..Options::default()
-        };
-        let client = Client::new(&self.global.endpoints, options)?;
-        self.open.borrow_mut().push(client.clone());
-        Ok(client)
-    }
-
-    /// Closes the sessions of all clients.
-    pub(crate) async fn close(&self) {
-        let within = CLOSE_WITHIN.min(self.global.timeout);
-        let open = self.open.take().into_iter().map(|client| client.with_deadline(within));
-        let mut closing: JoinSet<_> = open.map(|client| async move { client.close().await }).collect();
-        while closing.join_next().await.is_some() {}
-    }
+/// Closes the sessions of these clients.
+pub(crate) async fn close(global: &Global, clients: impl IntoIterator<Item = Client>) {
+    let within = CLOSE_WITHIN.min(global.timeout);
+    let clients = clients.into_iter().map(|client| client.with_deadline(within));
+    let mut closing: JoinSet<_> = clients.map(|client| async move { client.close().await }).collect();
+    while closing.join_next().await.is_some() {}
 }

@@ -1,9 +1,9 @@
-//! Turns errors into messages and exit codes.
+//! Converts errors into messages and exit codes.
 
 use std::io;
-use std::process::ExitCode;
 
-use kv_client::protocol::{ChangeRefusal, MoveRefusal, Refusal};
+use kv_client::command::AccessError;
+use kv_client::protocol::{ChangeRefusal, HelloRefusal, MoveRefusal, Refusal};
 use kv_client::{Cause, Error, Problem, Rejection};
 
 use crate::member::{NoLeader, NoSuchMember, NotFinished};
@@ -15,10 +15,11 @@ Exit codes:
   0    success
   1    other error: a key or value exceeds its limit, a file cannot be read, a node is of another cluster, ...
   2    wrong usage: invalid arguments
-  3    the key or the member does not exist
+  3    the key, the lease, the member or the revision does not exist
   4    the condition failed, or the change of members or leader is not possible; nothing was changed
   5    unavailable; the request was not applied and will not be
   6    outcome unknown: applied once or not at all; or a change that the cluster is still making
+  7    the user or the password is wrong, or the user may not do this
   8    damaged data: nodes have different data after the same log entry
   130  interrupted (SIGINT)
   143  terminated (SIGTERM)";
@@ -28,7 +29,7 @@ Exit codes:
 #[error("key \"{}\" does not exist", .0.escape_ascii())]
 pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
 
-/// The conditions of a transaction do not hold, and there is nothing to do in that case.
+/// A condition of a transaction does not hold, and the transaction has no operations for that case.
 #[derive(Debug, thiserror::Error)]
 #[error("a condition does not hold; nothing was changed")]
 pub(crate) struct ConditionsFailed;
@@ -37,6 +38,11 @@ pub(crate) struct ConditionsFailed;
 #[derive(Debug, thiserror::Error)]
 #[error("the lock is lost, because it was not renewed in time")]
 pub(crate) struct LockLost;
+
+/// Another program has the lock.
+#[derive(Debug, thiserror::Error)]
+#[error("another program has the lock")]
+pub(crate) struct LockTaken;
 
 /// A condition or an operation of a transaction is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -58,25 +64,43 @@ pub(crate) enum Kind {
     ConditionFailed = 4,
     Unavailable = 5,
     OutcomeUnknown = 6,
+    NotPermitted = 7,
     Damaged = 8,
     Interrupted = 130,
     Terminated = 143,
 }
 
-impl From<Kind> for ExitCode {
+impl From<Kind> for u8 {
     fn from(kind: Kind) -> Self {
-        Self::from(kind as u8)
+        kind as Self
     }
 }
 
-/// Prints an error with hints for the operator, and returns the exit code. `advice` is based on the status of the
-/// nodes, if that was requested.
-pub(crate) fn report(error: &anyhow::Error, advice: Option<&str>) -> ExitCode {
-    if is_broken_pipe(error) {
-        // The program that reads the output has ended, so this is no error.
-        return ExitCode::SUCCESS;
+impl From<Stopped> for Kind {
+    fn from(stopped: Stopped) -> Self {
+        match stopped {
+            Stopped::Interrupted => Self::Interrupted,
+            Stopped::Terminated => Self::Terminated,
+        }
     }
-    eprintln!("error: {error:#}");
+}
+
+/// Prints an error with hints for the operator, and returns the exit code. `advice` is based on the
+/// status of the nodes, or is `None` if the command has not requested their status.
+pub(crate) fn report(error: &anyhow::Error, advice: Option<&str>) -> u8 {
+    if is_broken_pipe(error) {
+        // A broken pipe is not an error, because it only means that the program that reads the
+        // output has ended.
+        return 0;
+    }
+    let mut text = format!("{error:#}");
+    if let Some(Error::NotApplied(Cause::Refused(refused))) = find(error)
+        && let Problem::Refused(_) = refused.problem
+    {
+        // All nodes would give the same answer, so the address does not help.
+        text = text.replace(&format!("not applied: {}: ", refused.address), "");
+    }
+    eprintln!("error: {text}");
     for hint in advice.into_iter().chain(hint(error)) {
         eprintln!("hint: {hint}");
     }
@@ -94,12 +118,12 @@ pub(crate) fn is_unserved(error: &anyhow::Error) -> bool {
     find::<NoLeader>(error).is_some() || find::<Error>(error).is_some_and(timed_out)
 }
 
-/// The kind of an error, at any depth in its chain of causes.
+/// Returns the kind of an error. The relevant cause can be at any depth in the chain of causes.
 pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     if find::<KeyNotFound>(error).is_some() || find::<NoSuchMember>(error).is_some() {
         return Kind::KeyNotFound;
     }
-    if find::<ConditionsFailed>(error).is_some() {
+    if find::<ConditionsFailed>(error).is_some() || find::<LockTaken>(error).is_some() {
         return Kind::ConditionFailed;
     }
     if find::<Usage>(error).is_some() || find::<InvalidStep>(error).is_some() {
@@ -111,13 +135,14 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     if find::<NotFinished>(error).is_some() {
         return Kind::OutcomeUnknown;
     }
-    match find::<Stopped>(error) {
-        Some(Stopped::Interrupted) => return Kind::Interrupted,
-        Some(Stopped::Terminated) => return Kind::Terminated,
-        None => {}
+    if let Some(stopped) = find::<Stopped>(error) {
+        return (*stopped).into();
     }
     match find::<Error>(error) {
         Some(Error::Rejected(Rejection::ConditionFailed { .. })) => Kind::ConditionFailed,
+        Some(Error::Rejected(
+            Rejection::LeaseUnknown { .. } | Rejection::Compacted { .. } | Rejection::FutureRevision { .. },
+        )) => Kind::KeyNotFound,
         Some(Error::NotApplied(Cause::Refused(refused))) => refused_kind(&refused.problem),
         Some(Error::NotApplied(Cause::Invalid(_)) | Error::Rejected(_)) | None => Kind::Other,
         Some(Error::NotApplied(_)) => Kind::Unavailable,
@@ -126,13 +151,22 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     }
 }
 
-/// The kind of error for a request that the leader has refused.
+/// Returns the kind of error for a request that a node has refused.
 const fn refused_kind(problem: &Problem) -> Kind {
     match problem {
         Problem::Refused(Refusal::MembersUnchanged(refusal)) => match refusal {
             ChangeRefusal::UnknownMember { .. } => Kind::KeyNotFound,
             _ => Kind::ConditionFailed,
         },
+        Problem::Refused(Refusal::Access(error)) => match error {
+            AccessError::NoUser
+            | AccessError::LoggedOut
+            | AccessError::WrongPassword
+            | AccessError::Denied => Kind::NotPermitted,
+            _ => Kind::ConditionFailed,
+        },
+        Problem::HelloRefused(HelloRefusal::Credentials { .. }) => Kind::NotPermitted,
+        Problem::Refused(Refusal::Compacted { .. } | Refusal::RevisionNotReached { .. }) => Kind::KeyNotFound,
         Problem::Refused(Refusal::LeaderNotMoved(MoveRefusal::NotVoter { .. } | MoveRefusal::OnlyVoter)) => {
             Kind::ConditionFailed
         }
@@ -145,7 +179,7 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
         return Some("kvctl member list shows the progress");
     }
     match find::<Error>(error)? {
-        Error::NotApplied(Cause::Refused(refused)) => refused_hint(&refused.problem),
+        Error::NotApplied(Cause::Refused(refused)) => node_hint(&refused.problem),
         Error::Unknown(_) => Some(
             "before you repeat the command, check with kvctl get or kvctl member list whether it was applied",
         ),
@@ -156,12 +190,17 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     }
 }
 
-const fn refused_hint(problem: &Problem) -> Option<&'static str> {
+const fn node_hint(problem: &Problem) -> Option<&'static str> {
     match problem {
         Problem::Refused(Refusal::MembersUnchanged(ChangeRefusal::QuorumAtRisk { .. })) => Some(
             "first restart the voters that do not answer, or remove or replace those that are permanently lost; --force \
              makes the change anyway",
         ),
+        Problem::Refused(Refusal::Access(AccessError::NoUser)) => {
+            Some("--user NAME logs in, and --password-file FILE contains the password")
+        }
+        Problem::Refused(Refusal::Access(AccessError::NoRootUser)) => Some("kvctl user add root --role root"),
+        Problem::Refused(Refusal::Access(AccessError::NoRootRole)) => Some("kvctl user grant root root"),
         _ => None,
     }
 }

@@ -1,4 +1,7 @@
-//! The command `import`, which reads JSON lines and writes many keys at the same time.
+//! The command `import`, which reads JSON lines and writes many keys at the same time. The module
+//! `etcd` copies the keys of a running etcd instead.
+
+mod etcd;
 
 use std::collections::HashSet;
 use std::io;
@@ -13,16 +16,17 @@ use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::task::JoinSet;
 
-use crate::{jsonl, progress};
+use crate::cli::Global;
+use crate::{jsonl, progress, value};
+pub(crate) use etcd::{EtcdArgs, follow};
 
-/// The maximum length of a line. It allows a maximum key and value in which each byte is a JSON escape of six
-/// characters.
-const MOST_LINE_BYTES: u64 = 7 << 20;
+/// The maximum length of a line, in bytes. A longer line stops the import.
+const MOST_LINE_BYTES: u64 = 16 << 20;
 
-/// The approximate maximum size of all values that are being written.
+/// The approximate maximum size of the values of all puts in flight, in bytes.
 const MOST_BYTES_IN_FLIGHT: usize = 32 << 20;
 
-/// The size of the buffer for reads.
+/// The size of the buffer for reads, in bytes.
 const READ_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, Args)]
@@ -31,20 +35,27 @@ pub(crate) struct ImportArgs {
     ///
     /// Each line is one put. Lines with the same key are applied in their order, other lines in parallel. An
     /// interrupted import can be repeated.
-    file: PathBuf,
+    #[arg(required_unless_present = "from_etcd")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) etcd: EtcdArgs,
     /// Maximum number of puts at the same time
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u16).range(1..=1024))]
     window: u16,
 }
 
-pub(crate) async fn import(client: &Client, args: ImportArgs) -> Result<()> {
-    let (input, total): (Box<dyn AsyncRead + Unpin>, _) = match args.file.to_str() {
-        Some("-") => (Box::new(tokio::io::stdin()), None),
+pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -> Result<()> {
+    let file = args.file.unwrap_or_default();
+    let (input, total): (Box<dyn AsyncRead + Unpin>, _) = match file.to_str() {
+        Some("-") => {
+            value::check_stdin(global)?;
+            (Box::new(tokio::io::stdin()), None)
+        }
         _ => {
-            let name = || args.file.display().to_string();
-            let file = File::open(&args.file).await.with_context(name)?;
-            let meta = file.metadata().await.with_context(name)?;
-            (Box::new(file), meta.is_file().then_some(meta.len()))
+            let name = || file.display().to_string();
+            let opened = File::open(&file).await.with_context(name)?;
+            let meta = opened.metadata().await.with_context(name)?;
+            (Box::new(opened), meta.is_file().then_some(meta.len()))
         }
     };
     let mut lines = Lines { input: BufReader::with_capacity(READ_BYTES, input), line: Vec::new(), number: 0 };
@@ -91,7 +102,8 @@ struct Import<'a> {
 }
 
 impl Import<'_> {
-    /// Reads lines until the end of the input or the first error. Then waits for all puts in flight.
+    /// Reads lines and writes their keys until the end of the input or the first error. Then waits
+    /// for all puts in flight.
     async fn run(&mut self, lines: &mut Lines<impl AsyncBufRead + Unpin>, window: usize) -> Result<()> {
         let mut read = Ok(());
         while self.first_error.is_none() {
@@ -112,7 +124,8 @@ impl Import<'_> {
         }
     }
 
-    /// Starts a put. Waits until the limits allow it, and until no other put of the same key is in flight.
+    /// Waits until the limits allow another put, and until no put of the same key is in flight.
+    /// Then starts the put.
     async fn put(&mut self, line: u64, key: Vec<u8>, value: Vec<u8>, window: usize) {
         while self.puts.len() >= window
             || self.bytes_in_flight >= MOST_BYTES_IN_FLIGHT
@@ -129,7 +142,7 @@ impl Import<'_> {
         });
     }
 
-    /// Waits until a put ends. Returns false if none is in flight.
+    /// Waits until a put ends. Returns false if no put is in flight.
     async fn finish_one(&mut self) -> bool {
         let Some(joined) = self.puts.join_next().await else { return false };
         let put = joined.expect("a put neither panics nor is aborted");
@@ -155,7 +168,7 @@ impl Import<'_> {
     }
 }
 
-/// Reads the lines of the input and skips empty ones.
+/// Reads the lines of the input, and skips empty lines.
 struct Lines<R> {
     input: R,
     line: Vec<u8>,

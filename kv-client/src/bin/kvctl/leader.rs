@@ -35,11 +35,9 @@ pub(crate) async fn leader(client: &Client, global: &Global, command: LeaderComm
     let name = roster.member(&leader).map_or(leader.as_str(), |member| &member.name);
     match global.output {
         Some(Format::Json) => {
-            format::json(&mut io::stdout().lock(), &json!({ "leader_id": leader, "name": name }))
+            format::json(&mut io::stdout().lock(), &json!({ "leader_id": leader, "name": name }))?;
         }
-        _ => {
-            println!("{name} ({leader}) leads");
-            Ok(())
-        }
+        _ => println!("{name} ({leader}) leads"),
     }
+    Ok(())
 }

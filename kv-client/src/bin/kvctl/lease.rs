@@ -9,13 +9,14 @@ use kv_client::Client;
 use serde_json::json;
 
 use crate::format::{self, Format};
+use crate::jsonl::Pair;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
     /// Create a lease and print its id
     Grant {
-        /// Time after which the lease ends unless it is renewed (10s, 1m)
-        #[arg(value_parser = humantime::parse_duration)]
+        /// Time after which the lease ends unless it is renewed (10s, 1m, or a number of seconds)
+        #[arg(value_parser = time_to_live)]
         ttl: Duration,
         /// Id of the lease, in hexadecimal [default: the store chooses one]
         #[arg(long, value_parser = id, default_value = "0", hide_default_value = true)]
@@ -23,19 +24,32 @@ pub(crate) enum LeaseCommand {
     },
     /// Renew a lease once, or until interrupted
     Renew {
+        /// Id of the lease, in hexadecimal
         #[arg(value_parser = id)]
         lease: u64,
-        /// Renew it again and again until interrupted
+        /// Renew the lease repeatedly until interrupted
         #[arg(long)]
         keep: bool,
     },
     /// End a lease now and delete its keys
     Revoke {
+        /// Id of the lease, in hexadecimal
+        #[arg(value_parser = id)]
+        lease: u64,
+    },
+    /// List the keys of a lease
+    Keys {
+        /// Id of the lease, in hexadecimal
         #[arg(value_parser = id)]
         lease: u64,
     },
     /// List all leases with their remaining times
     List,
+}
+
+/// Parses a duration. A number without a unit means seconds, as in `etcdctl`.
+fn time_to_live(text: &str) -> Result<Duration, humantime::DurationError> {
+    text.parse().map(Duration::from_secs).or_else(|_has_unit| humantime::parse_duration(text))
 }
 
 /// Parses the id of a lease.
@@ -62,6 +76,15 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
             tokio::time::sleep(ttl / 3).await;
         },
         LeaseCommand::Revoke { lease } => drop(client.revoke_lease(lease).await?),
+        LeaseCommand::Keys { lease } => {
+            for key in client.show_lease(lease).await?.1 {
+                match format {
+                    Format::Json => format::json(&mut out, &Pair::new(&key, None))?,
+                    Format::Table => writeln!(out, "{}", format::cell(&key))?,
+                    Format::Raw => out.write_all(&[&key[..], b"\n"].concat())?,
+                }
+            }
+        }
         LeaseCommand::List => list(client, format, &mut out).await?,
     }
     Ok(())

@@ -2,8 +2,9 @@
 
 use std::ffi::OsString;
 use std::io::{self, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
-use std::process::{ExitCode, ExitStatus};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -12,12 +13,17 @@ use kv_client::{Client, Lock};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::exit::{KeyNotFound, LockLost};
+use crate::cli::Global;
+use crate::exit::{KeyNotFound, LockLost, LockTaken};
 use crate::format::{self, Format};
 use crate::value;
 
-/// How long a command may take to end after the loss of the lock.
+/// The maximum time that a command can take to end after the loss of the lock. After this time,
+/// `kvctl` kills the command.
 const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The time after which `kvctl` prints that it waits for a lock.
+const SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct LockArgs {
@@ -26,9 +32,12 @@ pub(crate) struct LockArgs {
     /// Time after which the lock is free if this program dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// Command to run while the lock is held; without one, the lock is held until this program is interrupted. The
-    /// variables KV_LOCK_KEY and KV_LOCK_TOKEN contain the key and the fencing token. If the lock is lost, the command is
-    /// stopped
+    /// Maximum time to wait for the lock [default: no limit]. Exit code 4 if the lock is still taken
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    wait: Option<Duration>,
+    /// Command to run while the lock is held; without a command, the lock is held until this
+    /// program is interrupted. The variables KV_LOCK_KEY and KV_LOCK_TOKEN contain the key and the
+    /// fencing token. If the lock is lost, the command is stopped
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -37,15 +46,16 @@ pub(crate) struct LockArgs {
 pub(crate) struct ElectArgs {
     /// Name of the election
     name: OsString,
-    /// Take part with this value, and lead until interrupted; without a value, print the one of the current leader
+    /// Take part with this value, and lead until interrupted; without a value, print the value of
+    /// the current leader
     value: Option<OsString>,
     /// Time after which another candidate can win if this program dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     ttl: Duration,
 }
 
-pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<ExitCode> {
-    let lock = client.lock(value::key(args.name), args.ttl).await?;
+pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
+    let lock = take(client, &args).await?;
     let Some((program, arguments)) = args.command.split_first() else {
         println!("{}", lock.key().escape_ascii());
         lock.lost().await;
@@ -61,7 +71,24 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<ExitCode> {
     Ok(code(status))
 }
 
-/// Waits for the command. Stops it if the lock is lost.
+/// Waits for the lock. Prints a message if another program has it.
+async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
+    let taking = client.lock(args.name.as_bytes(), args.ttl);
+    tokio::pin!(taking);
+    let limit = args.wait.unwrap_or(Duration::MAX);
+    if let Ok(taken) = timeout(SILENCE.min(limit), &mut taking).await {
+        return Ok(taken?);
+    }
+    eprintln!("waiting for the lock {}", args.name.display());
+    if let Ok(taken) = timeout(limit.saturating_sub(SILENCE), taking).await {
+        return Ok(taken?);
+    }
+    // Without a majority of the nodes, this fails with the reason.
+    client.winner(args.name.as_bytes()).await?;
+    Err(LockTaken.into())
+}
+
+/// Waits until the command ends. Stops the command if the lock is lost.
 async fn guard(lock: &Lock, mut child: Child) -> Result<ExitStatus> {
     tokio::select! {
         status = child.wait() => return Ok(status?),
@@ -77,17 +104,17 @@ async fn guard(lock: &Lock, mut child: Child) -> Result<ExitStatus> {
     Err(LockLost.into())
 }
 
-/// The exit code that a shell would report.
-fn code(status: ExitStatus) -> ExitCode {
+/// Returns the exit code that a shell would report for the command.
+fn code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
-    ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1))
+    code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-pub(crate) async fn elect(client: &Client, output: Option<Format>, args: ElectArgs) -> Result<()> {
-    let name = value::key(args.name);
+pub(crate) async fn elect(client: &Client, global: &Global, args: ElectArgs) -> Result<()> {
+    let name = args.name.into_vec();
     let Some(value) = args.value else {
         let leader = client.winner(&name).await?.ok_or(KeyNotFound(name))?;
-        match Format::or_default(output) {
+        match Format::or_default(global.output) {
             Format::Json => {
                 let pair = crate::jsonl::Pair::new(&leader.key, Some(&leader.value));
                 format::json(&mut io::stdout(), &pair)?;
@@ -99,7 +126,7 @@ pub(crate) async fn elect(client: &Client, output: Option<Format>, args: ElectAr
         }
         return Ok(());
     };
-    let leading = client.campaign(&name, value::value(value)?, args.ttl).await?;
+    let leading = client.campaign(&name, value::value(global, value).await?, args.ttl).await?;
     println!("elected");
     leading.lost().await;
     Err(LockLost.into())

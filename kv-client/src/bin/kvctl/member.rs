@@ -1,7 +1,7 @@
 //! The command `member`, which lists and changes the members of the cluster.
 //!
-//! The leader makes each change as one or two log entries, so either all of a change takes effect, or nothing.
-//! This program only requests the id of a new node, and waits until the node has caught up.
+//! The leader makes each change with one or two log entries, so a change takes effect completely or
+//! not at all. `kvctl` only requests the id of a new node, and waits until the node has caught up.
 
 mod add;
 mod list;
@@ -9,7 +9,6 @@ mod roster;
 mod wait;
 
 use std::io;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -28,10 +27,11 @@ pub(crate) use wait::NotFinished;
 pub(crate) enum MemberCommand {
     /// Show the members and how much of the log each one has
     List,
-    /// Add a node with an empty data folder, or one that was removed before
+    /// Add a node that has an empty data folder or was removed before
     ///
-    /// The node starts as a learner, which does not affect the quorum. It becomes a voter when it has caught up.
-    /// If it is already a member but was restarted with other addresses, the cluster updates them.
+    /// The node starts as a learner, which does not affect the quorum. The node becomes a voter
+    /// when it has caught up. If the node is already a member but was restarted with other
+    /// addresses, the cluster updates the addresses.
     Add(add::AddArgs),
     /// Remove a member; its process keeps running and can then be stopped
     Remove(RemoveArgs),
@@ -66,21 +66,22 @@ pub(crate) struct PromoteArgs {
 pub(crate) struct Force {
     /// Make the change even if too few of the resulting voters can be reached
     ///
-    /// The change and all writes then wait until enough voters answer. Until then, no other change is possible, so
-    /// this one cannot be undone. If the voters never answer, only kvd recover helps, which loses data.
+    /// The change and all writes then wait until enough voters answer. Until then, no other change
+    /// of members is possible, so you cannot undo this change. If the voters never answer, only kvd
+    /// recover helps, which loses data.
     #[arg(long = "force")]
     on: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Patience {
-    /// Time to wait until the node has caught up (30s, 5m); afterwards the cluster continues the change without
-    /// kvctl
+    /// Maximum time to wait until the node has caught up (30s, 5m); after this time, the cluster
+    /// continues the change without kvctl
     #[arg(long = "wait", value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     limit: Duration,
 }
 
-pub(crate) async fn member(client: &Client, global: &Global, command: MemberCommand) -> Result<ExitCode> {
+pub(crate) async fn member(client: &Client, global: &Global, command: MemberCommand) -> Result<u8> {
     match command {
         MemberCommand::List => return list::list(client, global).await,
         MemberCommand::Add(args) => add::add(client, global, args).await?,
@@ -88,7 +89,7 @@ pub(crate) async fn member(client: &Client, global: &Global, command: MemberComm
         MemberCommand::Promote(args) => promote(client, global, args).await?,
         MemberCommand::Replace(args) => add::replace(client, global, args).await?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(0)
 }
 
 async fn remove(client: &Client, global: &Global, args: RemoveArgs) -> Result<()> {
@@ -111,12 +112,13 @@ async fn promote(client: &Client, global: &Global, args: PromoteArgs) -> Result<
     tell(global, &member.name, &member.node_id, "voter", index)
 }
 
-/// Prints the new state of a member. Also prints the index of the entry that changed it, if there was a change.
+/// Prints the new state of a member. Also prints the index of the log entry that changed the
+/// member, if there was a change.
 fn tell(global: &Global, name: &str, id: &str, now: &str, index: Option<u64>) -> Result<()> {
     match global.output {
         Some(Format::Json) => {
             let document = json!({ "name": name, "node_id": id, "now": now, "index": index });
-            format::json(&mut io::stdout().lock(), &document)
+            format::json(&mut io::stdout().lock(), &document)?;
         }
         _ => {
             let what = match now {
@@ -125,7 +127,7 @@ fn tell(global: &Global, name: &str, id: &str, now: &str, index: Option<u64>) ->
             };
             let entry = index.map_or_else(String::new, |index| format!(", since entry {index}"));
             println!("{name} ({id}) {what}{entry}");
-            Ok(())
         }
     }
+    Ok(())
 }

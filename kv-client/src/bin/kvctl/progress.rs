@@ -2,17 +2,19 @@
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// A progress bar for `total` bytes. Without a total, it shows only the number of bytes.
+/// Creates a progress bar for `total` bytes. If `total` is `None`, the bar shows only the number of
+/// bytes.
 pub(crate) fn bytes(total: Option<u64>) -> ProgressBar {
     bar(total, "{bytes}", "{total_bytes}")
 }
 
-/// A progress bar for `total` keys. Without a total, it shows only the number of keys.
+/// Creates a progress bar for `total` keys. If `total` is `None`, the bar shows only the number of
+/// keys.
 pub(crate) fn keys(total: Option<u64>) -> ProgressBar {
     bar(total, "{human_pos} keys", "{human_len}")
 }
 
-/// A progress bar for the log entries that a new member has received.
+/// Creates a progress bar for the log entries that a new member has received.
 pub(crate) fn entries() -> ProgressBar {
     bar(Some(0), "{human_pos}", "{human_len} entries")
 }

@@ -1,34 +1,31 @@
 //! The command `get`.
 
-use std::ffi::OsString;
 use std::io::{self, BufWriter, IsTerminal, Write};
 
 use anyhow::Result;
 use clap::Args;
-use kv_client::command::{KeyMeta, MAX_PAGE_KEYS, RangeQuery, prefix_end};
+use kv_client::command::{MAX_PAGE_KEYS, RangeQuery, prefix_end};
 use kv_client::{Client, Record};
-use serde::Serialize;
 
-use crate::cli::ReadArgs;
+use crate::cli::{Global, ReadArgs};
 use crate::exit::KeyNotFound;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
-use crate::value;
+use crate::value::Key;
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
     /// The key
-    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
-    key: Option<OsString>,
-    /// Print all keys with this prefix instead of one key; an empty prefix means all keys
-    #[arg(long, value_name = "PREFIX")]
-    prefix: Option<OsString>,
+    key: Key,
+    /// Print all keys that start with KEY; an empty KEY means all keys
+    #[arg(long)]
+    prefix: bool,
     /// Maximum number of keys
     #[arg(long, requires = "prefix", value_name = "N")]
     limit: Option<u64>,
     /// Start after this key
     #[arg(long, requires = "prefix", value_name = "KEY")]
-    after: Option<OsString>,
+    after: Option<Key>,
     /// Print only the keys, without values
     #[arg(long, requires = "prefix")]
     keys_only: bool,
@@ -36,37 +33,28 @@ pub(crate) struct GetArgs {
     read: ReadArgs,
 }
 
-/// A key with its value and its metadata.
-#[derive(Serialize)]
-struct Found<'a> {
-    #[serde(flatten)]
-    pair: Pair<'a>,
-    #[serde(flatten)]
-    meta: KeyMeta,
-}
-
-pub(crate) async fn get(client: &Client, output: Option<Format>, args: GetArgs) -> Result<()> {
-    let format = Format::or_default(output);
-    match args.key {
-        Some(key) => one(client, format, value::key(key), &args.read).await,
-        None => many(client, format, args).await,
+pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
+    let client = client.clone().with_reads(args.read.options(global));
+    match args.prefix {
+        true => many(&client, global, args).await,
+        false => one(&client, global, args.key.0).await,
     }
 }
 
-/// Prints the bytes of a value. On a terminal, also prints a line end, so that the prompt starts on a new line.
-async fn one(client: &Client, format: Format, key: Vec<u8>, read: &ReadArgs) -> Result<()> {
-    let Some(found) = client.clone().with_reads(read.options()).get(&key).await?.value else {
+/// Prints the bytes of a value. On a terminal and in the shell, also prints a line end, so that the
+/// next output starts on a new line.
+async fn one(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
+    let Some(found) = client.get(&key).await?.value else {
         return Err(KeyNotFound(key).into());
     };
     let mut out = io::stdout().lock();
-    match format {
+    match Format::or_default(global.output) {
         Format::Json => {
-            let pair = Pair::new(&key, Some(&found.bytes));
-            format::json(&mut out, &Found { pair, meta: found.meta })?;
+            format::json(&mut out, &Pair::new(&key, Some(&found.bytes)).with_meta(found.meta))?;
         }
         Format::Table | Format::Raw => {
             out.write_all(&found.bytes)?;
-            if out.is_terminal() {
+            if out.is_terminal() || global.shell.is_some() {
                 out.write_all(b"\n")?;
             }
         }
@@ -74,18 +62,19 @@ async fn one(client: &Client, format: Format, key: Vec<u8>, read: &ReadArgs) -> 
     Ok(out.flush()?)
 }
 
-async fn many(client: &Client, format: Format, args: GetArgs) -> Result<()> {
+async fn many(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
+    let format = Format::or_default(global.output);
     let mut left = args.limit.unwrap_or(u64::MAX);
-    let prefix = args.prefix.map(value::key).unwrap_or_default();
+    let Key(prefix) = args.key;
     let query = RangeQuery {
         end: prefix_end(&prefix),
         start: prefix,
-        after: args.after.map(value::key).unwrap_or_default(),
+        after: args.after.unwrap_or_default().0,
         limit: left.min(u64::from(MAX_PAGE_KEYS)) as u32,
         keys_only: args.keys_only,
         ..RangeQuery::default()
     };
-    let mut scan = client.clone().with_reads(args.read.options()).scan(query);
+    let mut scan = client.scan(query);
     let mut out = BufWriter::new(io::stdout().lock());
     let mut rows = Vec::new();
     while left > 0
@@ -96,7 +85,7 @@ async fn many(client: &Client, format: Format, args: GetArgs) -> Result<()> {
             Format::Table => rows.push(row(&record)),
             Format::Json => {
                 let value = (!args.keys_only).then_some(&record.value[..]);
-                format::json(&mut out, &Found { pair: Pair::new(&record.key, value), meta: record.meta })?;
+                format::json(&mut out, &Pair::new(&record.key, value).with_meta(record.meta))?;
             }
             Format::Raw => raw(&mut out, &record, args.keys_only)?,
         }
@@ -112,7 +101,7 @@ fn row(record: &Record) -> [String; 4] {
     [format::cell(key), format::cell(value), meta.mod_revision.to_string(), meta.version.to_string()]
 }
 
-/// Prints the key, a tab, the value and a line end. The bytes are not changed.
+/// Prints the key, a tab, the value and a line end. Does not escape any bytes.
 fn raw(out: &mut impl Write, record: &Record, keys_only: bool) -> io::Result<()> {
     out.write_all(&record.key)?;
     if !keys_only {

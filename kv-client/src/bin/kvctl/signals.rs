@@ -1,4 +1,5 @@
-//! Handles the signals that stop the program. It still closes its sessions before it ends.
+//! Handles the signals that stop the program. After a signal, the program closes its sessions
+//! before it ends.
 
 use std::io;
 
@@ -10,7 +11,7 @@ pub(crate) struct Signals {
     terminate: Signal,
 }
 
-/// The program has received a signal. Requests in flight may or may not be applied.
+/// The program has received a signal. The cluster may or may not apply the requests in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Stopped {
     /// The signal SIGINT, which Ctrl-C sends.

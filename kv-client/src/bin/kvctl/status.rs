@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 use anyhow::Result;
-use kv_client::protocol::{NodeStatus, Role, StateHash};
-use kv_client::{Client, NodeError, Problem};
+use kv_client::protocol::{HelloRefusal, NodeStatus, Refusal, Role, StateHash};
+use kv_client::{Cause, Client, Error, NodeError, Problem};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -22,7 +21,7 @@ const HASH_DIGITS: usize = 8;
 /// The result of a request for a node's status.
 #[derive(Debug)]
 pub(crate) struct Asked {
-    /// The address to which the request was sent.
+    /// The address to which `kvctl` has sent the request.
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
 }
@@ -35,19 +34,20 @@ struct Row {
     status: Result<NodeStatus, NodeError>,
 }
 
-/// Nodes that have different states after the same log entry.
+/// The hashes of nodes that have different states after the same log entry.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Mismatch {
     index: u64,
-    /// The names of the nodes for each hash.
+    /// The names of the nodes with each hash.
     hashes: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// Requests the status of the endpoints and of all members that they know. The exit code shows whether the cluster
-/// has a leader, whether the states are equal, and whether all nodes belong to one cluster. Nodes that are down
-/// affect only the table.
-pub(crate) async fn status(client: &Client, global: &Global) -> Result<ExitCode> {
+/// Requests the status of the endpoints and of all members that these nodes know. The exit code
+/// shows whether the cluster has a leader, whether the states are equal, and whether all nodes
+/// belong to one cluster. A node that is down changes only the table, and not the exit code.
+pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let asked = ask_all(client, &global.endpoints).await;
+    check_login(&asked)?;
     let advice = advice::of(&asked);
     let rows = rows(asked);
     let mismatches = mismatches(rows.iter().flat_map(|row| &row.status));
@@ -81,17 +81,34 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<ExitCode>
     Ok(Kind::Unavailable.into())
 }
 
-/// The exit code for a cluster with a leader. It is an error if some nodes belong to another cluster.
-fn of_one_cluster(rows: &[Row]) -> ExitCode {
+/// Returns the exit code for a cluster with a leader. The code is 0 only if all nodes belong to the
+/// same cluster.
+fn of_one_cluster(rows: &[Row]) -> u8 {
     let strays: Vec<_> = rows.iter().filter(|row| row.is_stray()).map(Row::name).collect();
     if strays.is_empty() {
-        return ExitCode::SUCCESS;
+        return 0;
     }
     eprintln!("error: nodes of another cluster: {}", strays.join(", "));
     Kind::Other.into()
 }
 
-/// Requests the status of all nodes in parallel. Members that only other nodes know are added when those answer.
+/// Fails if no node has sent its status because the user must log in first.
+pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
+    let is_login = |error: &&NodeError| {
+        matches!(
+            error.problem,
+            Problem::Refused(Refusal::Access(_)) | Problem::HelloRefused(HelloRefusal::Credentials { .. })
+        )
+    };
+    let refused = asked.iter().filter_map(|node| node.status.as_ref().err()).find(is_login);
+    match refused.filter(|_| asked.iter().all(|node| node.status.is_err())) {
+        Some(refused) => Err(Error::NotApplied(Cause::Refused(Box::new(refused.clone())))),
+        None => Ok(()),
+    }
+}
+
+/// Requests the status of all nodes in parallel. When a node answers with further members, also
+/// requests their status.
 pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Asked> {
     let mut known: BTreeSet<String> = endpoints.iter().cloned().collect();
     let mut asking: JoinSet<_> = known.iter().map(|address| ask(client, address)).collect();
@@ -114,8 +131,8 @@ fn ask(client: &Client, address: &str) -> impl Future<Output = Asked> + use<> {
     async move { Asked { status: client.status(&address).await, address } }
 }
 
-/// Creates one row for each node, sorted by name. A node with several addresses appears once, and nodes without a
-/// known name are last.
+/// Creates one row for each node, sorted by name. A node with several addresses gets one row. Nodes
+/// without a known name come last.
 fn rows(asked: Vec<Asked>) -> Vec<Row> {
     let mut names = BTreeMap::new();
     for member in asked.iter().flat_map(|node| &node.status).flat_map(|status| &status.members) {
@@ -152,7 +169,8 @@ fn mismatches<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Vec<Mismatc
     by_index.into_iter().map(|(index, hashes)| Mismatch { index, hashes }).collect()
 }
 
-/// The JSON document of `-o json`. The most useful numbers of each node are also at the top level of its object.
+/// The JSON document of `-o json`. The object of each node also contains the most useful numbers at
+/// its top level.
 fn document(rows: &[Row], mismatches: &[Mismatch]) -> Value {
     let cluster_id = rows.iter().find_map(|row| row.status.as_ref().ok()?.cluster_id.clone());
     json!({
@@ -233,7 +251,7 @@ fn cells(row: &Row) -> [String; 11] {
     ]
 }
 
-/// The text for the role of a node.
+/// Returns the text for the role of a node.
 fn role(status: &NodeStatus) -> &'static str {
     let own = status.members.iter().find(|member| member.node_id == status.node_id);
     match status.role {
@@ -249,7 +267,7 @@ fn role(status: &NodeStatus) -> &'static str {
 }
 
 impl Row {
-    /// Whether the node belongs to another cluster than the first one that answered.
+    /// Whether the node belongs to another cluster than the first node that answered.
     const fn is_stray(&self) -> bool {
         matches!(&self.status, Err(NodeError { problem: Problem::WrongCluster { .. }, .. }))
     }

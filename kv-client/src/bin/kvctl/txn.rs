@@ -1,5 +1,6 @@
 //! The command `txn`.
 
+use std::ffi::OsString;
 use std::io::{self, Write};
 
 use anyhow::Result;
@@ -15,6 +16,7 @@ use serde_json::{Value, json};
 use crate::exit::{ConditionsFailed, InvalidStep};
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
+use crate::words;
 
 const EXAMPLES: &str = "\
 Conditions (PROPERTY is value, version, created, modified or lease; RELATION is =, !=, < or >):
@@ -24,7 +26,7 @@ Conditions (PROPERTY is value, version, created, modified or lease; RELATION is 
 Operations:
   put KEY VALUE, append KEY VALUE, incr KEY [N], get KEY, get --prefix PREFIX, del KEY, del --prefix PREFIX
 
-Words are separated by spaces. Quotes and backslashes work as in a shell.
+Words are separated by spaces. Quotes, backslashes and comments (#) work as in a shell.
 
 Example: take a lock only if it is free, and show its holder otherwise
   kvctl txn --if 'absent lock' --then 'put lock worker-1' --else 'get lock'";
@@ -38,7 +40,7 @@ pub(crate) struct TxnArgs {
     /// Operation to run if all conditions hold; can be repeated
     #[arg(long = "then", value_name = "OPERATION")]
     then: Vec<String>,
-    /// Operation to run otherwise; can be repeated
+    /// Operation to run if a condition does not hold; can be repeated
     #[arg(long = "else", value_name = "OPERATION")]
     or_else: Vec<String>,
 }
@@ -46,7 +48,8 @@ pub(crate) struct TxnArgs {
 pub(crate) async fn txn(client: &Client, output: Option<Format>, args: TxnArgs) -> Result<()> {
     let split = |steps: &[String]| steps.iter().map(|step| words(step)).collect::<Result<Vec<_>, _>>();
     let (conditions, then, or_else) = (split(&args.conditions)?, split(&args.then)?, split(&args.or_else)?);
-    // The ends of prefixes are not part of the words, so they need memory of their own.
+    // The operations borrow the ends of their key ranges from this list, because the words do not
+    // contain these ends.
     let ends: Vec<_> = then.iter().chain(&or_else).map(|words| end(words)).collect();
     let (then_ends, else_ends) = ends.split_at(then.len());
     let transaction = Transaction {
@@ -65,27 +68,12 @@ fn operations<'a>(steps: &'a [Vec<String>], ends: &'a [Vec<u8>]) -> Result<Vec<O
     steps.iter().zip(ends).map(|(words, end)| operation(words, end)).collect()
 }
 
-/// Splits a text into words, with the quotes and escapes of a shell.
+/// Splits a condition or an operation into words.
 fn words(text: &str) -> Result<Vec<String>, InvalidStep> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    let mut characters = text.chars();
-    while let Some(character) = characters.next() {
-        match (character, quote) {
-            (_, Some(end)) if character == end => quote = None,
-            ('\'' | '"', None) => {
-                quote = Some(character);
-                word.get_or_insert_default();
-            }
-            (' ' | '\t' | '\n', None) => words.extend(word.take()),
-            ('\\', None | Some('"')) => match characters.next() {
-                Some(escaped) => word.get_or_insert_default().push(escaped),
-                None => return Err(InvalidStep(text.to_owned())),
-            },
-            _ => word.get_or_insert_default().push(character),
-        }
-    }
-    words.extend(word);
-    if quote.is_some() || words.is_empty() { Err(InvalidStep(text.to_owned())) } else { Ok(words) }
+    let commands = words::commands(text).and_then(|commands| <[_; 1]>::try_from(commands).ok());
+    let Some([words]) = commands else { return Err(InvalidStep(text.to_owned())) };
+    let text = |word: OsString| word.into_string().expect("the words of a text are text");
+    Ok(words.into_iter().map(text).collect())
 }
 
 fn comparison(words: &[String]) -> Result<Comparison<'_>, InvalidStep> {
@@ -116,7 +104,7 @@ fn comparison(words: &[String]) -> Result<Comparison<'_>, InvalidStep> {
     Ok(Comparison { keys: Keys::One(key.as_bytes()), relation, target })
 }
 
-/// The end of the range that an operation with `--prefix` uses.
+/// Returns the end of the key range of an operation with `--prefix`.
 fn end(words: &[String]) -> Vec<u8> {
     words.last().map(|prefix| prefix_end(prefix.as_bytes())).unwrap_or_default()
 }
@@ -151,7 +139,7 @@ fn print(format: Format, response: &Response<TransactionResult>) -> Result<()> {
     if format == Format::Json {
         let results: Vec<_> = results.iter().map(json_of).collect::<Result<_, _>>()?;
         let done = json!({ "succeeded": succeeded, "results": results, "revision": response.revision });
-        return format::json(&mut out, &done);
+        return Ok(format::json(&mut out, &done)?);
     }
     if format == Format::Table {
         let branch = if *succeeded { "the conditions hold" } else { "a condition does not hold" };
@@ -198,12 +186,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_and_escapes_work_as_in_a_shell() {
-        let split = |text| words(text).map_err(|error| error.to_string());
-        assert_eq!(split("put  a b").unwrap(), ["put", "a", "b"]);
-        assert_eq!(split(r#"put 'a b' "c \" d"\ e ''"#).unwrap(), ["put", "a b", "c \" d e", ""]);
-        for invalid in ["", "  ", "put 'a", "a \\"] {
-            split(invalid).unwrap_err();
+    fn a_step_is_one_command() {
+        assert_eq!(words("put 'a b' c").unwrap(), ["put", "a b", "c"]);
+        for invalid in ["", "  ", "put 'a", "a \\", "put a b\nput c d"] {
+            words(invalid).unwrap_err();
         }
     }
 

@@ -8,35 +8,59 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use kv_client::command::MAX_VALUE_BYTES;
+use tokio::task::spawn_blocking;
+
+use crate::cli::Global;
+use crate::exit::Usage;
 
 /// The help text for values.
 pub(crate) const HELP: &str = "The value as text; - for standard input; @FILE for the content of a file";
 
-pub(crate) fn key(argument: OsString) -> Vec<u8> {
-    argument.into_vec()
+/// A key or a prefix on the command line. The shell completes arguments of this type with keys.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Key(pub(crate) Vec<u8>);
+
+impl From<OsString> for Key {
+    fn from(argument: OsString) -> Self {
+        Self(argument.into_vec())
+    }
 }
 
-/// Whether a value is to be read from standard input.
+/// Whether the argument means that the command reads the value from standard input.
 pub(crate) fn is_stdin(argument: &OsStr) -> bool {
     argument == "-"
 }
 
-/// Reads a value from its argument, standard input or a file.
-pub(crate) fn value(argument: OsString) -> Result<Vec<u8>> {
-    if is_stdin(&argument) {
-        return bounded(io::stdin().lock()).context("standard input");
+/// Checks that the command may read standard input.
+pub(crate) fn check_stdin(global: &Global) -> Result<(), Usage> {
+    if global.shell.is_some() {
+        return Err(Usage(
+            "the shell reads its commands from standard input: use a file (@FILE for a value)",
+        ));
     }
-    match argument.as_bytes() {
-        [b'@', path @ ..] => {
-            let path = Path::new(OsStr::from_bytes(path));
-            let read = File::open(path).map_err(Into::into).and_then(bounded);
-            read.with_context(|| path.display().to_string())
-        }
-        _ => Ok(argument.into_vec()),
-    }
+    Ok(())
 }
 
-/// Reads at most one byte more than the maximum length of a value.
+/// Reads a value from its argument, standard input or a file.
+pub(crate) async fn value(global: &Global, argument: OsString) -> Result<Vec<u8>> {
+    // Reading a value can take a long time. Another thread reads the value, so that the program
+    // still handles signals.
+    if is_stdin(&argument) {
+        check_stdin(global)?;
+        return spawn_blocking(|| bounded(io::stdin().lock())).await?.context("standard input");
+    }
+    if argument.as_bytes().starts_with(b"@") {
+        return spawn_blocking(move || file(Path::new(OsStr::from_bytes(&argument.as_bytes()[1..])))).await?;
+    }
+    Ok(argument.into_vec())
+}
+
+fn file(path: &Path) -> Result<Vec<u8>> {
+    File::open(path).map_err(Into::into).and_then(bounded).with_context(|| path.display().to_string())
+}
+
+/// Reads a value. Fails if the value exceeds the maximum length, and then reads only one additional
+/// byte.
 fn bounded(input: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut bytes)?;

@@ -13,21 +13,20 @@ use tokio::process::Command;
 
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
-use crate::value;
+use crate::value::Key;
 
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
     /// The key
-    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
-    key: Option<OsString>,
-    /// Watch all keys with this prefix instead of one key; an empty prefix means all keys
-    #[arg(long, value_name = "PREFIX")]
-    prefix: Option<OsString>,
-    /// Start with the changes of this revision [default: the next one]
+    key: Key,
+    /// Watch all keys that start with KEY; an empty KEY means all keys
+    #[arg(long)]
+    prefix: bool,
+    /// Start with the changes of this revision [default: the next revision]
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
-    /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY, KV_VALUE and
-    /// KV_REVISION describe it. If the command fails, the watch goes on
+    /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY,
+    /// KV_VALUE and KV_REVISION describe the change. If the command fails, the watch continues
     #[arg(long, value_name = "COMMAND")]
     exec: Option<OsString>,
 }
@@ -43,7 +42,7 @@ struct Event<'a> {
     meta: Option<Meta>,
 }
 
-/// The metadata of a new version, without the revision that the event has already.
+/// The metadata of a new version, without the revision, which the event already contains.
 #[derive(Serialize)]
 struct Meta {
     create_revision: u64,
@@ -60,10 +59,8 @@ impl From<KeyMeta> for Meta {
 /// Prints changes until the program is interrupted.
 pub(crate) async fn watch(client: &Client, output: Option<Format>, args: WatchArgs) -> Result<()> {
     let format = Format::or_default(output);
-    let watch = match (args.key, args.prefix) {
-        (Some(key), _) => client.watch(value::key(key)),
-        (None, prefix) => client.watch_prefix(prefix.map(value::key).unwrap_or_default()),
-    };
+    let Key(key) = args.key;
+    let watch = if args.prefix { client.watch_prefix(key) } else { client.watch(key) };
     let mut watch = watch.since(args.revision);
     loop {
         let update = watch.next().await?;
@@ -120,7 +117,8 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
     Ok(())
 }
 
-/// A variable cannot contain a byte with the value 0, so it ends before the first one.
+/// Returns the bytes before the first 0 byte, because an environment variable cannot contain a 0
+/// byte.
 fn text(bytes: &[u8]) -> &OsStr {
     OsStr::from_bytes(bytes.split(|byte| *byte == 0).next().unwrap_or_default())
 }

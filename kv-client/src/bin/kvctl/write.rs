@@ -9,14 +9,15 @@ use clap::Args;
 use kv_client::command::{KeyRange, Keys, Operation, Put, Transaction, prefix_end};
 use kv_client::{Client, Expect, Response};
 
+use crate::cli::Global;
 use crate::exit::{KeyNotFound, Usage};
 use crate::format::{self, Format};
-use crate::value;
+use crate::value::{self, Key};
 
 #[derive(Debug, Args)]
 pub(crate) struct PutArgs {
     /// The key
-    key: OsString,
+    key: Key,
     #[arg(help = value::HELP)]
     value: OsString,
     /// Set the key only if it does not exist
@@ -33,11 +34,10 @@ pub(crate) struct PutArgs {
 #[derive(Debug, Args)]
 pub(crate) struct DelArgs {
     /// The key
-    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
-    key: Option<OsString>,
-    /// Delete all keys with this prefix instead of one key; an empty prefix means all keys
-    #[arg(long, value_name = "PREFIX", conflicts_with = "if_revision")]
-    prefix: Option<OsString>,
+    key: Key,
+    /// Delete all keys that start with KEY; an empty KEY means all keys
+    #[arg(long, conflicts_with = "if_revision")]
+    prefix: bool,
     /// Delete the key only if its last change has this revision
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
@@ -46,7 +46,7 @@ pub(crate) struct DelArgs {
 #[derive(Debug, Args)]
 pub(crate) struct AppendArgs {
     /// The key
-    key: OsString,
+    key: Key,
     #[arg(help = value::HELP)]
     value: OsString,
 }
@@ -54,7 +54,7 @@ pub(crate) struct AppendArgs {
 #[derive(Debug, Args)]
 pub(crate) struct IncrArgs {
     /// The key
-    key: OsString,
+    key: Key,
     /// Number to add
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
@@ -66,7 +66,7 @@ pub(crate) struct IncrArgs {
 )]
 pub(crate) struct CasArgs {
     /// The key
-    key: OsString,
+    key: Key,
     /// The expected old value and the new value; with --absent, only the new value
     #[arg(num_args = 1..=2, required = true, value_names = ["OLD", "NEW"])]
     values: Vec<OsString>,
@@ -75,25 +75,25 @@ pub(crate) struct CasArgs {
     absent: bool,
 }
 
-pub(crate) async fn put(client: &Client, output: Option<Format>, args: PutArgs) -> Result<()> {
-    let (key, value) = (value::key(args.key), value::value(args.value)?);
+pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Result<()> {
+    let (Key(key), value) = (args.key, value::value(global, args.value).await?);
     if let Some(lease) = args.lease {
         let put = Put { key: &key, value: Some(&value), lease: Some(lease), previous: false };
         let response = client.transaction(Transaction::of(Operation::Put(put))).await?;
-        return print(output, &response, None);
+        return print(global.output, &response, None);
     }
     let expect = if args.if_absent { Expect::Absent } else { at_revision(args.if_revision) };
     let response = client.put_if(&key, &value, expect).await?;
-    print(output, &response, None)
+    print(global.output, &response, None)
 }
 
 pub(crate) async fn del(client: &Client, output: Option<Format>, args: DelArgs) -> Result<()> {
-    let Some(key) = args.key.map(value::key) else {
-        let prefix = args.prefix.map(value::key).unwrap_or_default();
-        let range = KeyRange { start: &prefix, end: &prefix_end(&prefix) };
+    let Key(key) = args.key;
+    if args.prefix {
+        let range = KeyRange { start: &key, end: &prefix_end(&key) };
         let response = client.delete_range(Keys::Range(range)).await?;
         return print(output, &response, Some(("deleted", response.value.into())));
-    };
+    }
     let response = client.delete_if(&key, at_revision(args.if_revision)).await?;
     if !response.value {
         return Err(KeyNotFound(key).into());
@@ -101,18 +101,18 @@ pub(crate) async fn del(client: &Client, output: Option<Format>, args: DelArgs) 
     print(output, &response, None)
 }
 
-pub(crate) async fn append(client: &Client, output: Option<Format>, args: AppendArgs) -> Result<()> {
-    let (key, value) = (value::key(args.key), value::value(args.value)?);
+pub(crate) async fn append(client: &Client, global: &Global, args: AppendArgs) -> Result<()> {
+    let (Key(key), value) = (args.key, value::value(global, args.value).await?);
     let response = client.append(&key, &value).await?;
-    print(output, &response, Some(("length", response.value.into())))
+    print(global.output, &response, Some(("length", response.value.into())))
 }
 
 pub(crate) async fn incr(client: &Client, output: Option<Format>, args: IncrArgs) -> Result<()> {
-    let response = client.increment(&value::key(args.key), args.by).await?;
+    let response = client.increment(&args.key.0, args.by).await?;
     print(output, &response, Some(("value", response.value.into())))
 }
 
-pub(crate) async fn cas(client: &Client, output: Option<Format>, args: CasArgs) -> Result<()> {
+pub(crate) async fn cas(client: &Client, global: &Global, args: CasArgs) -> Result<()> {
     let (old, new) =
         match <[_; 2]>::try_from(args.values) {
             Ok(_) if args.absent => {
@@ -121,16 +121,16 @@ pub(crate) async fn cas(client: &Client, output: Option<Format>, args: CasArgs) 
             Ok([old, new]) if value::is_stdin(&old) && value::is_stdin(&new) => {
                 return Err(Usage("cas: only one of the two values can be on standard input").into());
             }
-            Ok([old, new]) => (Some(value::value(old)?), new),
+            Ok([old, new]) => (Some(value::value(global, old).await?), new),
             Err(mut new) if args.absent => (None, new.remove(0)),
             Err(_new) => return Err(Usage(
                 "cas takes the key, the old value and the new value; or --absent instead of the old value",
             )
             .into()),
         };
-    let (key, new) = (value::key(args.key), value::value(new)?);
+    let (Key(key), new) = (args.key, value::value(global, new).await?);
     let response = client.compare_and_swap(&key, old.as_deref(), &new).await?;
-    print(output, &response, None)
+    print(global.output, &response, None)
 }
 
 pub(crate) async fn compact(client: &Client, output: Option<Format>, revision: u64) -> Result<()> {
@@ -141,8 +141,8 @@ fn at_revision(revision: Option<u64>) -> Expect {
     revision.map_or(Expect::Anything, Expect::ModRevision)
 }
 
-/// Prints the number that a write has returned. Without a number, prints the new revision if the output is a
-/// table.
+/// Prints the number that a write has returned. If the write has returned no number and the output
+/// format is a table, prints the new revision.
 fn print<T>(
     output: Option<Format>,
     response: &Response<T>,

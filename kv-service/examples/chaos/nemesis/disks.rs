@@ -14,13 +14,15 @@ use super::{Nemesis, Target};
 use crate::cluster::{Cluster, name};
 use crate::sandbox;
 
-/// A restarted node must have the committed entries again after this time. Otherwise it is replaced.
+/// The time limit for a restarted node to receive the committed entries that it lacks. After this
+/// time, the node is replaced.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
-/// A node has caught up if it lacks fewer entries than this.
+/// A node has caught up if it lacks fewer committed entries than this number.
 const MAX_LAG: u64 = 200;
 
 impl Nemesis {
-    /// One sync fails, or all from then on. The node must end, because the kernel may have dropped the data.
+    /// Makes one sync of a member fail, or one sync and all later syncs. The node must end after a
+    /// failed sync, because the kernel may have dropped the data.
     pub(crate) fn fail_syncs(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         let when = format!("{}{}", 1 + self.below(60), self.pick(&["", "+"]));
@@ -43,7 +45,8 @@ impl Nemesis {
         detach(strace)
     }
 
-    /// Changes the syncs of a node.
+    /// Starts `strace`, which changes the behaviour of all syncs of a node. `inject` contains the
+    /// effect in the format of strace.
     fn strace(&self, node: usize, inject: &str) -> Result<Child> {
         let pid = self.cluster.process(node).context("the node has just ended")?.as_raw_nonzero().to_string();
         let inject = format!("inject=fdatasync,fsync,msync:{inject}");
@@ -63,13 +66,13 @@ impl Nemesis {
         strace.stdin(Stdio::null()).stderr(Stdio::null()).spawn().context("cannot start strace")
     }
 
-    /// Fills the disk of one member, or of all.
+    /// Fills the disk of one member, or the disks of all members.
     pub(crate) fn fill_disks(&mut self, all: bool) -> Result<()> {
         let nodes = if all { self.cluster.members.clone() } else { vec![self.choose(Target::Any)?.0] };
         self.cluster.say(format!("no space on the disk of {}", names(&nodes)));
         let files: Vec<_> = nodes.iter().map(|node| self.cluster.folder(*node).join("ballast")).collect();
         let (end, block) = (Instant::now() + self.between(2000, 8000), vec![7; 1 << 20]);
-        // A node can free space by itself, so the files grow again and again.
+        // A node can remove files to free space, so the loop fills the disks repeatedly.
         while Instant::now() < end {
             for file in &files {
                 let mut file = OpenOptions::new().create(true).append(true).open(file)?;
@@ -82,7 +85,8 @@ impl Nemesis {
         files.iter().try_for_each(fs::remove_file).context("cannot make space on a disk")
     }
 
-    /// One member, or all of them at once, lose what they have written but not synced.
+    /// Simulates a power cut of one member, or of all members at once. The members lose the data
+    /// that they have written but not synced.
     pub(crate) fn cut_power(&mut self) -> Result<()> {
         let all = self.is_heads();
         let nodes = if all { self.cluster.members.clone() } else { vec![self.choose(Target::Any)?.0] };
@@ -108,7 +112,8 @@ impl Nemesis {
         files.sort();
         let path = &files[self.below(files.len())];
         let mut bytes = fs::read(path)?;
-        // Most zeros are space that the log has reserved.
+        // Only bytes that are not 0 are changed, because most zeros belong to reserved space of the
+        // log.
         let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         if !used.is_empty() {
             let at = self.pick(&used);
@@ -121,7 +126,8 @@ impl Nemesis {
         self.wait_until_caught_up(&[node])
     }
 
-    /// The next fault must not hit a second member before `nodes` have the committed entries again.
+    /// Waits until `nodes` have the committed entries again, so that the next fault cannot affect a
+    /// second member before. Replaces each node that has not caught up after [`CATCH_UP_LIMIT`].
     fn wait_until_caught_up(&mut self, nodes: &[usize]) -> Result<()> {
         let (began, mut late) = (Instant::now(), nodes.to_vec());
         while !late.is_empty() && began.elapsed() < CATCH_UP_LIMIT {
@@ -144,8 +150,9 @@ impl Nemesis {
 }
 
 impl Cluster {
-    /// Simulates a power cut of a killed node. Unmounting writes the cache of the kernel to the disk, so this method
-    /// restores the disk as it was before. Two equal copies in a row show that no write was in flight.
+    /// Simulates a power cut of a killed node. Unmounting writes the cache of the kernel to the
+    /// disk, so this method then restores an earlier copy of the disk. The copy is complete if two
+    /// copies in a row are equal, because then no write was in progress.
     fn lose_cache(&mut self, node: usize) -> Result<()> {
         let folder = self.folder(node);
         let image = sandbox::image(&folder);
@@ -167,9 +174,9 @@ impl Cluster {
     }
 }
 
-/// Ends strace with SIGTERM. It then detaches from the node.
+/// Ends `strace` with SIGTERM, so that it detaches from the node.
 fn detach(mut strace: Child) -> Result<()> {
-    // strace has already ended if the node has.
+    // Sending the signal can fail, because `strace` ends together with the node.
     _ = kill_process(Pid::from_child(&strace), Signal::TERM);
     strace.wait().context("strace").map(drop)
 }

@@ -1,4 +1,4 @@
-//! Changes of the leader and of the members, some of them interrupted.
+//! Changes of the leader and of the members. Some changes are interrupted by other faults.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use rustix::process::Signal;
 use super::{Nemesis, Target};
 use crate::cluster::{NODES, name};
 
-/// A command is repeated so often, because the cluster refuses some changes until a fault is over.
+/// The maximum number of attempts for a command. The cluster refuses some changes until the effects
+/// of a fault have ended.
 const ATTEMPTS: usize = 8;
 
 impl Nemesis {
@@ -21,7 +22,8 @@ impl Nemesis {
         Ok(())
     }
 
-    /// The target is frozen until the leader has given up the transfer.
+    /// Transfers leadership to a suspended member. The member continues only after the command has
+    /// ended.
     pub(crate) fn transfer_late(&mut self) -> Result<()> {
         let (target, name) = self.choose(Target::Follower)?;
         self.cluster.say(format!("move leadership to {name}, which is frozen"));
@@ -32,14 +34,15 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Adds a spare node, then removes a member, which becomes a spare. With `kills`, a member is killed during each
-    /// change.
+    /// Adds a spare node, and then removes a member, which becomes a spare node. If `kills` is
+    /// true, kills a member during each change.
     pub(crate) fn change_members(&mut self, kills: bool) -> Result<()> {
         let members = &self.cluster.members;
         let spares: Vec<_> = (0..NODES).filter(|node| !members.contains(node)).collect();
         let spare = self.pick(&spares);
         self.cluster.kill(&[spare])?;
-        // A removed member can come back with its old data.
+        // In half of the cases, the spare node keeps its old data, like a removed member that
+        // returns.
         if self.is_heads() {
             self.cluster.wipe(spare)?;
         }
@@ -73,13 +76,15 @@ impl Nemesis {
         self.change(&["member", "replace", &name(node), "--wait", "15s"], false).map(drop)
     }
 
-    /// Repeats a command until it succeeds. Returns whether it has.
+    /// Repeats a `kvctl` command until it succeeds. Returns `false` if all [`ATTEMPTS`] have
+    /// failed.
     fn change(&mut self, arguments: &[&str], kills: bool) -> Result<bool> {
         if kills {
             self.kill_during(arguments)?;
         }
         for _ in 0..ATTEMPTS {
-            // Exit code 3: an earlier attempt has already removed the member.
+            // With exit code 3, `kvctl` reports that the member does not exist, because an earlier
+            // attempt has removed it.
             if matches!(self.cluster.kvctl(arguments)?, Some(0 | 3)) {
                 return Ok(true);
             }
@@ -89,7 +94,7 @@ impl Nemesis {
         Ok(false)
     }
 
-    /// Kills a member before the command ends.
+    /// Starts a `kvctl` command, and kills a member while the command may still run.
     fn kill_during(&mut self, arguments: &[&str]) -> Result<()> {
         let (victim, name) = self.choose(Target::Any)?;
         let command = self.cluster.begin_kvctl(arguments)?;

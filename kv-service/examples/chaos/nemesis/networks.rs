@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, NODES, name};
 use crate::sandbox::{self, CLIENTS, NETWORK};
 
 impl Nemesis {
-    /// Clients still reach the node.
+    /// Separates a member from the other nodes, but not from the clients.
     pub(crate) fn part(&mut self, target: Target) -> Result<()> {
         let (node, name) = self.choose(target)?;
         self.cluster.say(format!("separate {name} from the other nodes"));
@@ -25,7 +25,7 @@ impl Nemesis {
         self.heal_after(500, 7000)
     }
 
-    /// Two members do not reach each other, but both reach the third one.
+    /// Separates two members from each other. Both members still reach the third member.
     pub(crate) fn cut_one_link(&mut self) -> Result<()> {
         let (node, first) = self.choose(Target::Any)?;
         let other = self.other_member(node);
@@ -74,7 +74,7 @@ fn cut(node: usize, other: usize) -> Result<()> {
     drop_from(other, node + 1)
 }
 
-/// A node drops the packets from the address that ends with `host`.
+/// Drops the packets that `node` receives from the address that ends with `host`.
 fn drop_from(node: usize, host: usize) -> Result<()> {
     sandbox::filter(node, &format!("add element inet chaos cut {{ {NETWORK}.{host} }}"))
 }

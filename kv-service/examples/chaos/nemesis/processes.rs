@@ -1,4 +1,5 @@
-//! Faults of processes: killed, frozen, short of processor time.
+//! Faults of processes: a fault kills a process, suspends it, or suspends it many times for a short
+//! time.
 
 use std::thread::sleep;
 use std::time::Instant;
@@ -59,11 +60,11 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Two faults that overlap. Most of the time, a majority runs.
+    /// Injects two faults that overlap. A majority of the members runs most of the time.
     pub(crate) fn overlap(&mut self) -> Result<()> {
         let (leader, name) = self.choose(Target::Leader)?;
         match self.rng.below(3) {
-            // The next leader is killed before the old one has caught up.
+            // This fault kills another member before the separated leader has caught up.
             0 => {
                 self.cluster.say(format!("separate {name}, then kill another member"));
                 self.cluster.separate(leader)?;
@@ -74,7 +75,7 @@ impl Nemesis {
                 self.wait_between(300, 2000)?;
                 self.cluster.start(next)
             }
-            // Each leader is killed soon after its election.
+            // This fault kills each of four leaders soon after its election.
             1 => {
                 self.cluster.say(format!("kill {name}, and the three leaders after it"));
                 for _ in 0..4 {

@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// A network of two nodes. It drops the first request to take over leadership, so that the transfer takes some
-/// time.
+/// A network of two nodes. The network drops the first `TimeoutNow` message, so that the transfer
+/// of leadership takes some time.
 struct Wire {
     from: NodeId,
     to: mpsc::Sender<TransportEvent>,
@@ -42,7 +42,7 @@ fn is_without(seen: &Observation, node: NodeId) -> bool {
         && seen.configuration.as_ref().is_some_and(|members| members.member(node).is_none())
 }
 
-// This test uses the real clock, because the consensus module does.
+// This test uses the real clock, because the consensus module also uses the real clock.
 #[tokio::test]
 async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
     let [first, second] = [1, 2].map(|id| NodeId::new(id).expect("it is not 0"));
@@ -51,23 +51,24 @@ async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
     let wire = |from, to| Wire { from, to, has_lost_order: false };
     let leader = consensus(first, wire(first, to_second.clone()), one);
     let _follower = consensus(second, wire(second, to_first), other);
-    found(&leader, first).await;
+    found(&leader, first, 1).await;
     let cluster_id = leader.observe().borrow().cluster_id.expect("it was founded");
     to_second.send(TransportEvent::Greeted { cluster_id }).await.expect("the node runs");
     leader.change_members(vec![configuration::MemberChange::Put(voter(second))]).await.expect("both agree");
 
+    let mut observed = leader.observe();
     let node = Node::serve(first, leader);
     let (mut client, _served) = node.connect().await;
     let changes = vec![MemberChange::Remove { id: first.get() }];
     let body = Body::ChangeMembers { changes, force: true };
     client
-        .write_all(&frame(&encode_head(&Request { id: 1, deadline_ms: 0, body: body.clone() })))
+        .write_all(&frame(&encode_head(&Request { id: 1, deadline_ms: 0, user: None, body: body.clone() })))
         .await
         .unwrap();
     // Another client repeats the request, as if it had lost the answer.
     let (mut other_client, _served) = node.connect().await;
-    node.service.observed.clone().wait_for(|seen| is_without(seen, first)).await.expect("the node runs");
-    let again = frame(&encode_head(&Request { id: 1, deadline_ms: 0, body }));
+    observed.wait_for(|seen| is_without(seen, first)).await.expect("the node runs");
+    let again = frame(&encode_head(&Request { id: 1, deadline_ms: 0, user: None, body }));
     let refused = loop {
         other_client.write_all(&again).await.unwrap();
         let refused = reply(&mut other_client).await.result;
@@ -75,7 +76,7 @@ async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
             break refused;
         }
     };
-    assert_ne!(node.service.observed.borrow().role, RoleName::Leader, "{refused:?}");
+    assert_ne!(observed.borrow().role, RoleName::Leader, "{refused:?}");
     assert_eq!(reply(&mut client).await.result, Ok(Answer::MembersChanged));
-    assert_ne!(node.service.observed.borrow().role, RoleName::Leader);
+    assert_ne!(observed.borrow().role, RoleName::Leader);
 }

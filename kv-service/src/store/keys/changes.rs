@@ -10,29 +10,32 @@ use smallvec::SmallVec;
 use super::key::Key;
 use super::version::Version;
 
-/// About the memory that a change needs besides the old value, in bytes.
+/// The estimated memory that a change uses in addition to its key and its old value, in bytes.
 const CHANGE_BYTES: u64 = 128;
 
-/// The number of changes that are removed from memory at once.
+/// The maximum number of changes that [`Changes::release`] removes at once.
 pub(super) const PART: usize = 32;
 
-/// The changes of all revisions after the oldest readable one.
+/// The changes of all revisions after the oldest readable revision.
 ///
-/// Each change is linked to the previous change of the same key, and to an earlier one. With these links, the version
-/// at any revision is found in O(log n) steps for n changes of the key.
+/// Each change contains the revision of the previous change of the same key, and the revision of a
+/// still earlier change of this key. With these two links, a search finds the version of a key at
+/// any revision in O(log n) steps, if the key has n changes.
 ///
-/// Invariant (one element a revision): the element at position `i` contains the changes of revision `released + 1 +
-/// i`. Each revision changes at least one key. If the first revision is compacted, some of its changes may be removed already.
+/// Invariant (one element a revision): the element of `revisions` at position `i` contains the
+/// changes of revision `released + 1 + i`. Each revision changes at least one key. If the first
+/// revision in memory is compacted, some of its changes may already be removed.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Changes {
     revisions: Vector<Revision>,
     /// The last revision whose changes were removed from memory.
     released: u64,
-    /// The oldest revision that can be read. It is never lower than `released`.
+    /// The oldest revision that can be read. This revision is never lower than `released`.
     oldest: u64,
-    /// About the memory of the history, in bytes.
+    /// The estimated memory that the history uses, in bytes.
     bytes: u64,
-    /// The bytes that were ever added.
+    /// The number of bytes that were added to the history since the start of the node or the last
+    /// restored snapshot.
     written: u64,
 }
 
@@ -40,29 +43,30 @@ pub(in crate::store) struct Changes {
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Change {
     pub(in crate::store) key: Key,
-    /// The new version, or `None` if the key was deleted.
+    /// The version of the key after the change, or `None` if the change deleted the key.
     pub(in crate::store) new: Option<Version>,
-    /// The version before, or `None` if the key did not exist.
+    /// The version of the key before the change, or `None` if the key did not exist.
     pub(in crate::store) old: Option<Version>,
-    /// The revision of the key's previous change, or 0.
+    /// The revision of the key's previous change, or 0 if no previous change is known.
     previous: u64,
-    /// The revision of an earlier change of the key, or 0.
+    /// The revision of an earlier change of the key, or 0 if there is none. A search uses it to
+    /// skip changes.
     earlier: u64,
-    /// The number of changes of the key from the earlier one to this one.
+    /// The number of changes of the key after the revision `earlier`, up to and including this
+    /// change.
     skipped: u32,
 }
 
-/// The changes of one revision.
+/// The changes of one revision, sorted by key.
 #[derive(Clone, Debug)]
 enum Revision {
     One(Change),
-    /// Sorted by key.
     Some(Arc<[Change]>),
-    /// Sorted by key. It can be removed in parts.
+    /// A revision with many changes, which [`Changes::release`] can remove in parts.
     Many(Vector<Change>),
 }
 
-/// The changes of the revision that is being created.
+/// The changes of a new revision that is not part of the history yet.
 #[derive(Debug)]
 pub(in crate::store) struct Draft {
     pub(in crate::store) revision: u64,
@@ -70,12 +74,11 @@ pub(in crate::store) struct Draft {
 }
 
 impl Changes {
-    /// An empty history that starts at this revision.
+    /// Creates an empty history that starts at `revision`.
     pub(super) fn new(revision: u64) -> Self {
         Self { revisions: Vector::new(), released: revision, oldest: revision, bytes: 0, written: 0 }
     }
 
-    /// The newest revision.
     pub(super) fn newest(&self) -> u64 {
         self.released + self.revisions.len() as u64
     }
@@ -85,17 +88,14 @@ impl Changes {
         self.revisions.last().map_or(0, Revision::len)
     }
 
-    /// The oldest revision that can be read.
     pub(super) const fn oldest(&self) -> u64 {
         self.oldest
     }
 
-    /// About the memory of the history, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The bytes that were ever added.
     pub(super) const fn written(&self) -> u64 {
         self.written
     }
@@ -105,7 +105,8 @@ impl Changes {
         Draft { revision: self.newest() + 1, changes: SmallVec::new() }
     }
 
-    /// Adds the change of a key to a new revision. `previous` is the revision of its last change, or 0.
+    /// Adds the change of a key to a new revision. `previous` is the revision of the key's previous
+    /// change, or 0 if there is none.
     pub(super) fn add(
         &self,
         draft: &mut Draft,
@@ -117,8 +118,8 @@ impl Changes {
         let (mut earlier, mut skipped) = (0, 0);
         if let Some(last) = self.find(previous, key.as_bytes()) {
             (earlier, skipped) = (previous, 1);
-            // If the last two links have the same length, the new one covers both. The lengths are therefore the
-            // digits of a skew binary number.
+            // If the last two links skip the same number of changes, the new link skips the changes
+            // of both. So the lengths of the links are the digits of a skew binary number.
             if last.skipped > 0
                 && let Some(middle) = self.find(last.earlier, key.as_bytes())
                 && last.skipped == middle.skipped
@@ -129,7 +130,8 @@ impl Changes {
         draft.changes.push(Change { key, new, old, previous, earlier, skipped });
     }
 
-    /// Ends a revision. A revision without changes does not exist.
+    /// Adds the changes of the draft to the history as one revision. A draft without changes
+    /// creates no revision.
     pub(super) fn commit(&mut self, mut draft: Draft) {
         debug_assert_eq!(draft.revision, self.newest() + 1, "there is one draft at a time");
         let bytes = draft.changes.iter().map(Change::bytes).sum::<u64>();
@@ -148,8 +150,8 @@ impl Changes {
         self.revisions.push_back(revision);
     }
 
-    /// Returns the version of `key` at `revision`, which is readable. `changed_at` is the revision of its last
-    /// change, and greater than `revision`.
+    /// Returns the version of `key` at the readable revision `revision`. `changed_at`, the revision
+    /// of the key's last change, must be greater than `revision`.
     pub(super) fn version_at(&self, key: &[u8], mut changed_at: u64, revision: u64) -> Option<&Version> {
         loop {
             let change = self.find(changed_at, key)?;
@@ -163,8 +165,9 @@ impl Changes {
         }
     }
 
-    /// The changes from `revision` on, with their revisions, in ascending order of revision and key. At `revision` itself, starts after
-    /// the key `after`.
+    /// Returns the changes at `revision` and at later revisions, each with its revision, in
+    /// ascending order of revision and key. Of the changes at `revision`, returns only those whose
+    /// keys are greater than `after`.
     pub(super) fn from<'a>(
         &'a self,
         revision: u64,
@@ -179,12 +182,15 @@ impl Changes {
         })
     }
 
-    /// Makes `revision` the oldest readable one. [`release`](Self::release) removes the earlier ones from memory.
+    /// Makes `revision` the oldest readable revision. Later calls of [`release`](Self::release)
+    /// remove the changes up to this revision from memory.
     pub(super) const fn compact(&mut self, revision: u64) {
         self.oldest = revision;
     }
 
-    /// Removes one compacted revision from memory, or a part of a large one. Returns its number and the keys that it had deleted.
+    /// Removes the changes of the oldest compacted revision from memory. If this revision has more
+    /// than [`PART`] changes, removes only the next [`PART`] of them. Returns the revision, and the
+    /// keys that the removed changes had deleted.
     pub(super) fn release(&mut self) -> Option<(u64, Vec<Key>)> {
         if self.released == self.oldest {
             return None;
@@ -234,7 +240,7 @@ impl Revision {
         self.after(&[])
     }
 
-    /// The changes of greater keys than `key`.
+    /// Returns the changes whose keys are greater than `key`, or all changes if `key` is empty.
     fn after(&self, key: &[u8]) -> impl Iterator<Item = &Change> {
         let is_before = |change: &Change| !key.is_empty() && change.key.as_bytes() <= key;
         let sorted = |changes: &[Change]| changes.partition_point(is_before);
@@ -254,7 +260,8 @@ impl Revision {
 }
 
 impl Draft {
-    /// The revision after `last`, which is committed next.
+    /// Creates the draft for the revision after `last`. The caller must commit `last` before this
+    /// draft.
     pub(in crate::store) fn after(last: &Self) -> Self {
         Self { revision: last.revision + 1, changes: SmallVec::new() }
     }

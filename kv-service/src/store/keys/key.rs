@@ -1,8 +1,8 @@
 //! The keys of the sorted map.
 //!
-//! A search compares about twenty keys. If a key is behind a pointer, its comparison causes a cache miss. Keys of
-//! up to 30 bytes are therefore stored directly in the nodes of the map. With a million keys, this makes a lookup
-//! about twice as fast.
+//! A search in the map compares about twenty keys. Each key behind a pointer causes a cache miss.
+//! So the nodes of the map directly contain keys of up to 30 bytes. With a million keys, such short
+//! keys make a lookup about twice as fast.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -16,7 +16,7 @@ const INLINE_BYTES: usize = 30;
 pub(in crate::store) enum Key {
     /// The length of a short key, followed by its bytes and zeros.
     Short(u8, [u8; INLINE_BYTES]),
-    /// A longer key.
+    /// A key of more than [`INLINE_BYTES`] bytes.
     Long(Arc<[u8]>),
 }
 
@@ -40,7 +40,8 @@ impl Key {
     }
 }
 
-// `Borrow` requires that keys are compared in the same way as their bytes.
+// The trait `Borrow` requires that a comparison of keys has the same result as a comparison of
+// their bytes.
 
 impl Borrow<[u8]> for Key {
     fn borrow(&self) -> &[u8] {

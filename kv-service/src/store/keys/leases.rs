@@ -1,29 +1,51 @@
 //! The leases, and the keys that belong to them.
 //!
-//! The store does not know when a lease ends. The leader measures the time, and proposes the end.
+//! The store does not measure the time since the last renewal of a lease. The leader measures it,
+//! and proposes a command that ends the lease.
 
 use std::ops::Bound;
 
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
 use super::key::Key;
 use crate::store::hash::HashSum;
 use crate::store::record;
 
-/// A lease.
+/// A lease. When a lease ends, the store deletes the keys that belong to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The id, which can be used again after the end of the lease.
+    /// The id of the lease. After the end of the lease, a new lease can have the same id.
     pub id: u64,
     /// The time to live in milliseconds.
     pub ttl_ms: u64,
     /// The index of the entry that granted the lease.
     pub granted: u64,
+    /// The cluster time at which the lease ends, in microseconds, or 0 if no deadline is recorded.
+    /// The leader records a deadline when half of the time to live has passed without a renewal.
+    pub deadline: u64,
 }
 
-/// All leases. A clone takes constant time.
+/// The list of all leases at one moment. A clone takes constant time.
+#[derive(Clone, Debug, Default)]
+pub struct LeaseList(OrdMap<u64, Lease>);
+
+impl LeaseList {
+    /// Returns the leases that are different in the list `later`, each with its id and its new
+    /// state. `None` means that the lease has ended. The time depends on the number of differences,
+    /// and not on the number of leases.
+    pub fn changes_to(&self, later: &Self) -> impl Iterator<Item = (u64, Option<Lease>)> {
+        self.0.diff(&later.0).map(|change| match change {
+            DiffItem::Add(id, lease) | DiffItem::Update { new: (id, lease), .. } => (*id, Some(*lease)),
+            DiffItem::Remove(id, _) => (*id, None),
+        })
+    }
+}
+
+/// All leases, and the keys that belong to them. A clone takes constant time.
 ///
-/// Invariant (keys): `keys` contains each live key with a lease, after the id of the lease.
+/// Invariant (keys): for each key that exists and has a lease, `keys` contains the lease and the
+/// key.
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Leases {
     by_id: OrdMap<u64, Lease>,
@@ -32,7 +54,7 @@ pub(in crate::store) struct Leases {
 }
 
 impl Leases {
-    /// Adds a lease. Returns `None` if its id is taken.
+    /// Adds a lease. Returns `None` if a lease with this id exists.
     pub(in crate::store) fn add(&mut self, lease: Lease) -> Option<()> {
         if self.contains(lease.id) {
             return None;
@@ -42,7 +64,7 @@ impl Leases {
         Some(())
     }
 
-    /// Removes a lease. Returns whether it existed. Its keys stay.
+    /// Removes a lease, but not its keys. Returns whether the lease existed.
     pub(in crate::store) fn remove(&mut self, lease: u64) -> bool {
         let lease = self.by_id.remove(&lease);
         if let Some(lease) = lease {
@@ -64,7 +86,7 @@ impl Leases {
         self.by_id.values().copied()
     }
 
-    /// The greatest id.
+    /// The greatest id of all leases, or `None` if there is no lease.
     pub(in crate::store) fn last(&self) -> Option<u64> {
         self.by_id.get_max().map(|(lease, _)| *lease)
     }
@@ -73,18 +95,23 @@ impl Leases {
         self.by_id.len() as u64
     }
 
+    pub(in crate::store) fn list(&self) -> LeaseList {
+        LeaseList(self.by_id.clone())
+    }
+
     pub(in crate::store) const fn sum(&self) -> HashSum {
         self.sum
     }
 
-    /// The keys of a lease.
+    /// Returns the keys of a lease in ascending order.
     pub(in crate::store) fn keys_of(&self, lease: u64) -> impl Iterator<Item = &Key> {
         let first = (lease, Key::new(&[]));
         let keys = self.keys.range((Bound::Included(first), Bound::Unbounded));
         keys.take_while(move |(owner, _)| *owner == lease).map(|(_, key)| key)
     }
 
-    /// Notes that a key changes from one lease to another. The value 0 means none.
+    /// Records that a key now belongs to the lease `to` instead of `from`. The value 0 means no
+    /// lease.
     pub(super) fn moved(&mut self, key: &[u8], from: u64, to: u64) {
         if from == to {
             return;

@@ -6,8 +6,8 @@ use smallvec::SmallVec;
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-/// The metadata and the value of a key, in one allocation. The current state, the history, frozen copies and the
-/// replies to clients share it. It does not contain the key, which is stored in the map.
+/// The metadata and the value of a key, but not the key itself, in one allocation. The current
+/// state, the history, snapshots and the replies to clients share this allocation.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Version(ThinArc<KeyMeta, u8>);
 
@@ -24,7 +24,7 @@ impl Version {
         &self.0.slice
     }
 
-    /// The value, without copying it.
+    /// Returns the value without copying it. The returned bytes share the memory of this version.
     pub(in crate::store) fn shared_value(&self) -> Bytes {
         struct Value(Version);
         impl AsRef<[u8]> for Value {
@@ -40,8 +40,8 @@ impl Version {
         KeyValue { meta: self.meta(), key, value: self.value() }
     }
 
-    /// The part of the state hash for this version of `key`: the XXH3-128 hash of the value. Its seed is the XXH3-64
-    /// hash of the other parts of the encoded [`KeyValue`].
+    /// The part of the state hash for this version of `key`: the XXH3-128 hash of the value. The
+    /// seed of this hash is the XXH3-64 hash of the other parts of the encoded [`KeyValue`].
     pub(in crate::store) fn hash(&self, key: &[u8]) -> u128 {
         let value = self.value();
         let mut head = SmallVec::<[u8; 128]>::from_slice(&self.meta().layout_head(key.len(), value.len()));

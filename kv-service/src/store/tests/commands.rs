@@ -1,6 +1,6 @@
 use kv_client::command::{
-    Comparison, Delete, KeyMeta, KeyRange, Keys, MAX_RESULT_BYTES, MAX_VALUE_BYTES, OperationResult, Put,
-    Query, RangeQuery, Target, TransactionResult,
+    Comparison, Delete, KeyMeta, KeyRange, Keys, MAX_RESULT_BYTES, MAX_VALUE_BYTES, OperationResult,
+    PasswordHash, Put, Query, ROOT, RangeQuery, Target, TransactionResult,
 };
 
 use super::*;
@@ -183,7 +183,39 @@ fn keys_and_bytes_are_counted() {
     assert_eq!((store.stats().keys, store.stats().bytes), (1, 3));
 }
 
-/// A background thread applies the deletion, and later entries remove its history in small steps.
+fn takes_long(store: &Store, operation: Operation<'_>) -> bool {
+    let entry = Entry::command(None, 0, &one(operation));
+    let block = block(store.stats().applied_index.next().0, &[entry]);
+    block.entries().any(|entry| store.takes_long(&entry))
+}
+
+/// With access control, a put with a lease needs the permissions for all keys of the lease.
+#[test]
+fn a_put_takes_long_if_many_keys_of_its_lease_need_a_check() {
+    let mut store = Store::new();
+    apply(&mut store, &Command::GrantLease { lease: 7, ttl_ms: 1000 });
+    let put = |key| Operation::Put(Put { key, value: Some(b"value"), lease: Some(7), previous: false });
+    let keys: Vec<_> = (0..1000).map(|number| format!("key-{number:04}").into_bytes()).collect();
+    run(
+        &mut store,
+        Transaction { then: keys.iter().map(|key| put(key)).collect(), ..Transaction::default() },
+    );
+    assert!(!takes_long(&store, put(b"another")));
+    let name = || ROOT.to_owned();
+    let password = Some(PasswordHash { iterations: 1, salt: [0; 16], hash: [0; 32] });
+    for change in [
+        AccessChange::AddUser { name: name(), password },
+        AccessChange::GrantRole { user: name(), role: name() },
+        AccessChange::Enable,
+    ] {
+        let change = Command::ChangeAccess { secret: Box::new([7; 32]), change: Box::new(change) };
+        assert_eq!(apply(&mut store, &change), Outcome::Done);
+    }
+    assert!(takes_long(&store, put(b"another")));
+}
+
+/// A node applies a deletion of many keys on a background thread. After a compaction, later entries
+/// remove its history in small steps.
 #[test]
 fn a_deletion_of_many_keys_takes_long_and_is_one_revision() {
     let mut store = Store::new();
@@ -192,11 +224,6 @@ fn a_deletion_of_many_keys_takes_long_and_is_one_revision() {
         let then = keys.iter().map(|key| Operation::put(key, b"value")).collect();
         run(&mut store, Transaction { then, ..Transaction::default() });
     }
-    let takes_long = |store: &Store, operation| {
-        let entry = Entry::command(None, 0, &one(operation));
-        let block = block(store.stats().applied_index.next().0, &[entry]);
-        block.entries().any(|entry| store.takes_long(&entry))
-    };
     assert!(!takes_long(&store, delete(b"key-0000", b"key-0999")), "999 keys");
     assert!(!takes_long(&store, Operation::delete(b"key-0000")));
     assert!(takes_long(&store, delete(b"key-0000", b"key-1000")));

@@ -2,8 +2,8 @@ use raft_core::testing::state_machine_suite::check_state_machine;
 
 use super::*;
 
-/// Creates commands of several kinds for a few keys, with and without sessions. Some of them are repeated or
-/// invalid.
+/// Creates commands of several kinds for a few keys, with and without sessions. Some commands are
+/// repeated or invalid.
 fn command(number: u64) -> Vec<u8> {
     let key = [b'a' + (number % 5) as u8];
     let value = number.to_le_bytes();

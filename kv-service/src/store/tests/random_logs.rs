@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use kv_client::command::{
-    CommandError, Comparison, Delete, KeyRange, KeyValues, Keys, Operation, Order, Put, Query, RangeQuery,
-    Relation, RevisionBounds, SortBy, Target, Transaction,
+    CommandError, Comparison, Deadline, Delete, KeyRange, KeyValues, Keys, Operation, Order, Put, Query,
+    RangeQuery, Relation, RevisionBounds, SortBy, Target, Transaction,
 };
 use kv_client::layout::Reader;
 use kv_client::model::{self, Model};
@@ -12,13 +12,16 @@ use proptest::test_runner::TestCaseError;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
 use super::*;
+use crate::store::Lease;
 
-/// An entry to be created.
+/// The description of a random log entry.
 #[derive(Clone, Debug)]
 struct Step {
-    /// The session of a command that closes one is a number that [`for_each`] replaces.
+    /// A command that closes a session contains a random number. [`for_each`] replaces this number
+    /// by the id of a session.
     command: Command<'static>,
-    /// The number of the session, the sequence number, and its distance to the lowest unacknowledged one.
+    /// The number of the session, the sequence number, and its distance to the lowest
+    /// unacknowledged sequence number.
     tag: Option<(u8, u64, u64)>,
     time: u64,
 }
@@ -112,8 +115,8 @@ fn transaction() -> impl Strategy<Value = Transaction<'static>> {
     ]
 }
 
-/// Creates random logs. They use few sessions and sequence numbers, so that many requests are repeated, late, or
-/// use an unknown session. No transaction changes a key twice.
+/// Creates random logs. The logs use few sessions and sequence numbers, so that many requests are
+/// repeated, late, or use an unknown session. No transaction changes a key twice.
 fn logs() -> impl Strategy<Value = Vec<Step>> {
     let command = prop_oneof![
         20 => transaction().prop_map(Command::Transaction),
@@ -123,6 +126,12 @@ fn logs() -> impl Strategy<Value = Vec<Step>> {
         3 => (0u64..9, 500u64..502).prop_map(|(lease, ttl_ms)| Command::GrantLease { lease, ttl_ms }),
         1 => (1u64..9).prop_map(|lease| Command::RevokeLease { lease }),
         1 => (0u64..3, prop::collection::vec((1u64..9, 0u64..3), 0..4)).prop_map(|(term, leases)| Command::ExpireLeases { term, leases }),
+        1 => (0u64..3, prop::collection::vec((1u64..9, 0u64..3, 0u64..2), 0..4)).prop_map(|(term, deadlines)| {
+            let deadline = |(lease, granted, at)| Deadline { lease, granted, at };
+            Command::SetDeadlines { term, deadlines: deadlines.into_iter().map(deadline).collect() }
+        }),
+        1 => (0u64..1000).prop_map(|idle_since| Command::EndSessions { idle_since }),
+        1 => (0u64..60).prop_map(|to| Command::SkipRevisions { to }),
     ];
     let tag = prop::option::weighted(0.7, (any::<u8>(), 0u64..12, 0u64..5));
     let step = (command, tag, 0u64..1000).prop_map(|(command, tag, time)| Step { command, tag, time });
@@ -138,13 +147,15 @@ fn logs() -> impl Strategy<Value = Vec<Step>> {
     })
 }
 
-/// Calls `visit` with the tag, time and command of each step. The session of a step is one of the entries that
-/// were to open a session, or an unknown one.
+/// Calls `visit` with the tag, time and command of each step. The session id of a step is the index
+/// of an entry that should open a session, or an unknown id.
 fn for_each(
     log: &[Step],
     mut visit: impl FnMut(Option<SessionTag>, u64, &Command<'_>) -> Result<(), TestCaseError>,
 ) -> Result<(), TestCaseError> {
     let (mut sessions, mut grants) = (vec![9999], [0u64; 9]);
+    // Most commands for a lease contain the index of the last entry that should grant this lease.
+    let entry = |grants: &[u64; 9], lease: u64, below: u64| grants[lease as usize].saturating_sub(below / 2);
     for (step, index) in log.iter().zip(1u64..) {
         let session = |choice: u8| sessions[usize::from(choice) % sessions.len()];
         let tag = step.tag.map(|(choice, sequence, below)| SessionTag {
@@ -157,11 +168,17 @@ fn for_each(
                 visit(tag, step.time, &Command::CloseSession { session: session(*choice as u8) })?;
             }
             Command::ExpireLeases { term, leases } => {
-                // Most of them name the last entry that was to grant the lease.
-                let granted =
-                    |&(lease, below): &(u64, u64)| (lease, grants[lease as usize].saturating_sub(below / 2));
+                let granted = |&(lease, below): &(u64, u64)| (lease, entry(&grants, lease, below));
                 let leases = leases.iter().map(granted).collect();
                 visit(tag, step.time, &Command::ExpireLeases { term: *term, leases })?;
+            }
+            Command::SetDeadlines { term, deadlines } => {
+                let named = |&deadline: &Deadline| Deadline {
+                    granted: entry(&grants, deadline.lease, deadline.granted),
+                    ..deadline
+                };
+                let deadlines = deadlines.iter().map(named).collect();
+                visit(tag, step.time, &Command::SetDeadlines { term: *term, deadlines })?;
             }
             command => visit(tag, step.time, command)?,
         }
@@ -211,8 +228,8 @@ fn reply(applied: &Applied) -> model::Reply {
     model::Reply { outcome, results, revision }
 }
 
-/// All properties in which two stores could differ, except for the memory of the history. Entries free it in steps,
-/// and a restore frees it at once.
+/// All properties in which two stores could differ, except for the memory of the history. Entries
+/// release this memory in steps, and a restore releases it at once.
 fn all_of(store: &Store) -> (super::super::Checkpoint, super::super::Stats, Vec<u8>) {
     let stats = super::super::Stats { history_bytes: 0, history_written: 0, ..store.stats() };
     (store.checkpoint(), stats, snapshot(store))
@@ -236,6 +253,11 @@ proptest! {
             (id, model::Session { lowest: session.lowest, last_active: session.last_active, replies })
         }).collect();
         prop_assert_eq!(&sessions, &model.sessions);
+        let lease = |lease: Lease| {
+            let Lease { id, ttl_ms, granted, deadline } = lease;
+            (id, model::Lease { ttl_ms, granted, deadline })
+        };
+        prop_assert_eq!(&store.leases().map(lease).collect::<BTreeMap<_, _>>(), &model.leases);
         // A restored store has the same history.
         for store in [&store, &restored(&snapshot(&store))] {
             for revision in model.oldest..=stats.revision {
@@ -289,7 +311,8 @@ proptest! {
         let (before, after) = entries.split_at(at.index(entries.len() + 1));
         let mut never = Store::new();
         apply_all(&mut never, before);
-        // The snapshot is created here, but written only after the store has changed.
+        // The test freezes the store here, but writes the snapshot only after the store has
+        // changed.
         let frozen = never.freeze();
         let then = snapshot(&never);
         let expected = apply_all(&mut never, after);

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// The keys of one page, and whether the range contains more.
+/// Returns the keys of one page, and whether the range contains more keys.
 fn page(store: &Store, query: &RangeQuery) -> (Vec<Vec<u8>>, bool) {
     let page = store.range(query);
     let keys: Vec<_> = KeyValues::new(&page.records).map(|record| record.unwrap().key.to_vec()).collect();
@@ -83,7 +83,8 @@ fn all_keys_with_a_prefix_form_a_range() {
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
-    // The map stores keys of up to 30 bytes differently, so this includes lengths around that limit.
+    // The map stores keys of up to 30 bytes differently, so some keys have lengths around that
+    // limit.
     prop_oneof![
         3 => prop::collection::vec(0u8..4, 1..4),
         1 => prop::collection::vec(0u8..2, 28..34),

@@ -7,7 +7,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A store with two keys and two sessions. One of the sessions has a reply. The history starts at revision 2.
+/// A store with two keys and two sessions. One of the sessions has a reply. The history starts at
+/// revision 2.
 fn sample() -> Store {
     let mut store = Store::new();
     let tag = SessionTag { session: 1, sequence: 6, lowest_unacknowledged: 5 };
@@ -24,9 +25,8 @@ fn sample() -> Store {
 
 fn refused(bytes: &[u8]) -> RestoreError {
     let mut store = sample();
-    let before = snapshot(&store);
     let error = store.restore(&mut &bytes[..]).unwrap_err();
-    assert_eq!(snapshot(&store), before, "a failed restore must not change the store");
+    assert_eq!(snapshot(&store), snapshot(&Store::new()), "the store is empty after a failed restore");
     *error.downcast().unwrap()
 }
 
@@ -42,7 +42,8 @@ fn the_format_of_snapshots_has_not_changed() {
             "0200000000000000",
             "1e00000000000000"
         ),
-        // The key at revision 2: create_revision, mod_revision, version, lease, lengths, key and value.
+        // The key at revision 2: create_revision, mod_revision, version, lease, lengths, key and
+        // value.
         concat!(
             "02012b000000",
             "0200000000000000",
@@ -51,7 +52,7 @@ fn the_format_of_snapshots_has_not_changed() {
             "0000000000000000"
         ),
         concat!("0100", "04000000", "62", "74657874"),
-        // The put at revision 3.
+        // The change at revision 3, which sets the key `a`.
         concat!(
             "050129000000",
             "0300000000000000",
@@ -60,13 +61,25 @@ fn the_format_of_snapshots_has_not_changed() {
             "0000000000000000"
         ),
         concat!("0100", "02000000", "61", "2d34"),
-        // Session 1: lowest sequence number 5, last active at 30. It has one reply to request 6 at revision 3: the
-        // transaction ran, and its result is -4.
-        concat!("030118000000", "0100000000000000", "0500000000000000", "1e00000000000000"),
+        // Session 1: no user, lowest sequence number 5, last active at 30. Session 1 has one reply to
+        // request 6 at revision 3: the transaction ran, and its result is -4.
+        concat!(
+            "030120000000",
+            "0100000000000000",
+            "0000000000000000",
+            "0500000000000000",
+            "1e00000000000000"
+        ),
         concat!("040131000000", "0100000000000000", "0600000000000000", "0300000000000000"),
         concat!("01", "0100000000000000", "0000000000000000", "fcffffffffffffff"),
-        // Session 4.
-        concat!("030118000000", "0400000000000000", "0000000000000000", "1e00000000000000"),
+        // Session 4, which has no replies.
+        concat!(
+            "030120000000",
+            "0400000000000000",
+            "0000000000000000",
+            "0000000000000000",
+            "1e00000000000000"
+        ),
         // End: one key, one change, no lease, two sessions, one reply, and the state hash.
         concat!(
             "ff0138000000",
@@ -76,10 +89,21 @@ fn the_format_of_snapshots_has_not_changed() {
             "0200000000000000",
             "0100000000000000"
         ),
-        "fc7c11016c4a77975f466cb7920f06b0",
+        "55e6a9b3875e3161f62f8306e58819b1",
     ]
     .concat();
     assert_eq!(hex(&snapshot(&store)), golden);
+}
+
+#[test]
+fn a_snapshot_contains_the_users_and_roles() {
+    let mut store = sample();
+    let added = AccessChange::AddUser { name: "ann".to_owned(), password: None };
+    let command = Command::ChangeAccess { secret: Box::new([7; 32]), change: Box::new(added) };
+    assert_eq!(apply(&mut store, &command), Outcome::Done);
+    let restored = restored(&snapshot(&store));
+    assert!(restored.access().find("ann").is_some());
+    assert_eq!((restored.access(), restored.checkpoint()), (store.access(), store.checkpoint()));
 }
 
 #[test]
@@ -102,7 +126,7 @@ fn a_snapshot_with_missing_or_additional_bytes_is_refused() {
             "{length}: {error}"
         );
     }
-    bytes.push(0);
+    bytes.push(1);
     assert!(matches!(refused(&bytes), RestoreError::TrailingBytes { index: LogIndex(5) }));
 }
 

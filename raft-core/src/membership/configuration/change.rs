@@ -1,138 +1,151 @@
-//! From one configuration to the next: at once, where every old majority meets every new one, else through a joint
-//! configuration. `[Raft §6]`, `[Ongaro §4.1, §4.3]`
+//! Calculates the next configuration for a change of the members. A change of one member takes effect
+//! directly. A change of several members may first need a joint configuration. `[Raft §6]`,
+//! `[Ongaro §4.1, §4.3]`
 //!
-//! Invariant (overlap): any quorum of a configuration and any quorum of its successor have a voter in common.
-//! Invariant (nested): of a configuration and its successor, one lists every member of the other; so there is always one
-//! list of all nodes that must still be reached.
+//! Invariant (overlap): each quorum of a configuration and each quorum of the next one have a voter in
+//! common.
+//!
+//! Invariant (nested): of two successive configurations, one contains all members of the other. So one list
+//! always contains all nodes that a leader must reach.
 
 use std::collections::BTreeMap;
 
 use super::{Configuration, ConfigurationError, Member, MemberRole};
 use crate::types::{LogIndex, NodeId};
 
-/// One wish. Several make one change: all of them take effect, or none.
+/// A change of one member. [`Configuration::changed`] combines several changes: either all of them take
+/// effect, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// The member joins with this role, or, if it is one already, has this role, name and addresses from now on.
-    /// Voter, learner or promotable; the other roles are the change's own.
+    /// Adds the member. If the node already is a member, replaces its role, name and addresses. The role must
+    /// be `Voter`, `Learner` or `Promotable`.
     Put(Member),
-    /// The member leaves.
+    /// Removes the member.
     Remove(NodeId),
+    /// Records the newest cluster version that the member supports. Changes nothing else.
+    Upgrade {
+        /// The member.
+        id: NodeId,
+        /// The newest cluster version that the member supports.
+        newest_version: u32,
+    },
 }
 
-/// Why a change was not begun. Nothing was appended.
+/// Why a change did not start. The leader has appended nothing to its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// It would change nothing.
-    #[error("the members are as wished already")]
+    /// The members already are as requested.
+    #[error("the members already are as requested")]
     Unchanged,
     /// No member has this id.
-    #[error("node {id} is no member")]
+    #[error("node {id} is not a member")]
     UnknownMember {
-        /// The id.
+        /// The id that is not a member.
         id: NodeId,
     },
-    /// One member wished twice.
+    /// The change names a member twice.
     #[error("node {id} is named twice in one change")]
     NamedTwice {
-        /// The id.
+        /// The id of the member.
         id: NodeId,
     },
-    /// A role that is not for wishing.
+    /// The role cannot be requested for this member.
     #[error(
-        "node {id}: role {role:?} cannot be wished for (expected Voter or Learner, or Promotable for a non-voter)"
+        "node {id}: role {role:?} cannot be requested (expected Voter or Learner, or Promotable for a non-voter)"
     )]
     Role {
         /// The member.
         id: NodeId,
-        /// The role.
+        /// The requested role.
         role: MemberRole,
     },
-    /// No voter would be left.
+    /// The change would leave no voter.
     #[error("no voter would be left (expected at least one)")]
     NoVoter,
-    /// More members than a cluster can be led with, those included that leave with this change. Make it in several.
+    /// There would be too many members. Members that leave count until the change is complete. Divide the
+    /// change into several changes.
     #[error("{found} members, with those that leave (expected at most {limit})")]
     TooManyMembers {
-        /// How many there would be.
+        /// The number of members, including those that leave.
         found: usize,
         /// [`Configuration::MAX_MEMBERS`].
         limit: usize,
     },
-    /// The names and addresses are too long for an entry. Shorten them, or raise
-    /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) as for a command.
+    /// The configuration is too long for an entry. Use shorter names and addresses, or increase
+    /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) as described for
+    /// [`ProposeError::TooLarge`](crate::ProposeError::TooLarge).
     #[error("the configuration would take {found} bytes (expected at most {limit})")]
     TooLarge {
-        /// Its length.
+        /// The length of the configuration in bytes.
         found: usize,
-        /// The longest entry allowed.
+        /// The maximum length in bytes.
         limit: usize,
     },
-    /// A name that another member has, or a text that is empty or too long.
+    /// Another member has the same name, the name is empty, or a text is too long.
     #[error("node {id}: its name is taken or empty, or a text is longer than 65535 bytes")]
     BadText {
         /// The member.
         id: NodeId,
     },
-    /// The member's program is older than what the cluster has agreed to speak.
+    /// The member's program is too old for the formats that the cluster uses.
     #[error(
-        "node {id} speaks cluster version {found} at most (expected at least {needed}): upgrade its program first"
+        "node {id} supports cluster versions up to {found} (expected at least {needed}): upgrade its program first"
     )]
     TooOld {
         /// The member.
         id: NodeId,
-        /// Its newest version.
+        /// The newest cluster version that the member supports.
         found: u32,
-        /// The cluster's.
+        /// The cluster version that the cluster uses.
         needed: u32,
     },
-    /// The change before this one is not committed. Wait for it.
-    #[error("the change at entry {index} is not finished")]
+    /// The previous change is not complete. Retry when it is complete.
+    #[error("the change at entry {index} is not complete")]
     InProgress {
-        /// Where it stands.
+        /// The entry of the previous change.
         index: LogIndex,
     },
-    /// The leader has not committed an entry of its own term: it cannot know yet which configuration is committed.
-    /// Wait a moment.
-    #[error("the leader is too new to know which members are agreed on")]
+    /// The leader has not committed an entry of its own term yet, so it does not know which configuration is
+    /// committed. Retry after a short pause.
+    #[error("the leader has not committed an entry of its own term yet")]
     TooEarly,
 }
 
 impl Configuration {
-    /// What comes after this configuration so that `changes` come true. A joint one if more than one member changes;
-    /// [`left`](Self::left) is what follows it.
+    /// Returns the next configuration for `changes`. If several members change, the next configuration can be
+    /// joint. [`after_joint`](Self::after_joint) then returns the configuration that follows the joint one.
     ///
     /// # Errors
-    /// [`ChangeError`] says which wish cannot be met.
+    /// [`ChangeError`] names the change that is not possible.
     pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
         if found > limit {
-            // Each of them would be listed, whether it stays or leaves.
+            // The next configuration contains each of these members, even those that leave.
             return Err(ChangeError::TooManyMembers { found, limit });
         }
-        let wished = self.wished(changes)?;
+        let requested = self.requested(changes)?;
         let old: BTreeMap<NodeId, &Member> = self.members.iter().map(|member| (member.id, member)).collect();
-        let gone = old.keys().filter(|id| !wished.contains_key(id)).count();
-        let put = wished.iter().filter(|(id, member)| old.get(id) != Some(member)).count();
+        let gone = old.keys().filter(|id| !requested.contains_key(id)).count();
+        let put = requested.iter().filter(|(id, member)| old.get(id) != Some(member)).count();
         let newest =
-            wished.values().map(|member| member.newest_version).min().unwrap_or(self.cluster_version);
+            requested.values().map(|member| member.newest_version).min().unwrap_or(self.cluster_version);
         let cluster_version = newest.max(self.cluster_version);
         let members = match gone + put {
             0 => return Err(ChangeError::Unchanged),
-            1 => wished.into_values().collect(),
-            _ => joint(&old, &wished),
+            1 => requested.into_values().collect(),
+            _ => joint(&old, &requested),
         };
         Self::new(cluster_version, members).map_err(|error| match error {
             ConfigurationError::Name { id, .. } => ChangeError::BadText { id },
             ConfigurationError::TooMany { found, limit } => ChangeError::TooManyMembers { found, limit },
-            // Ids are unique by construction, and nothing is decoded here.
+            // No other error is possible: the ids are unique, and this code decodes nothing.
             _ => ChangeError::NoVoter,
         })
     }
 
-    fn wished(&self, changes: &[MemberChange]) -> Result<BTreeMap<NodeId, Member>, ChangeError> {
-        let mut wished: BTreeMap<_, _> =
+    fn requested(&self, changes: &[MemberChange]) -> Result<BTreeMap<NodeId, Member>, ChangeError> {
+        let mut requested: BTreeMap<_, _> =
             self.members.iter().map(|member| (member.id, member.clone())).collect();
         for (at, change) in changes.iter().enumerate() {
             let id = change.id();
@@ -141,24 +154,35 @@ impl Configuration {
             }
             match change {
                 MemberChange::Put(member) => {
-                    self.check_wish(member)?;
-                    wished.insert(id, member.clone());
+                    self.check_role(member)?;
+                    requested.insert(id, member.clone());
+                }
+                MemberChange::Upgrade { newest_version, .. } => {
+                    let member = requested.get_mut(&id).ok_or(ChangeError::UnknownMember { id })?;
+                    member.newest_version = *newest_version;
+                    self.check_version(member)?;
                 }
                 MemberChange::Remove(_) => {
-                    wished.remove(&id).ok_or(ChangeError::UnknownMember { id })?;
+                    requested.remove(&id).ok_or(ChangeError::UnknownMember { id })?;
                 }
             }
         }
-        let has_voter = wished.values().any(|member| member.role == MemberRole::Voter);
-        if has_voter { Ok(wished) } else { Err(ChangeError::NoVoter) }
+        let has_voter = requested.values().any(|member| member.role == MemberRole::Voter);
+        if has_voter { Ok(requested) } else { Err(ChangeError::NoVoter) }
     }
 
-    fn check_wish(&self, member: &Member) -> Result<(), ChangeError> {
+    fn check_role(&self, member: &Member) -> Result<(), ChangeError> {
         let (id, role) = (member.id, member.role);
         let votes = self.quorum.contains(id);
         if role.is_joint() || (role == MemberRole::Promotable && votes) {
             return Err(ChangeError::Role { id, role });
         }
+        self.check_version(member)
+    }
+
+    /// Checks that a member supports the formats of the cluster.
+    const fn check_version(&self, member: &Member) -> Result<(), ChangeError> {
+        let id = member.id;
         let (found, needed) = (member.newest_version, self.cluster_version);
         if found < needed {
             return Err(ChangeError::TooOld { id, found, needed });
@@ -166,9 +190,10 @@ impl Configuration {
         Ok(())
     }
 
-    /// What follows a joint configuration, which must be committed first.
+    /// Returns the configuration that follows this joint one. The leader appends it when the joint
+    /// configuration is committed.
     #[must_use]
-    pub fn left(&self) -> Self {
+    pub fn after_joint(&self) -> Self {
         let members = self.members.iter().filter(|member| member.role.stays()).map(|member| {
             let role = match member.role {
                 MemberRole::Incoming => MemberRole::Voter,
@@ -183,17 +208,18 @@ impl Configuration {
 }
 
 impl MemberChange {
-    /// The member that changes.
+    /// The id of the member.
     #[must_use]
     pub const fn id(&self) -> NodeId {
         match self {
             Self::Put(member) => member.id,
-            Self::Remove(id) => *id,
+            Self::Remove(id) | Self::Upgrade { id, .. } => *id,
         }
     }
 }
 
-/// The joint configuration: all members of `old` and of `new`, each with a role that tells where it votes.
+/// Returns the members of the joint configuration: all members of `old` and `new`. The role of a member
+/// determines in which of the two configurations the member votes.
 fn joint(old: &BTreeMap<NodeId, &Member>, new: &BTreeMap<NodeId, Member>) -> Vec<Member> {
     let leaving = old.iter().filter(|(id, _)| !new.contains_key(id)).map(|(_, &member)| {
         let role = if member.role == MemberRole::Voter { MemberRole::Outgoing } else { MemberRole::Leaving };

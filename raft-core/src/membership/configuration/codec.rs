@@ -1,4 +1,4 @@
-//! The layout of a configuration in the log and in snapshots (see the module above).
+//! Encodes and decodes configurations. [`crate::configuration`] describes the layout.
 
 use super::{Configuration, ConfigurationError, Member, MemberRole};
 use crate::types::NodeId;
@@ -6,7 +6,7 @@ use crate::types::NodeId;
 const LAYOUT_VERSION: u8 = 1;
 
 impl Configuration {
-    /// Appends the layout to `out`.
+    /// Appends the encoded configuration to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(LAYOUT_VERSION);
         out.extend_from_slice(&self.cluster_version.to_le_bytes());
@@ -24,17 +24,18 @@ impl Configuration {
         }
     }
 
-    /// The layout alone.
+    /// Returns the encoded configuration.
     pub(crate) fn encoded(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
         bytes
     }
 
-    /// Reads the layout; `bytes` must hold nothing else.
+    /// Decodes a configuration. `bytes` must contain nothing else.
     ///
     /// # Errors
-    /// [`ConfigurationError`] says which field is wrong: the bytes are damaged or from a newer program.
+    /// [`ConfigurationError`] names the invalid field. The bytes are damaged, or a newer program has written
+    /// them.
     pub fn decode(bytes: &[u8]) -> Result<Self, ConfigurationError> {
         let mut reader = Reader { bytes, at: 0 };
         let version = reader.array::<1>("layout version")?[0];

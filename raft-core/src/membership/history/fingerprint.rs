@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from the configurations of a log.
+//! Adds the configurations of the log to a node's fingerprint.
 
 use super::Configurations;
 use crate::fingerprint::Mixer;

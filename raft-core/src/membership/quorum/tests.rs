@@ -5,7 +5,8 @@ fn ids(of: &[u64]) -> Vec<NodeId> {
     of.iter().map(|&bits| NodeId::new(bits).unwrap()).collect()
 }
 
-/// The definition itself: try every threshold, count both sets.
+/// Calculates the same result as [`Quorum::reached`] in a simple way: tries each value, and counts the voters
+/// of both sets that have reached this value.
 fn naive_reached(quorum: &Quorum, values: &[u64]) -> u64 {
     let of = |voter: &NodeId| values[usize::try_from(voter.get()).unwrap()];
     let holds = |set: &[NodeId], at: u64| {

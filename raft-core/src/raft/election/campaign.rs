@@ -1,4 +1,4 @@
-//! One campaign: the request, the answers to it, and when to repeat it.
+//! One campaign of a candidate or pre-candidate: its request, the answers, and when to repeat the request.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -9,19 +9,25 @@ use crate::raft::message::{Message, RequestVote};
 use crate::time::Time;
 use crate::types::NodeId;
 
-/// A campaign for votes or pre-votes. It ends with a leader or with the election timer, not with refusals: a voter that
-/// refuses may only have heard the last words of a dead leader. `[Raft §5.2]`
+/// A campaign for votes or pre-votes. `[Raft §5.2]`
+///
+/// A campaign ends when a node wins the election, or when the election timer expires. Refusals do not end a
+/// campaign. A voter may have refused only because it had heard from the old leader shortly before that
+/// leader failed.
 #[derive(Clone, Debug)]
 pub(crate) struct Campaign {
     request: RequestVote,
-    /// A grant stands, because the voter gives its vote to no other node. A refusal may turn into a grant.
+    /// The answers so far: each voter, and whether it has granted the vote. A voter that has refused can
+    /// still grant its vote later. A refusal never replaces a granted vote, because a voter does not take its
+    /// vote back.
     answers: Vec<(NodeId, bool)>,
-    /// `[Raft §5.1]`: "Servers retry RPCs if they do not receive a response in a timely manner".
+    /// When to repeat the request. `[Raft §5.1]`: "Servers retry RPCs if they do not receive a response in a
+    /// timely manner".
     ask_again_at: Time,
 }
 
 impl Campaign {
-    /// Asks all other voters.
+    /// Starts a campaign, and asks all other voters.
     pub(in crate::raft) fn begin(server: &mut Server, request: RequestVote) -> Self {
         let ask_again_at = server.now + server.options.heartbeat_interval;
         let campaign = Self { request, answers: Vec::new(), ask_again_at };
@@ -29,7 +35,7 @@ impl Campaign {
         campaign
     }
 
-    /// Asks each voter that has not granted its vote yet.
+    /// Asks each other voter that has not granted its vote yet.
     fn ask_all(&self, server: &mut Server) {
         let voters = server.configuration().map_or_else(Vec::new, |members| members.quorum().voters());
         for voter in voters {
@@ -44,17 +50,20 @@ impl Campaign {
         if self.is_pre() {
             server.send(voter, request);
         } else {
+            // Enforces vote-requests-are-durable: the request waits until this node's vote for itself is
+            // durable.
             server.send_when_vote_is_durable(voter, request);
         }
     }
 
-    /// Repeats the requests that are unanswered or were refused.
+    /// Repeats the request when it is due, to each voter that has not granted its vote yet.
     pub(in crate::raft) fn tick(&mut self, server: &mut Server) {
         if server.now < self.ask_again_at {
             return;
         }
         self.ask_again_at = server.now + server.options.heartbeat_interval;
-        // Until the own vote is durable, the first requests still wait for it.
+        // Until this node's vote for itself is durable, the first requests are not sent, so there is nothing
+        // to repeat.
         if server.vote_is_durable() {
             self.ask_all(server);
         }
@@ -68,7 +77,7 @@ impl Campaign {
         self.request.pre
     }
 
-    /// Whether the node that sent `request`, a request for a pre-vote, could vote for this campaign.
+    /// Whether the sender of `request`, which has asked for a pre-vote, could vote for this campaign.
     pub(in crate::raft) fn can_win_against(&self, request: RequestVote) -> bool {
         request.term == self.request.term && (!self.is_pre() || request.last_entry < self.request.last_entry)
     }
@@ -84,7 +93,7 @@ impl Campaign {
         self.answers.iter().find(|(id, _)| *id == voter).map(|(_, granted)| *granted)
     }
 
-    /// Only the answers of voters count.
+    /// Whether a quorum of voters has granted the vote. Answers of nodes that are not voters do not count.
     pub(in crate::raft) fn has_won(&self, server: &Server) -> bool {
         let quorum = server.configuration().map(|members| members.quorum());
         quorum.is_some_and(|quorum| quorum.vote(|voter| self.answer_of(voter)) == VoteResult::Won)

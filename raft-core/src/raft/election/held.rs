@@ -1,5 +1,6 @@
-//! Messages that wait for the disk. Vote requests and grants tell of a term and a vote, and leave only when a crash cannot undo
-//! them any more. `[Raft Figure 2, "Updated on stable storage before responding to RPCs"]`
+//! Messages that wait until a vote is durable. A node sends a vote request or a granted vote only when its
+//! current term and vote are durable.
+//! `[Raft Figure 2, "Updated on stable storage before responding to RPCs"]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -8,19 +9,22 @@ use crate::raft::Server;
 use crate::raft::message::Message;
 use crate::types::{NodeId, Term, WriteId};
 
-/// Held messages, oldest first.
+/// The waiting messages, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Held(Vec<HeldMessage>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HeldMessage {
+    /// The write that must be durable before the node sends the message.
     until: WriteId,
+    /// The term in which the message is valid.
     term: Term,
     to: NodeId,
     message: Message,
 }
 
 impl Server {
+    /// Sends `message` as soon as the current term and vote are durable.
     pub(in crate::raft) fn send_when_vote_is_durable(&mut self, to: NodeId, message: Message) {
         let until = self.writes.hard_state_write();
         if self.writes.is_durable(until) {
@@ -32,7 +36,8 @@ impl Server {
 }
 
 impl Held {
-    /// Keeps `message` until write `until` is durable. `term` is the current one. A message that waits already is not kept twice.
+    /// Keeps `message` until write `until` is durable. `term` is the current term. A message that already
+    /// waits is not added again.
     fn push(&mut self, until: WriteId, term: Term, to: NodeId, message: Message) {
         let held = HeldMessage { until, term, to, message };
         if !self.0.contains(&held) {
@@ -40,8 +45,8 @@ impl Held {
         }
     }
 
-    /// The messages that may leave, now that `durable(until)` holds. Messages of a past term are dropped, because what they tell is no
-    /// longer true.
+    /// Returns the messages whose write is durable. Removes the messages of earlier terms, because their
+    /// votes are no longer valid.
     pub(crate) fn release(
         &mut self,
         term: Term,

@@ -1,8 +1,9 @@
 //! The election timer: how long a node waits for a leader before it campaigns. `[Raft §5.2]`
 //!
-//! The timer rings twice. At the first ring the node only waits for one more heartbeat interval; at the second it campaigns. A
-//! process that was held up, by a busy machine for example, finds its timer expired although nothing is wrong with the
-//! leader. Between the two rings it reads what has arrived meanwhile.
+//! The timer expires twice. When it expires for the first time, the node waits for one more heartbeat
+//! interval. When it expires for the second time, the node campaigns. After a process was suspended, its
+//! timer can have expired although the leader is alive. During the additional interval, the node processes
+//! the messages that have arrived meanwhile.
 
 use std::time::Duration;
 
@@ -10,43 +11,46 @@ use crate::options::Options;
 use crate::rng::Rng;
 use crate::time::Time;
 
-/// See the module.
+/// An election timer that is running.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct ElectionTimer {
-    rings_at: Time,
-    /// The next ring is the second one.
+    expires_at: Time,
+    /// Whether the timer has expired once, so that the node campaigns the next time.
     has_warned: bool,
 }
 
 impl ElectionTimer {
-    /// The next ring, at this moment, starts a campaign.
+    /// A timer that starts a campaign at `moment`.
     pub(in crate::raft) const fn at(moment: Time) -> Self {
-        Self { rings_at: moment, has_warned: true }
+        Self { expires_at: moment, has_warned: true }
     }
 
-    /// Campaigns after one to two election timeouts, drawn at random so that votes are rarely split.
+    /// A timer that starts a campaign after one to two election timeouts. The time is random, so that votes
+    /// are rarely split.
     pub(in crate::raft) fn started(now: Time, options: &Options, rng: &mut Rng) -> Self {
         let spread = u64::try_from(options.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         let jitter = Duration::from_nanos(rng.below(spread));
-        // At most half of the timeout: `Options::validate`.
+        // The difference cannot be negative. `Options::validate` limits the heartbeat interval to half of the
+        // election timeout.
         let until_warning = options.election_timeout - options.heartbeat_interval + jitter;
-        Self { rings_at: now + until_warning, has_warned: false }
+        Self { expires_at: now + until_warning, has_warned: false }
     }
 
-    /// When to look at the timer again.
-    pub(in crate::raft) const fn rings_at(self) -> Time {
-        self.rings_at
+    /// When the timer expires next.
+    pub(in crate::raft) const fn expires_at(self) -> Time {
+        self.expires_at
     }
 
-    /// Whether the next ring starts a campaign.
+    /// Whether the node campaigns when the timer expires next.
     #[cfg(feature = "testing")]
     pub(in crate::raft) const fn has_warned(self) -> bool {
         self.has_warned
     }
 
-    /// Looks at the timer; true if it is time to campaign.
+    /// Returns whether the node must campaign now. If the timer has expired for the first time, this method
+    /// starts the additional interval.
     pub(in crate::raft) fn has_run_out(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
-        if now < self.rings_at {
+        if now < self.expires_at {
             return false;
         }
         if !self.has_warned {
@@ -67,7 +71,7 @@ mod tests {
         let (timeout, heartbeat) = (options.election_timeout, options.heartbeat_interval);
         for _ in 0..100 {
             let mut timer = ElectionTimer::started(Time::ZERO, &options, &mut rng);
-            let on_time = timer.rings_at() + heartbeat;
+            let on_time = timer.expires_at() + heartbeat;
             assert!(Time::ZERO + timeout <= on_time && on_time < Time::ZERO + timeout * 2);
             let late = Time::ZERO + timeout * 9;
             assert!(!timer.has_run_out(late, heartbeat));

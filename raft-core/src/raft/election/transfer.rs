@@ -1,9 +1,12 @@
-//! Handing leadership over: because an operator wishes it, because this node's disk is stuck, full or damaged, or because the
-//! node is no member any more. `[Ongaro §3.10]`
+//! Transfers leadership to another node. `[Ongaro §3.10]`
 //!
-//! Once the successor has answered that it can lead, the leader stops taking proposals, brings the successor up to date, and
-//! orders it to campaign at once. The leader leads on until the successor has won. If that does not happen within an election
-//! timeout, the leader takes proposals again.
+//! A leader transfers leadership when an operator requests this. The leader also transfers leadership when
+//! its disk hangs or is full, when it has lost entries, or when it is no longer a voter.
+//!
+//! First the successor answers that it can lead. The leader then refuses proposals, sends all missing entries
+//! to the successor, and orders it to campaign. The leader continues to lead until the successor has won. If
+//! the successor has not won within an election timeout, the leader gives up the transfer and accepts
+//! proposals again.
 
 use crate::error::TransferError;
 use crate::membership::quorum::VoteResult;
@@ -14,24 +17,26 @@ use crate::raft::{Raft, Server};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// Election timeouts before a leader that must hand over tries the same successor again. Proposals wait during a transfer, so
-/// one that is bound to fail must be rare.
+/// After a failed transfer, a leader that must transfer leadership does not choose the same successor for
+/// this many election timeouts. The leader refuses proposals during a transfer, so failed transfers must be
+/// rare.
 const PASSED_OVER: u32 = 10;
 
-/// Leadership on its way to another node.
+/// A transfer of leadership that has not ended yet.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Transfer {
     pub(in crate::raft) to: NodeId,
-    /// The leader gives the transfer up then.
+    /// When the leader gives up the transfer.
     pub(in crate::raft) until: Time,
-    /// The same moment by the successor's clock, once the successor has told what its clock shows.
+    /// When the order to campaign becomes void, by the successor's clock. `None` until the successor has
+    /// answered that it can lead.
     pub(in crate::raft) lapses_at: Option<Time>,
-    /// Whether the successor was ordered to campaign since the last heartbeat.
+    /// Whether the leader has ordered the successor to campaign since the last heartbeat.
     pub(in crate::raft) ordered: bool,
 }
 
 impl Leader {
-    /// Begins to hand over to `to`, or to the voter that lacks the least.
+    /// Starts a transfer to `to`, or to the best successor if `to` is `None`.
     pub(in crate::raft) fn begin_transfer(
         &mut self,
         server: &mut Server,
@@ -50,12 +55,14 @@ impl Leader {
         };
         let until = server.now + server.options.election_timeout;
         self.transfer = Some(Transfer { to, until, lapses_at: None, ordered: false });
-        // The answer tells what the successor's clock shows.
+        // The answer to this heartbeat contains the time of the successor's clock. From this time, the leader
+        // calculates when its order to campaign becomes void.
         server.send(to, self.heartbeat(server));
         Ok(to)
     }
 
-    /// The voter that lacks the least, among those that could win an election now. Any other would only depose this leader.
+    /// The voter with the highest match index, among those that could win an election now. A successor that
+    /// loses its election would make this leader step down without replacing it.
     fn best_successor(&self, server: &Server, is_welcome: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.configurations.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
@@ -69,22 +76,24 @@ impl Leader {
         able.map(|(progress, id)| (progress.match_index, id)).max().map(|(_, id)| id)
     }
 
-    /// Whether a quorum could write its votes, and would give them to this peer.
+    /// Whether a quorum of voters would vote for `successor`, and could store their votes soon.
     fn could_win(&self, server: &Server, successor: &Progress) -> bool {
         let last = successor.last_entry(server);
         let votes = |id| match self.progress.get(id) {
             Some(voter) => voter.is_heard(server) && voter.votes_from.is_some_and(|least| last >= least),
             None => id == server.id && server.votes_from().is_some_and(|least| last >= least),
         };
-        // The successor counts votes by the configuration that its log holds.
+        // The successor counts votes by the newest configuration in its own log.
         let (_, members) = server.configurations.at(last.index);
         members.is_some_and(|members| members.quorum().vote(|id| Some(votes(id))) == VoteResult::Won)
     }
 
-    /// A peer has answered a heartbeat. If it is the successor, the answer dates the order to campaign.
+    /// Records the state that a peer reports with a heartbeat response. If the peer is the successor, this
+    /// method also sets the time limit for the order to campaign.
     ///
-    /// Invariant (order-lapses): an order is void once the leader has given the transfer up. The successor's clock showed
-    /// `clock` before this moment, so what is left of the transfer, counted from there, ends no later than the transfer.
+    /// Invariant (order-lapses): an order to campaign is void when the leader gives up the transfer. The
+    /// successor's clock showed `clock` before this response arrived. The rest of the transfer's time,
+    /// counted from `clock`, therefore ends no later than the transfer.
     pub(in crate::raft) fn note_readiness(
         &mut self,
         server: &Server,
@@ -104,7 +113,7 @@ impl Leader {
         }
     }
 
-    /// Orders the successor to campaign, as soon as it can lead and has the whole log.
+    /// Orders the successor to campaign, if it can lead and has all entries that the leader can send.
     pub(in crate::raft) fn hand_over(&mut self, server: &mut Server) {
         let Some(Transfer { to, lapses_at: Some(lapses_at), ordered: false, .. }) = self.transfer else {
             return;
@@ -115,13 +124,16 @@ impl Leader {
         };
         if self.progress.get(to).is_some_and(is_ready) {
             self.transfer = self.transfer.map(|transfer| Transfer { ordered: true, ..transfer });
+            // Enforces lease: from now on, voters do not wait for the end of the lease.
             self.lease_is_off = true;
             let term = server.hard_state.current_term;
             server.send(to, Message::TimeoutNow(TimeoutNow { term, lapses_at }));
         }
     }
 
-    /// Repeats an order that may be lost, gives up a transfer that takes too long, and begins one that is necessary.
+    /// Continues a transfer at each heartbeat. The leader repeats the order to campaign, because the message
+    /// may be lost. The leader gives up a transfer that takes too long. If no transfer is under way, the
+    /// leader starts one if necessary.
     pub(in crate::raft) fn tick_transfer(&mut self, server: &mut Server) {
         match &mut self.transfer {
             Some(transfer) if server.now < transfer.until => transfer.ordered = false,
@@ -135,23 +147,24 @@ impl Leader {
         }
     }
 
-    /// A leader whose disk does not keep up or has lost something hands over, and so does one that is no member any more. Without
-    /// a successor it leads on, because a cluster in which no other node can lead is served better by this one than by none. It
-    /// tries again at the next heartbeat.
+    /// Starts a transfer if this node should not lead: its disk hangs or is full, it has lost entries, or it
+    /// is no longer a voter. If no other node could win an election, this node continues to lead, and tries
+    /// again at the next heartbeat.
     pub(in crate::raft) fn hand_over_if_necessary(&mut self, server: &mut Server) {
         if !self.must_leave(server) {
             return;
         }
         let is_welcome = |progress: &Progress| server.now >= progress.passed_over_until;
         if let Some(successor) = self.best_successor(server, is_welcome) {
-            // It cannot fail: no transfer is under way, and the successor is another voter.
+            // The only possible error is that a transfer is already under way.
             let _begun = self.begin_transfer(server, Some(successor));
         }
     }
 
     fn must_leave(&self, server: &Server) -> bool {
-        // At two heartbeats in a row: after a hold-up of this process, the disk's completion may only be unread.
-        let disk_hangs = self.disk_was_stuck && server.disk_is_stuck();
+        // The disk must hang at two heartbeats in a row. If this process was suspended, the disk may have
+        // completed its writes, and the node has not processed the report yet.
+        let disk_hangs = self.disk_hung && server.disk_hangs();
         let is_whole = server.damage.is_whole(server.terms.last());
         let is_removed = server.configurations.latest_index() <= server.commit_index && !server.is_voter();
         disk_hangs || server.disk_is_full || !is_whole || is_removed
@@ -159,45 +172,52 @@ impl Leader {
 }
 
 impl Progress {
-    /// The last entry that the leader can send to the peer: the one before a damaged entry, or the last of its log.
+    /// The last entry that the leader can send to the peer: the last one of its log, or the one before the
+    /// next damaged entry.
     fn last_sendable(&self, server: &Server) -> LogIndex {
         let hole = server.damage.next_hole(self.match_index.next());
         hole.map_or(server.terms.last().index, LogIndex::prev)
     }
 
-    /// The last entry of the peer's log, once the leader has sent everything that it can. It can be an old entry which the leader
-    /// cannot replace.
+    /// The last entry of the peer's log after the leader has sent all that it can. This is usually the last
+    /// entry that the leader can send. If damage limits what the leader can send, the peer may keep an old
+    /// entry that is more up-to-date.
     fn last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);
         let sent = server.terms.term_at(index).map(|term| EntryId::new(term, index));
         sent.max(self.votes_from).unwrap_or_default()
     }
 
-    /// Whether the peer has answered within an election timeout.
+    /// Whether the peer has answered within the last election timeout.
     pub(in crate::raft) fn is_heard(&self, server: &Server) -> bool {
         server.now < self.heard_at + server.options.election_timeout
     }
 }
 
 impl Server {
-    /// The least last entry of a candidate that would get this node's vote. `None` if the node could not write its vote soon.
+    /// This node votes only for candidates whose last entry is at least as up-to-date as the returned one.
+    /// `None` if the node could not store a vote soon, or may never vote again because of damage.
     pub(in crate::raft) fn votes_from(&self) -> Option<EntryId> {
         let lags = self.disk_lags(self.options.election_timeout / 2);
         self.damage.floor_above(self.terms.last()).filter(|_| !lags)
     }
 
-    /// Whether this node would obey an order to campaign. It declines earlier than its leader gives up on its own disk, so
-    /// that disks which hang at the same time leave the leader where it is.
+    /// Whether this node would obey an order to campaign.
+    ///
+    /// The node refuses if its disk has not completed a write for half an election timeout. A leader
+    /// transfers leadership only after its disk has hung for a whole election timeout. If all disks hang at
+    /// the same time, the leader therefore stays.
     pub(in crate::raft) fn can_take_over(&self) -> bool {
         self.may_campaign() && !self.disk_is_full && !self.disk_lags(self.options.election_timeout / 2)
     }
 }
 
 impl Raft {
-    /// The leader orders this node to take over.
+    /// Handles the leader's order to campaign.
     pub(in crate::raft) fn on_timeout_now(&mut self, from: NodeId, order: TimeoutNow) {
         let TimeoutNow { term, lapses_at } = order;
         let is_by_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
+        // Enforces order-lapses: the node ignores an order whose time has passed.
         if is_by_leader && self.server.now < lapses_at && self.server.can_take_over() {
             self.campaign(true);
         }

@@ -1,4 +1,4 @@
-//! What messages, entries, configurations and snapshots add to a fingerprint.
+//! How messages, entries, configurations and snapshots contribute to a fingerprint.
 
 use crate::block::{Block, EntryKind};
 use crate::fingerprint::Mixer;
@@ -10,7 +10,8 @@ use crate::raft::message::{
 use crate::snapshot::{SnapshotInfo, SnapshotMeta};
 
 impl Block {
-    /// What a configuration says counts, not its bytes: they hold names and addresses.
+    /// A configuration contributes its content and not its bytes, because the bytes contain names and
+    /// addresses.
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         mixer.list(self.entries(), |mixer, entry| {
             mixer.entry(entry.id);
@@ -24,7 +25,7 @@ impl Block {
 }
 
 impl Configuration {
-    /// Addresses and names are for people, and for the shell that connects.
+    /// Names and addresses do not influence `Raft`, so they do not contribute to the fingerprint.
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         mixer.add(u64::from(self.cluster_version()));
         mixer.set(self.members(), |mixer, member| {
@@ -46,7 +47,7 @@ impl SnapshotMeta {
 }
 
 impl SnapshotInfo {
-    /// The digest is the file's identity, with its length and chunks.
+    /// The digest identifies the file, so the length and the chunks do not contribute to the fingerprint.
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         let Self { meta, length: _, chunk_bytes: _, digest } = self;
         meta.mix(mixer);
@@ -55,7 +56,7 @@ impl SnapshotInfo {
 }
 
 impl Message {
-    /// When its sender's clock said what does not count.
+    /// The clock readings in a message do not contribute to the fingerprint.
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         mixer.term(self.term());
         match self {
@@ -87,6 +88,7 @@ impl Message {
                 term: _,
                 read_seq,
                 sent_at: _,
+                answers: _,
                 clock: _,
                 can_lead,
                 disk_is_full,

@@ -1,6 +1,7 @@
-//! The newest entries with their payloads, for peers, for applying, and until they are durable.
+//! Keeps the newest entries in memory, so that the node can send and apply them without reading the disk.
 //!
-//! Invariant (cache): blocks are contiguous and end at the last entry of the log; what is not durable is never evicted.
+//! Invariant (cache): the blocks are contiguous, and the last one ends at the last entry of the log. The
+//! cache never removes an entry that is not durable.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -10,7 +11,7 @@ use std::collections::VecDeque;
 use crate::block::{Block, Blocks};
 use crate::types::LogIndex;
 
-/// See the module.
+/// The newest entries of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cache {
     blocks: VecDeque<Block>,
@@ -23,7 +24,7 @@ impl Cache {
         self.blocks.push_back(block);
     }
 
-    /// Forgets `from` and what follows.
+    /// Removes the entry at `from` and all entries after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while let Some(last) = self.blocks.pop_back() {
             self.bytes -= last.encoded_bytes();
@@ -38,8 +39,9 @@ impl Cache {
         }
     }
 
-    /// Drops the oldest blocks that are durable, until at most `limit` bytes are left.
+    /// Removes the oldest durable blocks until at most `limit` bytes remain.
     pub(crate) fn evict(&mut self, limit: usize, durable: LogIndex) {
+        // Enforces cache: a block stays until its last entry is durable.
         while self.bytes > limit && self.blocks.front().is_some_and(|block| block.last_index() <= durable) {
             if let Some(oldest) = self.blocks.pop_front() {
                 self.bytes -= oldest.encoded_bytes();
@@ -47,8 +49,8 @@ impl Cache {
         }
     }
 
-    /// Entries `from..=through`, cut before the block that would exceed `max_bytes` (never before the first);
-    /// `None` if `from` is not here.
+    /// Returns the entries `from..=through`. The result ends before the block that would exceed `max_bytes`,
+    /// but has at least one block. `None` if the cache no longer contains `from`.
     pub(crate) fn get(&self, from: LogIndex, through: LogIndex, max_bytes: usize) -> Option<Blocks> {
         if self.blocks.front().is_none_or(|block| block.first_index() > from) {
             return None;
@@ -68,8 +70,9 @@ impl Cache {
         Some(found)
     }
 
-    /// Position of the first block that reaches `index`. Nearly always it is one of the newest, which are at hand, while a
-    /// search through the whole cache touches memory that is not.
+    /// The position of the first block that ends at `index` or later. This is usually one of the newest
+    /// blocks, which the processor has in its cache. A binary search would also read older blocks from the
+    /// slower main memory.
     fn block_of(&self, index: LogIndex) -> usize {
         let end = self.blocks.len();
         let newest = end.saturating_sub(4);
@@ -79,7 +82,7 @@ impl Cache {
         self.blocks.partition_point(|block| block.last_index() < index)
     }
 
-    /// Last index and encoded bytes of each block that reaches behind `after`.
+    /// The last index and the encoded bytes of each block that ends after `after`.
     pub(crate) fn sizes_after(&self, after: LogIndex) -> impl Iterator<Item = (LogIndex, usize)> {
         let start = self.blocks.partition_point(|block| block.last_index() <= after);
         self.blocks.range(start..).map(|block| (block.last_index(), block.encoded_bytes()))

@@ -1,8 +1,13 @@
-//! Entries of the own log that cannot be read: rot in what may have been acknowledged.
+//! Records which entries of the log this node has lost. Lost entries are damaged, or missing at the end of
+//! the log. The node may have acknowledged these entries, so other nodes may rely on them.
 //!
-//! Invariant (no-ack-over-hole): while an entry is damaged, acknowledging and applying stop before it, and this node neither
-//! campaigns nor takes leadership over. Its vote goes only to who has everything that it may ever have acknowledged: the
-//! *floor*. If that is not known, it does not vote. The others mend it by sending the entries again (a *fill*).
+//! A *hole* is a damaged entry. A *fill* replaces holes by copies from the leader. The *floor* is the last
+//! entry that the node may ever have acknowledged.
+//!
+//! Invariant (no-ack-over-hole): a node that has lost entries acknowledges and applies only the entries
+//! before the first lost one. Until the log is complete again, the node neither campaigns nor accepts
+//! leadership. It votes only for candidates whose last entry is at least as up-to-date as the last entry that
+//! it may have acknowledged. If the node does not know this entry, it never votes.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -13,12 +18,14 @@ use crate::block::Block;
 use crate::storage::VoteFloor;
 use crate::types::{EntryId, LogIndex, WriteId};
 
-/// See the module.
+/// The lost entries of a log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Damage {
+    /// The damaged entries. Their index and term are still known.
     holes: BTreeSet<LogIndex>,
     floor: VoteFloor,
-    /// Fills on their way to the disk: the entries behind which a write closes the holes.
+    /// The copies of damaged entries that are not durable yet. Each element contains the id of the write, the
+    /// first entry and the last entry (inclusive).
     filling: VecDeque<(WriteId, LogIndex, LogIndex)>,
 }
 
@@ -27,19 +34,22 @@ impl Damage {
         Self { holes: holes.into_iter().collect(), floor, filling: VecDeque::new() }
     }
 
-    /// The first entry that cannot be read, or is missing behind `last`, the end of the log. Who does not know what is missing
-    /// says that something may be.
+    /// The first lost entry: the first damaged one, or the first one that is missing at the end of the log.
+    /// `last` is the last entry of the log. If the node does not know whether entries are missing after
+    /// `last`, such entries count as lost.
     pub(crate) fn first_hole(&self, last: EntryId) -> Option<LogIndex> {
         let missing = self.floor_above(last) != Some(last);
         self.holes.first().copied().or_else(|| missing.then(|| last.index.next()))
     }
 
-    /// Whether the log, which ends at `last`, is all that it ever was.
+    /// Whether the log, which ends at `last`, has lost no entries.
     pub(crate) fn is_whole(&self, last: EntryId) -> bool {
         self.holes.is_empty() && self.floor_above(last) == Some(last)
     }
 
-    /// The entry that a candidate's last one must not be behind; `None`: it is not known.
+    /// This node votes only for candidates whose last entry is at least as up-to-date as the returned one.
+    /// `last` is the last entry of the log. Returns `None` if the node must never vote again, because it does
+    /// not know which entries it has lost.
     pub(crate) fn floor_above(&self, last: EntryId) -> Option<EntryId> {
         match self.floor {
             VoteFloor::LastEntry => Some(last),
@@ -48,7 +58,7 @@ impl Damage {
         }
     }
 
-    /// The first damaged entry from `from` on.
+    /// The first damaged entry at or after `from`.
     pub(crate) fn next_hole(&self, from: LogIndex) -> Option<LogIndex> {
         self.holes.range(from..).next().copied()
     }
@@ -58,12 +68,13 @@ impl Damage {
         self.holes.range(..=index).next_back().copied()
     }
 
-    /// A read found an entry damaged.
+    /// Records that the entry at `index` is damaged.
     pub(crate) fn found(&mut self, index: LogIndex) {
         self.holes.insert(index);
     }
 
-    /// The parts of `block`, whose entries are in the log, that mend something; they are on their way in write `id`.
+    /// Returns the parts of `block` that replace damaged entries, for the caller to add to write `id`. The
+    /// log already contains all entries of `block`, possibly damaged.
     pub(crate) fn fill(&mut self, block: &Block, id: WriteId) -> Vec<Block> {
         let mut fills = Vec::new();
         let mut from = block.first_index();
@@ -80,7 +91,7 @@ impl Damage {
         fills
     }
 
-    /// The first damaged entry from `from` on that nothing on its way to the disk mends.
+    /// The first damaged entry at or after `from` that no pending write replaces.
     fn open_hole(&self, from: LogIndex) -> Option<LogIndex> {
         self.holes.range(from..).copied().find(|hole| !self.is_being_filled(*hole))
     }
@@ -89,12 +100,12 @@ impl Damage {
         self.filling.iter().any(|(_, first, last)| (*first..=*last).contains(&hole))
     }
 
-    /// Whether a fill is on its way to the disk.
+    /// Whether copies of damaged entries are still being written.
     pub(crate) fn is_filling(&self) -> bool {
         !self.filling.is_empty()
     }
 
-    /// All writes that `is_durable` are on the disk. Whether that mended something.
+    /// Removes the damaged entries that durable writes have replaced. Returns whether there were any.
     pub(crate) fn filled(&mut self, is_durable: impl Fn(WriteId) -> bool) -> bool {
         let before = self.holes.len();
         while let Some((_, first, last)) = self.filling.pop_front_if(|(id, ..)| is_durable(*id)) {
@@ -103,13 +114,14 @@ impl Damage {
         self.holes.len() < before
     }
 
-    /// `from` and what follows is no longer in the log; its fills, if any are under way, mend nothing.
+    /// The log has removed the entry at `from` and all entries after it. Damage to the removed entries no
+    /// longer matters, nor do copies of them.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         drop(self.holes.split_off(&from));
         self.filling.retain(|(_, first, _)| *first < from);
     }
 
-    /// Everything through `index` is covered by a snapshot.
+    /// A snapshot covers all entries through `index`, so their damage no longer matters.
     pub(crate) fn covered(&mut self, index: LogIndex) {
         self.holes = self.holes.split_off(&index.next());
     }

@@ -1,20 +1,20 @@
-//! How many bytes of entries lie after an index, to within a mebibyte.
+//! Counts the bytes of the entries after an index. The result is accurate to about one mebibyte.
 //!
-//! Only entries since the start of this node count.
+//! The result does not include entries that were appended before the node's last start.
 
 use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// Bytes between two marks.
+/// The minimum number of bytes between two entries of `LogSizes::marks`.
 const MARK_BYTES: u64 = 1 << 20;
 
-/// See the module.
+/// The sizes of the entries in a log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogSizes {
-    /// Bytes of all entries that were ever appended.
+    /// The bytes of all entries that were appended, without those that were truncated later.
     total: u64,
-    /// Some indexes, ascending, each with the total after its entry was appended.
+    /// Some indexes in ascending order, each with the value of `total` after its entry was appended.
     marks: VecDeque<(LogIndex, u64)>,
 }
 
@@ -26,19 +26,22 @@ impl LogSizes {
         }
     }
 
-    /// Entries from `from` on are removed.
+    /// The log has removed the entry at `from` and all entries after it. The entries between the last
+    /// remaining mark and `from` are no longer counted.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.marks.pop_back_if(|(index, _)| *index >= from).is_some() {}
+        self.total = self.marks.back().map_or(0, |(_, total)| *total);
     }
 
-    /// Entries through `through` are removed. The last mark among them stays, because the bytes after it are counted from there.
+    /// The log has removed the entries through `through`. The last mark at or before `through` stays, because
+    /// the following bytes are counted from this mark.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         while self.marks.get(1).is_some_and(|(index, _)| *index <= through) {
             self.marks.pop_front();
         }
     }
 
-    /// Bytes of the entries after `index`.
+    /// The bytes of the entries after `index`.
     pub(crate) fn bytes_after(&self, index: LogIndex) -> u64 {
         let after = self.marks.partition_point(|(mark, _)| *mark <= index);
         let before = after.checked_sub(1).map_or(0, |at| self.marks[at].1);
@@ -61,6 +64,8 @@ mod tests {
         assert_eq!(sizes.bytes_after(LogIndex(10)), 1 << 19);
         sizes.truncate(LogIndex(9));
         sizes.compact(LogIndex(5));
-        assert_eq!(sizes.bytes_after(LogIndex(7)), 3 << 19);
+        assert_eq!(sizes.bytes_after(LogIndex(5)), 1 << 20);
+        sizes.append(LogIndex(9), 1 << 20);
+        assert_eq!(sizes.bytes_after(LogIndex(7)), 1 << 20);
     }
 }

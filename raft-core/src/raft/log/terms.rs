@@ -1,7 +1,10 @@
-//! The terms of all entries of the log, as runs: matching, voting and conflict search never touch storage.
+//! The terms of all entries of the log. The terms are in memory, so votes and the comparison of logs never
+//! wait for the disk.
 //!
-//! Invariant (runs): `base` is the entry before the first; runs start at `base.index + 1`, strictly ascend in index and
-//! term, with no term below `base.term`; the last run reaches through `last`.
+//! Entries with the same term form a *run*.
+//! Invariant (runs): `base` is the entry before the first one. The first run starts at `base.index + 1`, and
+//! the last run ends at `last`. Both the indexes and the terms of the runs ascend strictly. No run has an
+//! earlier term than `base`.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -11,7 +14,7 @@ use std::collections::VecDeque;
 use crate::block::{Block, TermRun};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// See the module.
+/// The terms of the entries in a log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LogTerms {
     base: EntryId,
@@ -34,7 +37,7 @@ impl LogTerms {
         self.last
     }
 
-    /// The term at `index`, from the base to the last entry (both inclusive).
+    /// The term of the entry at `index`. `None` if the index is before the base or after the last entry.
     pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.last.index {
             return Some(self.last.term);
@@ -50,10 +53,12 @@ impl LogTerms {
         self.term_at(id.index) == Some(id.term)
     }
 
-    /// The last entry that is no later than `other` in index and in term; at least the base.
+    /// Returns the last entry whose index and term are both at most those of `other`. If there is no such
+    /// entry, returns the base.
     ///
-    /// Whatever lies behind it up to `other.index` has a later term than `other` and so cannot be in a log that has
-    /// `other`. `[Raft §5.3]`, the optimisation at its end, for both sides.
+    /// All entries after the result, up to `other.index`, have later terms than `other`. A log that contains
+    /// `other` therefore contains none of these entries. The leader and the follower both use this to skip
+    /// conflicting entries. This is the optimization at the end of `[Raft §5.3]`.
     pub(crate) fn last_not_after(&self, other: EntryId) -> EntryId {
         let mut index = other.index.min(self.last.index);
         let mut after = self.runs.partition_point(|run| run.first <= index);
@@ -67,12 +72,13 @@ impl LogTerms {
         EntryId::new(self.runs[after - 1].term, index)
     }
 
-    /// Whether `block` has exactly these terms.
+    /// Whether the log contains all entries of `block`, with the same terms.
     pub(crate) fn matches(&self, block: &Block) -> bool {
         block.last_index() <= self.last.index && self.first_mismatch(block).is_none()
     }
 
-    /// The first entry of `block` that is not in this log; entries before the base count as being there.
+    /// The first entry of `block` that this log does not contain. Entries before the base are committed, so
+    /// they count as contained.
     pub(crate) fn first_mismatch(&self, block: &Block) -> Option<LogIndex> {
         let runs = block.runs();
         let ends = runs[1..].iter().map(|run| run.first.prev()).chain([block.last_index()]);
@@ -88,16 +94,16 @@ impl LogTerms {
         None
     }
 
-    /// Last index of the run that `index` lies in.
+    /// The last index of the run that contains `index`.
     fn run_end(&self, index: LogIndex) -> LogIndex {
         let after = self.runs.partition_point(|run| run.first <= index);
         self.runs.get(after).map_or(self.last.index, |run| run.first.prev())
     }
 
-    /// Takes in the terms of a block that follows the last entry.
+    /// Adds the terms of a block that follows the last entry.
     ///
     /// # Panics
-    /// If it does not follow, in index or in term.
+    /// Panics if the block does not start right after the last entry, or has an earlier term.
     pub(crate) fn append(&mut self, block: &Block) {
         assert_eq!(block.first_index(), self.last.index.next(), "blocks are contiguous");
         for &run in block.runs() {
@@ -111,7 +117,7 @@ impl LogTerms {
         self.last = block.last_id();
     }
 
-    /// Forgets `from` and what follows.
+    /// Removes the entry at `from` and all entries after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         assert!(from > self.base.index, "the base stays");
         while self.runs.back().is_some_and(|run| run.first >= from) {
@@ -121,7 +127,7 @@ impl LogTerms {
         self.last = EntryId::new(term, self.last.index.min(from.prev()));
     }
 
-    /// Forgets everything through `through`, which becomes the base.
+    /// Removes all entries through `through`, which becomes the base.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         let Some(term) = self.term_at(through) else { return };
         while self.runs.get(1).is_some_and(|next| next.first <= through.next()) {
@@ -136,7 +142,7 @@ impl LogTerms {
         self.base = EntryId::new(term, through);
     }
 
-    /// Forgets everything; the log starts again after `base`.
+    /// Removes all entries. The log starts again after `base`.
     pub(crate) fn reset(&mut self, base: EntryId) {
         *self = Self { base, runs: VecDeque::new(), last: base };
     }

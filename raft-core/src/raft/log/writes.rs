@@ -1,12 +1,12 @@
-//! What this node has asked its disk to keep, and what of it is durable.
+//! Combines all changes of a batch into one write, and records which writes are durable.
 //!
-//! One write is open at a time and takes in all that a batch of inputs changes; [`Writes::take`] closes it. The queue of
-//! closed writes then says what may be vouched for.
+//! Changes go into the open write. [`Writes::take`] closes and returns this write. The closed write is then
+//! pending until the log store reports that it is durable.
 //!
-//! Invariant (durable-prefix): every entry at or before [`Writes::durable_last`] is on disk exactly as in memory: a
-//! pending truncation lowers it at once, and only a completion raises it.
-//! Invariant (term-before-entries): a write's term is never below that of its entries, because the store makes the hard
-//! state durable first.
+//! Invariant (durable-prefix): all entries through [`Writes::durable_last`] are on the disk exactly as they
+//! are in memory. A truncation lowers this index at once, and only a completed write raises it.
+//! Invariant (term-before-entries): no entry on the disk has a later term than the hard state on the disk.
+//! The log store makes the hard state of a write durable before the entries of this write.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -18,35 +18,39 @@ use crate::storage::Write;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, WriteId};
 
-/// See the module.
+/// The open write, the pending writes, and the durable state.
 #[derive(Clone, Debug)]
 pub(crate) struct Writes {
     open: Option<Write>,
-    /// Entries behind this one are on disk otherwise than in memory until the open write is durable.
+    /// Until the open write is durable, the disk and the memory can have different entries after this one.
     open_cut: Option<LogIndex>,
+    /// The last write that was closed.
     last_closed: WriteId,
     pending: VecDeque<Pending>,
+    /// The last write that is durable, and when the log store reported it.
     completed: WriteId,
     completed_at: Time,
+    /// The durable hard state.
     hard_state: HardState,
     hard_state_write: WriteId,
     durable_last: LogIndex,
 }
 
-/// What one closed write does to the durable state.
+/// The changes that a closed write makes to the durable state.
 #[derive(Clone, Debug)]
 struct Pending {
     id: WriteId,
     submitted_at: Time,
     hard_state: Option<HardState>,
-    /// As `open_cut`, for this write.
+    /// Until this write is durable, the disk and the memory can have different entries after this one.
     cut: Option<LogIndex>,
-    /// Last entry once it is durable, if it touches the log.
+    /// The last entry of the log when this write is durable. `None` if the write does not change the log.
     last: Option<LogIndex>,
 }
 
 impl Writes {
-    /// Nothing pending: all of `hard_state` and the log through `last` is durable.
+    /// Creates the state after a start: `hard_state` and the log through `last` are durable, and no write is
+    /// pending.
     pub(crate) const fn new(hard_state: HardState, last: LogIndex) -> Self {
         Self {
             open: None,
@@ -66,32 +70,33 @@ impl Writes {
         self.open.get_or_insert_with(|| Write { id, ..Write::default() })
     }
 
-    /// Remembers a term, vote or cluster.
+    /// Adds a new term, vote or cluster to the open write.
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         let open = self.open();
         open.hard_state = Some(hard_state);
         self.hard_state_write = open.id;
     }
 
-    /// Appends a block behind what is there.
+    /// Adds new entries, which follow the last entry of the log, to the open write.
     pub(crate) fn append(&mut self, block: Block) {
         self.open().append.push(block);
     }
 
-    /// Replaces damaged entries that are in the log by identity.
+    /// Adds copies of damaged entries to the open write. The log already contains entries with the same index
+    /// and term.
     pub(crate) fn fill(&mut self, block: Block) {
         self.open().fill.push(block);
     }
 
-    /// The write that the next change goes into.
+    /// The id of the write that the next change belongs to.
     pub(crate) const fn open_id(&self) -> WriteId {
         self.last_closed.next()
     }
 
-    /// Forgets `from` and what follows.
+    /// Removes the entry at `from` and all entries after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let open = self.open();
-        // A fill replaces entries that are there.
+        // A fill may replace only entries that are still in the log.
         open.fill =
             open.fill.drain(..).filter_map(|block| kept(&block, block.first_index(), from.prev())).collect();
         while let Some(block) = open.append.pop() {
@@ -104,14 +109,14 @@ impl Writes {
                 return;
             }
         }
-        // A log that is reset in this same write has nothing on disk to cut.
+        // If this write also resets the log, the reset already removes all entries from the disk.
         if open.reset.is_none() {
             open.truncate_from = Some(open.truncate_from.map_or(from, |earlier| earlier.min(from)));
         }
         self.cut(from.prev());
     }
 
-    /// The log forgets what lies at or before `through`.
+    /// The log has removed the entries through `through`, so the open write needs no copies of these entries.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         if let Some(open) = &mut self.open {
             open.fill = open
@@ -122,7 +127,7 @@ impl Writes {
         }
     }
 
-    /// Forgets the whole log; it starts again after `base`.
+    /// Removes the whole log. The new log starts after `base`.
     pub(crate) fn reset(&mut self, base: EntryId) {
         let open = self.open();
         open.append.clear();
@@ -132,14 +137,16 @@ impl Writes {
         self.cut(LogIndex::ZERO);
     }
 
+    /// From now on, the disk and the memory can have different entries after `keeps`.
     fn cut(&mut self, keeps: LogIndex) {
         self.open_cut = Some(self.open_cut.map_or(keeps, |cut| cut.min(keeps)));
+        // Enforces durable-prefix: the index decreases at once, and not when the truncation is durable.
         self.durable_last = self.durable_last.min(keeps);
     }
 
-    /// Closes the open write, now; `last` is the last entry of the log in memory.
+    /// Closes and returns the open write, if there is one. `last` is the last entry of the log in memory.
     pub(crate) fn take(&mut self, last: LogIndex, now: Time) -> Option<Write> {
-        // Nearly always there is none, and a write is large to move.
+        // There is usually no open write. The early return avoids a copy of the large, empty `Option`.
         self.open.as_ref()?;
         let write = self.open.take()?;
         let touches_log = write.reset.is_some() || write.truncate_from.is_some() || !write.append.is_empty();
@@ -154,7 +161,7 @@ impl Writes {
         Some(write)
     }
 
-    /// Takes note that `id` and all before it are durable. Whether that is news.
+    /// Records that write `id` and all writes before it are durable. Returns false if this was already known.
     pub(crate) fn complete(&mut self, id: WriteId, now: Time) -> bool {
         if id <= self.completed || id > self.last_closed {
             return false;
@@ -164,39 +171,42 @@ impl Writes {
             self.hard_state = write.hard_state.unwrap_or(self.hard_state);
             self.durable_last = write.last.unwrap_or(self.durable_last);
         }
+        // Enforces durable-prefix: pending writes can still remove entries.
         let cuts = self.pending.iter().filter_map(|write| write.cut).chain(self.open_cut);
         self.durable_last = cuts.fold(self.durable_last, LogIndex::min);
         true
     }
 
-    /// Term, vote and cluster as a restart would find them.
+    /// The durable term, vote and cluster.
     pub(crate) const fn durable_hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// Last entry that is durable and as in memory.
+    /// The last entry through which the log is the same on the disk and in memory.
     pub(crate) const fn durable_last(&self) -> LogIndex {
         self.durable_last
     }
 
-    /// The write that carries the newest hard state.
+    /// The write that contains the newest hard state.
     pub(crate) const fn hard_state_write(&self) -> WriteId {
         self.hard_state_write
     }
 
-    /// Since when the disk has worked on the oldest pending write and completed nothing. A write that was submitted during the sync
-    /// before it has waited longer, and that is no sign of a disk that hangs.
+    /// Since when the disk has worked on the oldest pending write. `None` if no write is pending.
+    ///
+    /// A write that was submitted during an earlier sync has to wait for that sync. The time of waiting does
+    /// not count, because it does not mean that the disk hangs.
     pub(crate) fn stalled_since(&self) -> Option<Time> {
         self.pending.front().map(|write| write.submitted_at.max(self.completed_at))
     }
 
-    /// Whether `id` and all before it are durable.
+    /// Whether write `id` and all writes before it are durable.
     pub(crate) fn is_durable(&self, id: WriteId) -> bool {
         id <= self.completed
     }
 }
 
-/// What of `block` lies from `from` through `through`.
+/// The entries of `block` that are in `from..=through`, if there are any.
 fn kept(block: &Block, from: LogIndex, through: LogIndex) -> Option<Block> {
     let (first, last) = (block.first_index().max(from), block.last_index().min(through));
     (first <= last).then(|| block.slice(first, last))

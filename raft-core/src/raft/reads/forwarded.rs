@@ -1,11 +1,12 @@
-//! Reads that a follower passes on to its leader: the leader says up to where to apply, the follower serves them.
-//! `[Ongaro §6.4]`
+//! Reads that a follower has forwarded to its leader. The leader returns a read index, and the follower then
+//! serves the reads itself. `[Ongaro §6.4]`
 //!
-//! Reads of one loop turn travel as one request. A lost request or answer is not repeated: after an election timeout its
-//! reads are refused, and their callers ask again.
+//! One request covers all reads of a batch. If a request or its answer is lost, the follower does not repeat
+//! the request. The follower refuses the reads after an election timeout, and their callers can retry.
 //!
-//! Invariant (request-once): a request's name is never used twice, not even by another life of this node: the late answer
-//! to an older request would let newer reads miss what was committed in between. Names start at random.
+//! Invariant (request-once): a node never uses the id of a request twice, not even after a restart. Otherwise
+//! the late answer to an old request could belong to newer reads, and these would miss entries that were
+//! committed in between. The first id after each start is random.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -17,16 +18,16 @@ use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
 use crate::time::Time;
 
-/// See the module. Bounded by the caller, see [`len`](Self::len).
+/// The forwarded reads of a follower. The caller limits their number, see [`len`](Self::len).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Forwarded {
-    /// Of this turn, not sent yet.
+    /// Reads of the current batch, which are not sent yet.
     gathered: Vec<Ticket>,
-    /// What all of them accept.
+    /// The proof that the leader must give for the reads in `gathered`.
     proof: ReadProof,
-    /// On their way, oldest first.
+    /// The requests without an answer, oldest first.
     sent: VecDeque<Sent>,
-    /// Reads in `sent`.
+    /// The number of reads in `sent`.
     sent_reads: usize,
 }
 
@@ -38,12 +39,12 @@ struct Sent {
 }
 
 impl Forwarded {
-    /// Reads that wait.
+    /// The number of reads that wait for the leader.
     pub(crate) fn len(&self) -> usize {
         self.gathered.len() + self.sent_reads
     }
 
-    /// Takes a read. Of mixed proofs the stronger one is asked for.
+    /// Adds a read. If one read of a batch requires a quorum, the leader asks a quorum for the whole batch.
     pub(crate) fn gather(&mut self, ticket: Ticket, proof: ReadProof) {
         if self.gathered.is_empty() || proof == ReadProof::Quorum {
             self.proof = proof;
@@ -51,7 +52,8 @@ impl Forwarded {
         self.gathered.push(ticket);
     }
 
-    /// Makes one request of what was gathered, if anything was.
+    /// Puts all gathered reads into a request with the id `request`. Returns the proof that the leader must
+    /// give, or `None` if there are no reads.
     pub(crate) fn send(&mut self, request: u64, at: Time) -> Option<ReadProof> {
         if self.gathered.is_empty() {
             return None;
@@ -62,21 +64,21 @@ impl Forwarded {
         Some(self.proof)
     }
 
-    /// The reads of `request`, which is answered.
+    /// Removes and returns the reads of an answered request.
     pub(crate) fn answered(&mut self, request: u64) -> Vec<Ticket> {
-        // Answers arrive nearly always in the order of the requests, so that the first one matches.
+        // Answers usually arrive in the order of the requests, so the first request usually matches.
         let at = self.sent.iter().position(|sent| sent.request == request);
         let tickets = at.and_then(|at| self.sent.remove(at)).map_or_else(Vec::new, |sent| sent.tickets);
         self.sent_reads -= tickets.len();
         tickets
     }
 
-    /// When the oldest request was sent.
+    /// When the oldest request without an answer was sent.
     pub(crate) fn oldest(&self) -> Option<Time> {
         self.sent.front().map(|sent| sent.at)
     }
 
-    /// The reads of requests that were sent `timeout` ago or earlier.
+    /// Removes and returns the reads of the requests that were sent at least `timeout` ago.
     pub(crate) fn expire(&mut self, now: Time, timeout: Duration) -> Vec<Ticket> {
         let expired = self.sent.partition_point(|sent| sent.at + timeout <= now);
         let tickets: Vec<_> = self.sent.drain(..expired).flat_map(|sent| sent.tickets).collect();
@@ -84,7 +86,7 @@ impl Forwarded {
         tickets
     }
 
-    /// All reads, for refusing them.
+    /// Removes and returns all reads, so that the caller can refuse them.
     pub(crate) fn take(&mut self) -> impl Iterator<Item = Ticket> {
         let Self { gathered, sent, .. } = std::mem::take(self);
         sent.into_iter().flat_map(|sent| sent.tickets).chain(gathered)

@@ -1,11 +1,13 @@
-//! Linearizable reads without log entries: the leader proves that it still leads. `[Ongaro §6.4]`
+//! Read rounds: a leader proves that it still leads, without writing to the log. `[Ongaro §6.4]`
 //!
-//! Reads of one loop turn share a round. A round is a number that every message of the leader carries and every answer
-//! echoes; a quorum of echoes at or above it, in this term, proves that no later leader existed when the round began.
-//! At most one round is under way, so that its number of messages does not grow with the number of reads.
+//! Each message of the leader contains the number of the newest round, and each answer repeats it. When a
+//! quorum has repeated this number or a higher one, no later leader had been elected when the round began.
+//! This confirms all reads that arrived before the round began. Only one round is under way at a time, so the
+//! number of messages does not grow with the number of reads.
 //!
-//! Invariant (read-after-own-commit): no read gets its index before an entry of the leader's own term is committed; until
-//! then it is parked, because the leader may not know yet what is committed.
+//! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
+//! committed. Before that, the leader may not know which entries are committed, so the read is *parked*.
+//! `[Raft §8]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -15,26 +17,29 @@ use std::collections::VecDeque;
 use crate::raft::input::Ticket;
 use crate::types::{LogIndex, NodeId};
 
-/// Who asked.
+/// The origin of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reader {
-    /// This node's application.
+    /// A caller on this node.
     Local(Ticket),
-    /// A follower, for its own readers.
+    /// A follower that has forwarded its own reads.
     Follower {
-        /// The follower.
+        /// The id of the follower.
         id: NodeId,
-        /// Its name for them.
+        /// The id of its request.
         request: u64,
     },
 }
 
-/// See the module.
+/// The reads that wait at a leader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reads {
+    /// Reads without an index, which wait until an entry of this term is committed.
     parked: Vec<Reader>,
+    /// Reads with an index, in the order of their rounds. Each read waits until a quorum has answered its
+    /// round.
     waiting: VecDeque<Waiting>,
-    /// The newest round that has begun.
+    /// The newest round that has begun. 0 if there is none.
     round: u64,
     /// The newest round that a quorum has answered.
     confirmed: u64,
@@ -48,7 +53,7 @@ struct Waiting {
 }
 
 impl Reads {
-    /// The number that messages carry now.
+    /// The newest round that has begun. Each message of the leader contains this number.
     pub(crate) const fn round(&self) -> u64 {
         self.round
     }
@@ -62,7 +67,7 @@ impl Reads {
         self.parked.len() + self.waiting.len()
     }
 
-    /// Takes a read; `commit_index` is `None` until an entry of the own term is committed.
+    /// Adds a read. `commit_index` is `None` until an entry of the leader's own term is committed.
     pub(crate) fn push(&mut self, reader: Reader, commit_index: Option<LogIndex>) {
         match commit_index {
             Some(index) => self.waiting.push_back(Waiting { reader, round: self.round + 1, index }),
@@ -70,33 +75,34 @@ impl Reads {
         }
     }
 
-    /// An entry of the own term is committed: parked reads get their index.
+    /// An entry of the leader's own term is committed, so the parked reads get an index.
     pub(crate) fn unpark(&mut self, commit_index: LogIndex) {
         for reader in std::mem::take(&mut self.parked) {
             self.push(reader, Some(commit_index));
         }
     }
 
-    /// Whether reads wait for a round and none is under way.
+    /// Whether reads wait for a new round, and no round is under way.
     pub(crate) fn wants_round(&self) -> bool {
         self.confirmed == self.round && self.waiting.back().is_some_and(|read| read.round > self.round)
     }
 
-    /// Begins the round that reads want.
+    /// Begins a new round if reads wait for one, and no round is under way. Returns whether a round has
+    /// begun.
     pub(crate) fn begin_round(&mut self) -> bool {
         let begins = self.wants_round();
         self.round += u64::from(begins);
         begins
     }
 
-    /// A quorum has answered `round`: gives back the reads that this proves, in order.
+    /// A quorum has answered `round`. Removes and returns the reads that this answer confirms, in order.
     pub(crate) fn confirm(&mut self, round: u64) -> impl Iterator<Item = (Reader, LogIndex)> {
         self.confirmed = self.confirmed.max(round.min(self.round));
         let proven = self.waiting.partition_point(|read| read.round <= self.confirmed);
         self.waiting.drain(..proven).map(|read| (read.reader, read.index))
     }
 
-    /// All reads, proven or not, for refusing them.
+    /// All reads that still wait, so that the caller can refuse them.
     pub(crate) fn into_readers(self) -> impl Iterator<Item = Reader> {
         self.parked.into_iter().chain(self.waiting.into_iter().map(|read| read.reader))
     }
@@ -119,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_proven_only_by_a_round_that_began_after_it() {
+    fn a_read_is_confirmed_only_by_a_round_that_began_after_it() {
         let mut reads = Reads::default();
         reads.push(read(1), Some(LogIndex(5)));
         assert!(reads.begin_round());
@@ -133,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_a_round_that_never_began_proves_nothing() {
+    fn an_answer_to_a_round_that_never_began_confirms_nothing() {
         let mut reads = Reads::default();
         reads.push(read(1), Some(LogIndex(5)));
         assert_eq!(confirmed(&mut reads, 99), []);

@@ -1,4 +1,4 @@
-//! Admission: how many bytes of a leader's log wait to be committed.
+//! Counts the bytes of a leader's uncommitted entries. The leader refuses proposals while there are too many.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -7,21 +7,22 @@ use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// Blocks that are not committed yet, oldest first.
+/// The uncommitted blocks of a leader, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Uncommitted {
+    /// The last index and the encoded bytes of each block.
     blocks: VecDeque<(LogIndex, usize)>,
     bytes: usize,
 }
 
 impl Uncommitted {
-    /// What a new leader inherits and adds.
+    /// Adds a block that ends at `last`.
     pub(crate) fn push(&mut self, last: LogIndex, bytes: usize) {
         self.blocks.push_back((last, bytes));
         self.bytes += bytes;
     }
 
-    /// Everything through `commit_index` is committed.
+    /// Removes the blocks that are committed, because they end at or before `commit_index`.
     pub(crate) fn committed(&mut self, commit_index: LogIndex) {
         while let Some((_, bytes)) = self.blocks.pop_front_if(|(last, _)| *last <= commit_index) {
             self.bytes -= bytes;

@@ -1,7 +1,8 @@
-//! Committed entries leave for the state machine in order, once each, and not faster than it applies them.
+//! Passes committed entries to the state machine: in order, each entry once, and not faster than the state
+//! machine applies them.
 //!
-//! Invariant (apply-durable): an entry is applied only when it is committed *and* durable here. So the state never holds an entry
-//! that the log could lose.
+//! Invariant (apply-durable): a node applies an entry only when the entry is committed, and also durable on
+//! this node. The state therefore never contains an entry that the log could lose.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -15,24 +16,24 @@ use crate::raft::replication::fetch::Fetch;
 use crate::storage::ReadFailure;
 use crate::types::LogIndex;
 
-/// Where applying stands.
+/// Which entries the state machine has received, and which it has applied.
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct Applying {
-    /// First entry that has not left yet.
+    /// The first entry that the state machine has not received yet.
     next: LogIndex,
-    /// Last index and bytes of each batch that has left and is not applied yet.
+    /// The last index and the bytes of each batch that the state machine has received and not applied yet.
     under_way: VecDeque<(LogIndex, usize)>,
     bytes: usize,
     fetching: bool,
 }
 
 impl Applying {
-    /// The state holds everything through `applied` already.
+    /// The state machine has applied all entries through `applied`.
     pub(in crate::raft) const fn new(applied: LogIndex) -> Self {
         Self { next: applied.next(), under_way: VecDeque::new(), bytes: 0, fetching: false }
     }
 
-    /// Last entry that has left.
+    /// The last entry that the state machine has received.
     pub(in crate::raft) const fn emitted(&self) -> LogIndex {
         self.next.prev()
     }
@@ -45,9 +46,11 @@ impl Applying {
 }
 
 impl Server {
-    /// Emits the entries that are committed and durable, within the byte limit.
+    /// Passes committed entries to the state machine. Passes no further entries while the state machine still
+    /// has to apply [`Options::max_applying_bytes`](crate::Options::max_applying_bytes) or more bytes.
     pub(in crate::raft) fn emit_applies(&mut self) {
-        let through = self.commit_index.min(self.vouched_for());
+        // Enforces apply-durable: `intact_through` is the last entry that is durable and undamaged.
+        let through = self.commit_index.min(self.intact_through());
         while self.applying.next <= through
             && self.applying.bytes < self.options.max_applying_bytes
             && !self.applying.fetching
@@ -63,9 +66,9 @@ impl Server {
         }
     }
 
-    /// Whether the next batch of effects would apply more.
+    /// Whether more entries are ready to be applied. Returns false while the node reads entries from the log.
     pub(in crate::raft) fn has_more_to_apply(&self) -> bool {
-        self.applying.next <= self.commit_index.min(self.vouched_for()) && !self.applying.fetching
+        self.applying.next <= self.commit_index.min(self.intact_through()) && !self.applying.fetching
     }
 
     fn emit_apply(&mut self, blocks: Blocks) {
@@ -77,7 +80,8 @@ impl Server {
         self.effects.push(Effect::Apply(blocks));
     }
 
-    /// Returns true if the read found damage that the leader does not know of.
+    /// Handles entries that were read from the log for the state machine. Returns true if an entry is
+    /// damaged, and the leader must learn of the damage.
     pub(in crate::raft) fn on_apply_read(&mut self, answer: Result<Vec<Block>, ReadFailure>) -> bool {
         self.applying.fetching = false;
         let from = self.applying.next;

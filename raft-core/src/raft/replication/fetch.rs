@@ -1,6 +1,7 @@
-//! Reads of this node's own log, for entries that the cache does not hold any more.
+//! Reads entries from this node's log when the cache no longer contains them.
 //!
-//! A read can race with a truncation. So its answer counts only if its terms are those of the log.
+//! The log can change during a read. The node therefore uses the entries that it has read only if their terms
+//! are still those of the log.
 
 use crate::block::Block;
 use crate::error::{Halt, ReadFailureText};
@@ -11,12 +12,12 @@ use crate::raft::{Raft, Server};
 use crate::storage::{ReadFailure, ReadRequest};
 use crate::types::{LogIndex, NodeId};
 
-/// What a read of the log is for.
+/// The purpose of a read from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fetch {
-    /// Committed entries to apply.
+    /// The node applies the entries.
     Apply,
-    /// Entries for a peer.
+    /// The leader sends the entries to this peer.
     Peer(NodeId),
 }
 
@@ -38,7 +39,7 @@ impl Raft {
 }
 
 impl Server {
-    /// Reads entries from `from` through `through` (inclusive), or fewer. Returns the id of the request.
+    /// Starts to read the entries `from..=through`, or fewer. Returns the id of the read.
     pub(in crate::raft) fn fetch(&mut self, what: Fetch, from: LogIndex, through: LogIndex) -> u64 {
         let id = self.next_fetch;
         self.next_fetch += 1;
@@ -53,13 +54,13 @@ impl Server {
         self.fetches.retain(|_, fetch| *fetch == Fetch::Apply);
     }
 
-    /// Last entry that can be read together with the one at `from`. A damaged entry ends the range.
+    /// The last entry that a read from `from` on can return. The read ends before the next damaged entry.
     pub(in crate::raft) fn readable_from(&self, from: LogIndex) -> LogIndex {
         let durable = self.writes.durable_last();
         self.damage.next_hole(from).map_or(durable, |hole| durable.min(hole.prev()))
     }
 
-    /// Whether `blocks` are contiguous entries of this log, starting at `from`.
+    /// Whether `blocks` are contiguous entries of this log that start at `from`.
     pub(in crate::raft) fn are_own(&self, blocks: &[Block], from: LogIndex) -> bool {
         let mut next = from;
         for block in blocks {
@@ -71,13 +72,14 @@ impl Server {
         next > from
     }
 
-    /// An entry of the log cannot be read. Other members can send it again; without any, the node stops. Returns true if this is
-    /// news for the leader.
+    /// Handles an entry that cannot be read. The node gets a damaged entry again from another member. The
+    /// node halts if there is no other member, or if the log no longer contains the entry. Returns true if
+    /// the leader must learn of the damage.
     pub(in crate::raft) fn on_unreadable(&mut self, from: LogIndex, reason: ReadFailure) -> bool {
         let is_other = |member: &Member| member.id != self.id;
         let has_others = self.configuration().is_some_and(|members| members.members().iter().any(is_other));
         match reason {
-            // The entry was still in the log when the read began. It is not needed any more.
+            // The log has removed the entry since the read began, so the node does not need it.
             ReadFailure::Damaged { index, .. } if index <= self.terms.base().index => false,
             ReadFailure::Damaged { index, reason } if has_others => {
                 self.damage.found(index);

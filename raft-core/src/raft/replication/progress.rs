@@ -1,19 +1,21 @@
-//! What a leader knows about one peer: how far it matches, what to send next, what is on its way.
+//! What a leader knows about each peer: how far the logs match, which entry to send next, and which messages
+//! have no answer yet.
 //!
-//! Invariant (progress): `match_index < next_index`, but while the peer mends a hole in its log. `match_index` only rises
-//! within a term, and only by an acknowledgement of that term; in `Replicate`, `next_index` runs ahead of it by what is in
-//! flight.
+//! Invariant (progress): within a term, `match_index` never decreases, and only an acknowledgement of this
+//! term raises it. `next_index` is after `match_index`, except while the leader sends entries again that the
+//! peer has lost.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use crate::raft::log::damage::Damage;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// All peers, ascending by id. They are few and asked for in every step: a search through a list beats a tree.
+/// All peers, ascending by id. There are only a few peers, so a linear search is faster than a tree.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Peers(Vec<(NodeId, Progress)>);
 
@@ -51,75 +53,90 @@ impl Peers {
     }
 }
 
-/// See the module.
+/// The state of replication to one peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
-    /// `matchIndex` of `[Raft Figure 2]`.
+    /// The last entry that is known to be durable on the peer (`matchIndex` of `[Raft Figure 2]`).
     pub(crate) match_index: LogIndex,
-    /// `nextIndex` of `[Raft Figure 2]`.
+    /// The next entry to send (`nextIndex` of `[Raft Figure 2]`).
     pub(crate) next_index: LogIndex,
     pub(crate) state: ProgressState,
-    /// When the peer was last heard from.
+    /// When the peer last answered. If it has not answered yet, when the leader started to replicate to it.
     pub(crate) heard_at: Time,
-    /// Newest read round it has answered.
+    /// The newest read round that the peer has answered.
     pub(crate) read_seq: u64,
-    /// When the newest message was sent that it has answered, by the leader's clock.
+    /// The send time of the newest message that the peer has answered with a promise. The leader's lease
+    /// relies on this promise.
     pub(crate) answered_at: Time,
-    /// A learner's way to becoming a voter.
+    /// The time between the last answered heartbeat and its answer.
+    pub(crate) round_trip: Option<Duration>,
+    /// If the peer is a learner that is to become a voter, its current round of catching up.
     pub(crate) catch_up: Option<CatchUp>,
-    /// It denies having what it has acknowledged: a disk that lies, or a folder put back from an old copy.
+    /// Whether the peer lacks entries that it has acknowledged. Either its disk has lost durable writes, or
+    /// its folder was restored from an old copy.
     pub(crate) lost_acknowledged: bool,
-    /// It has lost entries of its log.
+    /// Whether the peer has reported damaged or missing entries.
     pub(crate) has_hole: bool,
-    /// It answered a message of this term.
+    /// Whether the peer has answered since the leader started to replicate to it.
     pub(crate) was_heard: bool,
-    /// It could campaign when it answered the last heartbeat.
+    /// Whether the peer would have obeyed an order to campaign when it last answered a heartbeat.
     pub(crate) can_lead: bool,
-    /// Its disk had no room for new entries then.
+    /// Whether the peer's disk was full or had little room when it last answered a heartbeat.
     pub(crate) disk_is_full: bool,
-    /// The least last entry of a candidate that would have got its vote then; `None` if it could not vote.
+    /// The peer votes only for candidates whose last entry is at least as up-to-date as this entry. `None` if
+    /// the peer could not vote when it last answered a heartbeat.
     pub(crate) votes_from: Option<EntryId>,
-    /// A transfer to it has failed: no other begins by itself before this moment.
+    /// After a failed transfer of leadership to the peer, the leader does not choose it again by itself
+    /// before this time.
     pub(crate) passed_over_until: Time,
-    /// It was sent the present commit index.
+    /// Whether the leader has sent the current commit index to the peer.
     pub(crate) knows_commit: bool,
-    /// The last entry of the last snapshot that it has received. It may still be installing it.
+    /// The last entry of the newest snapshot that the peer has received. The peer may still be installing
+    /// this snapshot.
     pub(crate) received: LogIndex,
-    /// Transfers of snapshots to it that have failed since the last one that succeeded.
+    /// The number of snapshot transfers to the peer that have failed since the last success.
     pub(crate) failed_snapshots: u32,
-    /// A read of the log for this peer is under way.
+    /// The id of the read of the leader's log that fetches entries for the peer.
     pub(crate) fetching: Option<u64>,
 }
 
-/// One round of catching up: when the peer has what the log held as the round began, a short round shows that it keeps
-/// pace. `[Ongaro §4.2.1]`
+/// One round in which a learner catches up. `[Ongaro §4.2.1]`
+///
+/// The round ends when the learner has all entries that the leader had at its start. If the round has taken
+/// at most one election timeout, the learner is fast enough to become a voter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CatchUp {
+    /// The last entry of the leader's log when the round began.
     pub(crate) target: LogIndex,
     pub(crate) began: Time,
 }
 
-/// How the peer is fed.
+/// How the leader sends entries to the peer.
 #[derive(Clone, Debug)]
 pub(crate) enum ProgressState {
-    /// Where the logs meet is unknown: one message at a time, the next after an answer or at `retry_at`.
+    /// The leader does not know the last entry that both logs share. The leader sends one message, and the
+    /// next one after an answer or at `retry_at`.
     Probe {
-        /// `None`: may send now.
+        /// `None` if the leader may send now.
         retry_at: Option<Time>,
     },
-    /// The logs meet: messages follow each other without waiting, up to the window.
+    /// The leader knows the last entry that both logs share. The leader sends messages without waiting for
+    /// answers, until the window is full.
     Replicate(Inflights),
-    /// The peer is behind the log and gets a snapshot; entries follow once it acknowledges, or after `retry_at`.
+    /// The leader's log no longer contains the entries that the peer needs, so the leader sends a snapshot.
+    /// Entries follow when the peer has acknowledged the snapshot.
     Snapshot {
-        /// The snapshot is offered again then.
+        /// When the leader probes the peer again, and offers another snapshot if necessary. `Time::MAX`
+        /// during a transfer.
         retry_at: Time,
-        /// The last entry of the snapshot. The log keeps the entries after it.
+        /// The last entry of the snapshot. The leader's log keeps the entries after it.
         last: LogIndex,
     },
 }
 
 impl Progress {
-    /// A new leader's first guess. `[Raft §5.3]`
+    /// The initial state. The leader assumes that the peer has its whole log, and verifies this with a probe.
+    /// `[Raft §5.3]`
     pub(crate) const fn new(next_index: LogIndex, now: Time) -> Self {
         Self {
             match_index: LogIndex::ZERO,
@@ -130,6 +147,7 @@ impl Progress {
             answered_at: Time::ZERO,
             catch_up: None,
             lost_acknowledged: false,
+            round_trip: None,
             has_hole: false,
             was_heard: false,
             can_lead: true,
@@ -143,8 +161,9 @@ impl Progress {
         }
     }
 
-    /// The last entry that the peer has, and the last one that it has after it has installed a snapshot. If it refuses the newest snapshot,
-    /// it is still installing an earlier one.
+    /// The last entries that the peer may have when the leader sends it entries again, lowest first. Each is
+    /// the last entry of the peer's log, or the last entry of a snapshot that the peer is receiving or
+    /// installing. A peer that refuses the newest snapshot may still be installing an earlier one.
     pub(crate) fn has_through(&self) -> [LogIndex; 2] {
         let received = self.match_index.max(self.received);
         match self.state {
@@ -154,24 +173,26 @@ impl Progress {
         }
     }
 
-    /// Whether everything that was sent is acknowledged.
+    /// Whether the leader replicates to the peer, and the peer has answered all messages.
     pub(crate) fn is_idle(&self) -> bool {
         matches!(&self.state, ProgressState::Replicate(inflights) if inflights.sent.is_empty())
     }
 
-    /// Whether it has all entries, and no message on its way tells it how far they are committed.
+    /// Whether the peer has acknowledged all entries that were sent, but does not know the current commit
+    /// index.
     pub(crate) fn lacks_commit(&self) -> bool {
         !self.knows_commit && self.is_idle()
     }
 
-    /// Starts over from what is known to match.
+    /// Makes the leader probe the peer again, after the last entry that is known to match.
     pub(crate) fn probe(&mut self) {
         self.next_index = self.match_index.next();
         self.state = ProgressState::Probe { retry_at: None };
         self.fetching = None;
     }
 
-    /// If the next entry is damaged in the leader's log, the next message asks whether the peer has it.
+    /// If the next entry is damaged in the leader's log, the next message asks whether the peer has this
+    /// entry.
     pub(crate) fn skip_hole(&mut self, damage: &Damage) {
         let has_answered = matches!(self.state, ProgressState::Probe { .. }) || self.is_idle();
         if has_answered && damage.next_hole(self.next_index) == Some(self.next_index) {
@@ -181,7 +202,7 @@ impl Progress {
         }
     }
 
-    /// Whether an AppendEntries may go now.
+    /// Whether the leader may send an AppendEntries now.
     pub(crate) fn may_send(&self, now: Time, max_messages: usize, max_bytes: usize) -> bool {
         match &self.state {
             ProgressState::Probe { retry_at } => retry_at.is_none_or(|at| at <= now),
@@ -190,11 +211,12 @@ impl Progress {
         }
     }
 
-    /// Takes an acknowledgement through `match_index`. `has_hole`: the peer can acknowledge nothing after it, because it has lost an
-    /// entry. Returns true if this is news.
+    /// Records an acknowledgement through `match_index`. Returns whether the match index has increased.
+    /// `has_hole` means that the peer has lost an entry, and acknowledges only the entries before it.
     pub(crate) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
         let news = match_index > self.match_index;
         self.lost_acknowledged &= match_index < self.match_index;
+        // Enforces progress: a delayed acknowledgement does not lower the match index.
         self.match_index = self.match_index.max(match_index);
         self.next_index = self.next_index.max(self.match_index.next());
         match &mut self.state {
@@ -203,9 +225,11 @@ impl Progress {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());
             }
-            // The answer to a heartbeat or to an earlier message does not tell where the logs meet.
+            // This acknowledgement answers a heartbeat or an earlier message, and not the probe. The leader
+            // still does not know the last common entry.
             ProgressState::Probe { .. } => {}
-            // Any acknowledgement that is news shows that entries can follow; how the peer got there does not matter.
+            // The peer has more entries than before, from a snapshot or from earlier messages. The leader can
+            // continue with the next entries.
             ProgressState::Snapshot { .. } if news => {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());
@@ -216,7 +240,8 @@ impl Progress {
     }
 }
 
-/// Messages on their way to a peer, oldest first: a window by count and by bytes.
+/// The AppendEntries messages that a peer has not acknowledged yet, oldest first. The number and the total
+/// size of these messages are limited.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inflights {
     sent: VecDeque<Inflight>,
@@ -246,7 +271,7 @@ impl Inflights {
         self.sent.len() >= max_messages || (self.bytes >= max_bytes && !self.sent.is_empty())
     }
 
-    /// When the oldest unanswered message was sent.
+    /// The send time of the oldest message in the window.
     pub(crate) fn oldest_sent_at(&self) -> Option<Time> {
         self.sent.front().map(|message| message.sent_at)
     }
@@ -291,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_acknowledgement_moves_nothing_back() {
+    fn an_old_acknowledgement_lowers_no_index() {
         let mut progress = replicating();
         send(&mut progress, 12, 10);
         assert!(!progress.matched(LogIndex(4), false));
@@ -299,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn starting_over_forgets_what_was_in_flight() {
+    fn a_new_probe_empties_the_window() {
         let mut progress = replicating();
         send(&mut progress, 12, 10);
         progress.probe();

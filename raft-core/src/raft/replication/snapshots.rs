@@ -1,8 +1,10 @@
-//! Snapshots: which entries the log can remove, and how a received snapshot replaces a log. `[Raft §7]`
+//! Snapshots: the log removes entries that a snapshot covers, and a received snapshot can replace a whole
+//! log. `[Raft §7]`
 //!
-//! Invariant (publish-before-reset): the log is reset only after the snapshot that covers it is published. A crash between
-//! the two finds the snapshot and a log without its last entry, which opening then resets (see
-//! [`Recovered`](crate::storage::Recovered)).
+//! Invariant (publish-before-reset): a node removes its log only after the snapshot that replaces it is
+//! published. If the node crashes after the publication, it finds the snapshot, and a log without the
+//! snapshot's last entry. The log store then removes this log when it opens, see
+//! [`Recovered`](crate::storage::Recovered).
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -20,14 +22,15 @@ use crate::raft::{Raft, Server};
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, TransferId};
 use crate::types::{LogIndex, NodeId, Term};
 
-/// A snapshot on its way in; one at a time.
+/// The progress of a snapshot that this node receives. A node receives at most one snapshot at a time.
 #[derive(Clone, Debug)]
 pub(in crate::raft) enum Installing {
-    /// Its chunks arrive.
+    /// The chunks are arriving.
     Receiving(SnapshotInfo),
-    /// It is complete, but a crash could still make this node forget the term of the leader that sent it.
+    /// The snapshot is complete. The node publishes the snapshot when the term of the leader that has sent it
+    /// is durable.
     Received(SnapshotInfo, Term),
-    /// The store makes it the newest one.
+    /// The snapshot store is publishing the snapshot.
     Publishing,
 }
 
@@ -52,13 +55,14 @@ impl Raft {
         if !is_current || is_needed {
             return;
         }
+        // The node has already committed all entries that this snapshot covers, so it acknowledges them.
         match self.server.terms.term_at(last.index) {
             Some(term) if term != last.term => self.server.halt(self.server.contradicted(from, last)),
             _ => self.acknowledge_committed(),
         }
     }
 
-    /// A snapshot of this node's own state is durable.
+    /// The snapshot store has published a snapshot of this node's own state.
     pub(in crate::raft) fn on_snapshot_created(&mut self, meta: SnapshotMeta) {
         if meta.last.index > self.server.snapshot.last.index {
             let needed_after = match &self.role {
@@ -79,9 +83,12 @@ impl Raft {
         if self.server.terms.contains(meta.last) {
             self.server.retain_after(meta);
         } else if meta.last.index > self.server.commit_index {
+            // Enforces leader-append-only: only a follower replaces its log.
             if !matches!(self.role, Role::Follower(_)) {
                 self.become_follower(self.server.hard_state.current_term, None);
             }
+            // Enforces publish-before-reset: the snapshot store has just reported that the snapshot is
+            // published.
             self.server.restart_from(meta);
         }
         self.acknowledge_committed();
@@ -95,17 +102,21 @@ impl Raft {
 }
 
 impl Server {
-    /// Removes entries that the newest snapshot covers. If there is room, the last ones stay, and so do those after `needed_after`: they
-    /// spare slow peers a snapshot.
+    /// Removes entries that the newest snapshot covers. The log keeps all entries after `needed_after`. If
+    /// the disk has room, the log also keeps the last
+    /// [`Options::retained_entries`](crate::Options::retained_entries) entries that the snapshot covers. Slow
+    /// peers can then continue without a snapshot.
     pub(in crate::raft) fn compact(&mut self, needed_after: Option<LogIndex>) {
         let covered = self.snapshot.last.index;
         let retained = if self.disk_is_full { 0 } else { self.options.retained_entries };
         let unneeded = LogIndex(covered.0.saturating_sub(retained));
         let unneeded = needed_after.map_or(unneeded, |needed| unneeded.min(needed));
-        // A damaged entry that the snapshot covers is of no use, nor is what lies before it.
+        // The log can remove a damaged entry that the snapshot covers, and all entries before it. A peer that
+        // needs the removed entries gets the snapshot.
         let unneeded = self.damage.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
-        // A received snapshot can be ahead of applying, and entries that have not left yet may have to be read again. While a
-        // truncation is on its way to the disk, the disk holds another log than this one, which no snapshot covers.
+        // Entries that the state machine has not received yet may have to be read from the log, even if a
+        // received snapshot covers them. Entries after `durable_last` stay as well: a truncation may be
+        // pending, so the disk can still have other entries there.
         let through = unneeded.min(self.applying.emitted()).min(self.writes.durable_last());
         if through > self.terms.base().index {
             self.terms.compact(through);
@@ -117,7 +128,7 @@ impl Server {
         self.configurations.compact(covered);
     }
 
-    /// Whether a snapshot that ends at `index` would bring something.
+    /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost.
     fn lacks(&self, index: LogIndex) -> bool {
         index > self.commit_index || self.first_hole().is_some_and(|hole| hole <= index)
     }
@@ -135,6 +146,7 @@ impl Server {
 
     pub(in crate::raft) fn publish_when_durable(&mut self) {
         let durable_term = self.writes.durable_hard_state().current_term;
+        // Enforces stores-agree: the leader's term is durable before the snapshot is published.
         match &self.installing {
             Some(Installing::Received(info, term)) if durable_term >= *term => {
                 self.effects.push(Effect::PublishSnapshot(info.clone()));
@@ -144,8 +156,11 @@ impl Server {
         }
     }
 
-    /// `[Raft Figure 13, 6]`: "If existing log entry has same index and term as last entry in snapshot, retain log entries
-    /// following it". What the snapshot covers is committed.
+    /// Keeps the log, because it contains the last entry of the snapshot. All entries that a snapshot covers
+    /// are committed.
+    ///
+    /// `[Raft Figure 13, 6]`: "If existing log entry has same index and term as snapshot's last included
+    /// entry, retain log entries following it and reply".
     fn retain_after(&mut self, meta: SnapshotMeta) {
         self.commit_index = self.commit_index.max(meta.last.index);
         if self.first_hole().is_some_and(|hole| hole <= meta.last.index) {
@@ -155,8 +170,9 @@ impl Server {
         self.compact(None);
     }
 
-    /// The snapshot covers damaged entries. If they were still to be applied, the node restores the snapshot instead. What follows
-    /// it stays, because it may have been acknowledged.
+    /// Handles damaged entries that a snapshot covers. If the state machine has not received all entries of
+    /// the snapshot, the node restores the snapshot instead of applying these entries. The log keeps the
+    /// entries after the snapshot, because the node may have acknowledged them.
     fn skip_damage(&mut self, meta: &SnapshotMeta) {
         let last = meta.last;
         self.damage.covered(last.index);
@@ -166,13 +182,13 @@ impl Server {
             self.effects.push(Effect::Restore(last));
         }
         if let Some(configuration) = &meta.configuration {
-            // Its entry may be among the damaged ones.
+            // The entry that contains this configuration may be damaged.
             self.configurations.insert(meta.configuration_index, Arc::clone(configuration));
         }
     }
 
-    /// The entry at `damaged` cannot be read. If it was still to be applied and the newest snapshot covers it, the node restores the
-    /// snapshot.
+    /// Handles a damaged entry. If the state machine has not received this entry yet, and the newest snapshot
+    /// covers it, the node restores the snapshot.
     pub(in crate::raft) fn fall_back_on_snapshot(&mut self, damaged: LogIndex) {
         let meta = self.snapshot.clone();
         if damaged <= meta.last.index && damaged > self.applying.emitted() {
@@ -181,8 +197,10 @@ impl Server {
         self.compact(None);
     }
 
-    /// `[Raft Figure 13, 7 and 8]`: "Discard the entire log. Reset state machine using snapshot contents (and load snapshot's
-    /// cluster configuration)".
+    /// Replaces the whole log and the state by the snapshot.
+    ///
+    /// `[Raft Figure 13, 7 and 8]`: "Discard the entire log. Reset state machine using snapshot contents (and
+    /// load snapshot's cluster configuration)".
     fn restart_from(&mut self, meta: SnapshotMeta) {
         self.terms.reset(meta.last);
         self.cache = Cache::default();

@@ -1,8 +1,10 @@
-//! Everything that can happen to a node of a simulated cluster.
+//! The actions of a simulated cluster. An action is anything that can happen to a node.
 //!
-//! An action contains all its randomness, so a list of actions with their times is a run: it can be recorded, replayed, shortened
-//! and drawn. Nodes are named by their place in the cluster, from 0. Messages are named by their content, so that an action keeps
-//! its meaning when others are removed from the list.
+//! An action contains all its random choices. A list of actions with their times therefore determines a run.
+//! The simulator can record, repeat, reduce and draw such a list.
+//!
+//! Actions identify nodes by their place in the cluster, counted from 0. Actions identify messages by their
+//! content, so that an action keeps its meaning when other actions are removed from the list.
 
 use std::time::Duration;
 
@@ -12,71 +14,73 @@ use crate::membership::configuration::MemberChange;
 use crate::raft::message::ReadProof;
 use crate::testing::sim_log::Survivors;
 
-/// Something that happens to one node.
+/// An action on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// A message arrives.
     Deliver(Delivery),
     /// The timer fires.
     Tick,
-    /// The log makes this many of its oldest writes durable.
+    /// The log makes this many of its oldest pending writes durable.
     Sync(usize),
-    /// The log answers all reads.
+    /// The log answers all pending reads.
     AnswerReads,
-    /// The log fails a write, so that the node has to stop.
+    /// The disk of the log fails, so the node must stop. [`Loss`] determines the data that survives.
     FailDisk(Loss),
     /// The snapshot store completes its oldest job.
     CompleteSnapshot,
-    /// The snapshot store fails its oldest job.
+    /// The oldest job of the snapshot store fails.
     FailSnapshot,
-    /// The state machine has loaded a snapshot.
+    /// The state machine finishes loading a snapshot.
     Restore,
     /// A snapshot transfer from the node at this place continues.
     Transfer(usize, TransferStep),
-    /// The sender of a snapshot to the node at this place learns how the transfer ended.
+    /// The sender of a snapshot to the node at this place learns whether the transfer was successful.
     EndTransfer(usize),
     /// The transport reports that messages to the node at this place can be lost.
     Unreachable(usize),
     /// The transport reports that the process of the node at this place has ended.
     Gone(usize),
-    /// An operator founds the cluster.
+    /// An operator creates the cluster.
     Initialize,
     /// A client proposes a command.
     Propose(Command),
-    /// A client asks for a linearizable read.
+    /// A client requests a linearizable read.
     Read(ReadProof),
     /// An operator changes the members.
     ChangeMembers(Vec<MemberChange>),
-    /// An operator transfers leadership, perhaps to the node at this place.
+    /// An operator transfers leadership to the node at this place. With `None`, the leader chooses its
+    /// successor.
     TransferLeadership(Option<usize>),
-    /// An operator asks for a snapshot.
+    /// An operator requests a snapshot.
     TriggerSnapshot,
     /// The power fails.
     Crash(Loss),
-    /// The power fails after this many more effects of the node.
+    /// The power fails after this many further effects of the node.
     CrashAfter(u32, Loss),
-    /// The node starts on what its disks hold. The number seeds its election timeouts.
+    /// The node starts with the data on its disks. The number is the random seed of its election timeouts.
     Restart(u64),
-    /// The node and its disks are lost.
+    /// The node and its disks are permanently lost.
     Wipe,
-    /// A node with empty disks starts in the next free place. The number seeds its election timeouts.
+    /// A node with empty disks starts at the next free place. The number is the random seed of its election
+    /// timeouts.
     Join(u64),
-    /// An entry on disk is damaged: this many before the last one.
+    /// An entry on disk becomes damaged. The number is its distance from the last entry.
     Damage(u64),
-    /// The power fails, and the end of the log is lost although it was durable.
+    /// The power fails, and durable entries at the end of the log are lost.
     LoseTail {
-        /// The number of entries.
+        /// The number of lost entries.
         count: u64,
-        /// Whether the log still knows its last entry.
+        /// Whether the log still knows the index and the term of the last lost entry.
         known: bool,
     },
-    /// The disk is full, or has room again.
+    /// Sets whether the disk is full.
     DiskFull(bool),
-    /// The process stops running. Its inputs wait.
+    /// The process is paused. Inputs for the node wait until the process continues.
     Pause,
-    /// The process continues with all waiting inputs.
+    /// The process continues, and handles all waiting inputs at once.
     Resume,
-    /// The clock runs at this rate, in thousandths of true time.
+    /// Sets the rate of the clock, in thousandths of the true rate.
     ClockRate(u32),
     /// The clock jumps forward.
     ClockJump(Duration),
@@ -85,51 +89,51 @@ pub enum Action {
 /// A message that arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// Place of the sender.
+    /// The place of the sender.
     pub from: usize,
-    /// Kind of the message.
+    /// The kind of the message.
     pub kind: &'static str,
-    /// Hash of the message without clocks and read rounds.
+    /// A hash of the message without its clock readings and its read round.
     pub content: u64,
-    /// Hash of the whole message.
+    /// A hash of the whole message.
     pub digest: u64,
 }
 
-/// How a snapshot transfer continues.
+/// The next step of a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferStep {
     /// The offer arrives.
     Offer,
-    /// This many missing chunks arrive.
+    /// Up to this many missing chunks arrive.
     Chunks(u64),
     /// The connection breaks.
     Break,
 }
 
-/// What survives a power failure although it was not durable.
+/// The pending work that survives a power failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// Writes of the log.
+    /// The surviving writes of the log.
     pub log: Survivors,
-    /// Whether the oldest job of the snapshot store took effect.
+    /// Whether the oldest job of the snapshot store takes effect before the power fails.
     pub snapshot: bool,
 }
 
 /// A client's command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Command {
-    /// The client, or 0 for a client without a session.
+    /// The number of the client. 0 stands for a client without a session.
     pub client: u16,
-    /// The client's number of the command. It stays the same when the client sends the command again.
+    /// The number of the command. A repeated command has the same number.
     pub seq: u32,
-    /// Length of the padding.
+    /// The number of padding bytes in the command.
     pub padding: u16,
-    /// This many more commands follow at once.
+    /// The number of further proposals with the same content that the client sends at once.
     pub more: u8,
 }
 
 impl Delivery {
-    /// The arrival of `sent`.
+    /// Describes the arrival of the message `sent`.
     pub(in crate::testing) fn of(sent: &Sent) -> Self {
         let Sent { from, digest, ref message, .. } = *sent;
         Self { from, kind: kind(message), content: content(message), digest }

@@ -1,23 +1,81 @@
-//! An application that runs in a simulated cluster.
+//! Lets an application run in a simulated cluster.
+
+use std::fmt::Debug;
 
 use super::Command;
 use crate::state_machine::StateMachine;
-use crate::types::LogIndex;
+use crate::time::Time;
+use crate::types::{LogIndex, Term};
 
 /// The reply to a command that had no effect, such as an old command that arrives late.
 pub const REFUSED: u64 = 0;
 
-/// A state machine under test, and its commands. [`Setup::application`](super::Setup::application) adds it to each node.
+/// An application under test. [`Setup::application`](super::Setup::application) adds it to each
+/// node.
 ///
-/// The nodes take and install snapshots of it. Nodes that have applied the same entries must write the same snapshot.
-#[derive(Clone, Copy, Debug)]
-pub struct Application {
-    /// Creates a state machine that has applied nothing.
+/// A value belongs to one cluster. So its processes can share data through it, to compare what they
+/// see.
+pub trait Application: Debug + Send + Sync {
+    /// Starts the application in the process of a node.
+    fn start(&self) -> Started;
+}
+
+/// The two parts of an application in one process.
+pub struct Started {
+    /// The state machine, which has not applied any entries. The snapshots of the node include its
+    /// state. Nodes that have applied the same entries must write the same snapshot.
     ///
-    /// A reply stands for the effect of a command. A command that takes effect twice must get different replies. One that
-    /// was only sent again must get the first reply or [`REFUSED`].
-    pub machine: fn() -> Box<dyn StateMachine<Reply = u64>>,
-    /// Encodes a command of a client. The second argument is the entry where the client's first command took effect, if
-    /// it did. That command can open a session.
-    pub encode: fn(Command, Option<LogIndex>) -> Vec<u8>,
+    /// Each reply identifies the effect of a command. If a command takes effect twice, the two
+    /// replies must differ. If a repeated command has no second effect, its reply must be the first
+    /// reply or [`REFUSED`].
+    pub machine: Box<dyn StateMachine<Reply = u64>>,
+    /// Everything else.
+    pub service: Box<dyn Service>,
+}
+
+/// The part of an application that uses a node, like the server of a database.
+pub trait Service: Send {
+    /// Encodes a command that a client sends to this node. `first` is the index of the entry with
+    /// the client's first command, if that command has taken effect. An application can use this
+    /// command to open a session.
+    fn encode(&mut self, view: View, command: Command, first: Option<LogIndex>) -> Vec<u8>;
+
+    /// Runs after each step of the node. `ended` contains the service's own requests that have
+    /// ended, and whether they were successful. Adds new requests to `requests`. The node receives
+    /// them at its next step.
+    ///
+    /// # Errors
+    /// Describes a broken rule of the application. The run ends.
+    fn step(
+        &mut self,
+        view: View,
+        ended: Vec<(u64, bool)>,
+        requests: &mut Vec<Request>,
+    ) -> Result<(), String>;
+
+    /// Whether the service sends no more requests until a client does.
+    fn is_idle(&self) -> bool;
+}
+
+/// What a service knows about its node.
+#[derive(Clone, Copy, Debug)]
+pub struct View {
+    /// The true time, which only checks may use.
+    pub true_time: Time,
+    /// The time that the clock of the node shows.
+    pub now: Time,
+    /// The term of the node.
+    pub term: Term,
+    /// Whether the node leads, and an entry of its own term is committed.
+    pub leads: bool,
+}
+
+/// A request of a service to its node. The service chooses the number, and gets it back with the
+/// result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Proposes a command.
+    Propose(u64, Vec<u8>),
+    /// Waits until the node has applied all entries that were committed before.
+    Read(u64),
 }

@@ -1,8 +1,8 @@
-//! What the nodes apply, and what clients learn about it.
+//! Checks the entries that the nodes apply, and the replies that clients receive:
 //!
-//! * All nodes apply the same entry at an index, in order, and give the same reply.
+//! * All nodes apply the same entry at each index, in order, and with the same reply.
 //! * A command takes effect once, however often the client sends it.
-//! * A proposal that was answered as not applied is never applied.
+//! * If a client gets the answer that its proposal was not applied, no node applies this proposal later.
 
 use std::collections::BTreeMap;
 
@@ -25,24 +25,25 @@ pub(super) struct AppliedEntry {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Proposal {
     pub(super) command: Command,
-    /// The entry, and the reply to it.
+    /// The entry that contains the proposal, and the reply. `None` until a node has applied the entry.
     pub(super) applied: Option<(EntryId, u64)>,
     pub(super) is_answered: bool,
-    /// The client knows that the proposal will never be applied.
+    /// Whether the client knows that the proposal will never be applied.
     pub(super) is_refused: bool,
 }
 
-/// See the module.
+/// The applied entries, and the proposals of all clients.
 #[derive(Default)]
 pub(super) struct ApplyHistory {
     entries: Vec<AppliedEntry>,
     proposals: BTreeMap<Ticket, Proposal>,
-    /// By client and number of the command: where it took effect, and the reply.
+    /// For each client and command number: the entry at which the command took effect, and the reply.
     executed: BTreeMap<(u16, u32), (EntryId, u64)>,
 }
 
 impl ApplyHistory {
-    /// A node that has applied everything through `after` applies `entry`, which is proposal `ticket` or no proposal.
+    /// Checks an entry that a node applies after the entry `after`. `ticket` is the ticket of the proposal
+    /// that the entry contains, if there is one.
     pub(super) fn applied(
         &mut self,
         after: LogIndex,
@@ -91,7 +92,7 @@ impl ApplyHistory {
         Ok(())
     }
 
-    /// The entry where the first command of a client took effect.
+    /// The index of the entry at which the first command of a client took effect.
     pub(super) fn first_of(&self, client: u16) -> Option<LogIndex> {
         self.executed.get(&(client, 1)).map(|(first, _)| first.index)
     }

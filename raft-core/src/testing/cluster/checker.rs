@@ -1,7 +1,8 @@
-//! The safety rules, applied to a simulated cluster after every step.
+//! Checks the safety rules after every step of a simulated cluster.
 //!
-//! The checker observes what nodes write, send, commit and apply. [`rules`](crate::testing::rules) lists the rules. A step
-//! costs O(1), and O(1) for each entry written.
+//! The checker observes the entries that the nodes write, commit and apply, and the messages that they send.
+//! [`rules`](crate::testing::rules) lists the rules. The check of a step takes constant time, and additional
+//! constant time for each written entry.
 
 mod clients;
 mod members;
@@ -30,35 +31,36 @@ use crate::testing::rules::{Content, Rule, Violation, check_matching, name};
 use crate::testing::sim_log::LogImage;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
 
-/// See the module.
+/// The facts that the checker has observed on all nodes.
 #[derive(Default)]
 pub(super) struct Checker {
-    /// Leaders and committed entries.
+    /// The leaders and the committed entries.
     history: History,
-    /// Every entry written to any log.
+    /// Every entry that any node has written to its log.
     entries: BTreeMap<EntryId, Content>,
     views: Vec<View>,
     /// The candidate for which each node voted in each term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
-    /// Nodes that the leader of this term has told to campaign at once.
+    /// The nodes that were ordered to campaign, with the term of the leader that gave the order.
     orders: BTreeSet<(NodeId, Term)>,
+    /// The snapshots of all nodes, by the index of their last entry.
     snapshots: BTreeMap<LogIndex, SnapshotInfo>,
-    /// The state machines of all nodes share it.
+    /// The applied entries. The state machines of all nodes share this history.
     pub(super) apply_history: Arc<Mutex<ApplyHistory>>,
-    /// Every configuration ever written.
+    /// Every configuration that any node has written.
     configurations: BTreeMap<EntryId, Arc<Configuration>>,
     /// The newest committed configuration, and its index.
     agreed: Option<(LogIndex, Arc<Configuration>)>,
-    /// For each read without an answer: the last entry that was committed on any node when the read began.
+    /// For each read without an answer, the last entry that any node had committed when the read began.
     reads: BTreeMap<Ticket, LogIndex>,
     pub(super) cluster_id: Option<ClusterId>,
     /// The last entry that a client knows to be applied.
     pub(super) acknowledged_through: LogIndex,
 }
 
-/// One node when it was last checked.
+/// The state of a node at its last check.
 struct View {
-    /// The log that results from its writes. The checker never compacts it.
+    /// The log that results from the node's writes. The checker never compacts it.
     log: LogTerms,
     last_write: WriteId,
     commit: LogIndex,
@@ -66,13 +68,13 @@ struct View {
     term: Term,
     vote: Option<NodeId>,
     leads: bool,
-    /// The configurations in its log, ascending by index.
+    /// The configurations in the log of the node, ascending by index.
     configurations: Vec<(LogIndex, Arc<Configuration>)>,
-    /// The configuration that was in force before this step, if the node has appended another one in it.
+    /// The previous configuration, if the node has appended a new one in this step.
     replaced: Option<Arc<Configuration>>,
-    /// Starts within its current term.
+    /// The number of times that the node has started within its current term.
     starts: u32,
-    /// The highest term that its messages needed to be durable.
+    /// The highest term that had to be durable before the node could send one of its messages.
     promised: Term,
 }
 
@@ -81,12 +83,12 @@ impl Checker {
         self.apply_history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Index of the last entry that any node has committed.
+    /// The last entry that any node has committed.
     pub(super) const fn commit_index(&self) -> LogIndex {
         self.history.commit_index()
     }
 
-    /// Terms that had a leader.
+    /// The number of terms that had a leader.
     pub(super) fn elections(&self) -> u64 {
         self.history.leaders().len() as u64
     }
@@ -96,12 +98,14 @@ impl Checker {
         self.apply_history().last_applied()
     }
 
-    /// A node has just started on its disk.
+    /// Reads the disk of a node that has just started.
     pub(super) fn started(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
         let Some(running) = node.running() else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
             node.with_disk(LogImage::recovered);
-        // A node ignores a founding that is only partly on disk. If it had sent messages in term 1, `promised` shows it.
+        // A power failure can leave only a part of the write that creates a cluster. The node then ignores
+        // this part, and starts without a term. If the node has already sent messages in term 1, this is a
+        // violation, which the check of `promised` below detects.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
         if is_empty && hard_state.current_term == Term(1) && hard_state.voted_for.is_none() {
             hard_state = HardState::default();
@@ -118,7 +122,8 @@ impl Checker {
             let id = EntryId::new(log.term_at(index).unwrap_or_default(), index);
             self.configurations.entry(id).or_insert_with(|| Arc::new(members));
         }
-        // The log includes configurations whose entries are damaged.
+        // The log does not recover configurations whose entries are damaged. The checker knows these
+        // configurations from earlier writes.
         let written = self.configurations.iter().filter(|(id, _)| log.contains(**id));
         let written = written.map(|(id, members)| (id.index, Arc::clone(members)));
         let configurations = members::recovered(running.driver.raft().snapshot(), written);
@@ -177,7 +182,7 @@ impl Checker {
         if term < view.term || (term == view.term && view.vote.is_some() && vote != view.vote) {
             return Err(term_fell(raft.id(), view.term, term));
         }
-        // A node that leads again in a later term counts as a new leader.
+        // A leader that leads again in a later term counts as a new leader.
         if view.leads && term > view.term {
             mark!(LeaderDeposed);
             view.leads = false;
@@ -189,7 +194,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Observes what the node has written since the last call, even if a power failure has interrupted the step.
+    /// Checks the writes of a node since the last call. This check is also necessary if a power failure has
+    /// interrupted the step.
     pub(super) fn observe_writes(&mut self, place: usize, running: &Running) -> Result<(), Violation> {
         let raft = running.driver.raft();
         let leads = self.views[place].leads && raft.role() == RoleName::Leader;
@@ -208,14 +214,14 @@ impl Checker {
 
     fn check_written(&mut self, place: usize, raft: &Raft) -> Result<(), Violation> {
         if self.views[place].configurations.is_empty() {
-            // A snapshot has replaced the log, or the log never had a configuration.
+            // A snapshot has replaced the log, or the log never contained a configuration.
             self.views[place].configurations = members::recovered(raft.snapshot(), []);
         }
         let (found, expected) = (raft.last_entry(), self.views[place].log.last());
         if found == expected { Ok(()) } else { Err(not_written(raft.id(), found, expected)) }
     }
 
-    /// `committed`: the node leads, and has committed through this index.
+    /// Checks a write. `committed` is the commit index of the node if it leads, and `None` if it does not.
     fn check_write(
         &mut self,
         place: usize,
@@ -274,10 +280,11 @@ impl Checker {
         Ok(())
     }
 
-    /// A new leader has the votes of a quorum. `[Raft §5.2]` In the same step it can have replaced the configuration that elected it.
+    /// Checks that a new leader has the votes of a quorum. `[Raft §5.2]` The quorum can be that of the
+    /// previous configuration, if the leader has appended a new one in the same step.
     fn check_election_quorum(&self, place: usize, leader: &Raft) -> Result<(), Violation> {
         let (id, term) = (leader.id(), leader.hard_state().current_term);
-        // A single voter sends no requests for votes, so the checker does not know its vote.
+        // The only voter of a cluster sends no vote requests, so the checker does not know its vote.
         let votes_for_it = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
         let mut in_force = leader.configuration().into_iter().chain(&self.views[place].replaced);
         if in_force.any(|members| is_quorum(members.quorum(), votes_for_it)) {
@@ -295,7 +302,7 @@ impl Checker {
         if !members.quorum().contains(raft.id()) {
             mark!(LeaderOutsideMembers);
         }
-        // The last entry before the no-op of its term.
+        // The entry before the no-op that starts the leader's term.
         let index = raft.last_entry().index.prev();
         let Some(term) = raft.term_at(index).filter(|_| index > self.commit_index()) else { return };
         let entry = EntryId::new(term, index);
@@ -306,7 +313,8 @@ impl Checker {
         }
     }
 
-    /// Applied entries can become part of a snapshot, so a power failure must not undo them.
+    /// Checks that the last entry that a node has applied is on its disk. The entry can become part of a
+    /// snapshot, so a power failure must not remove the entry.
     fn check_applied(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
         let Some(running) = node.running() else { return Ok(()) };
         let applied = running.driver.applied();
@@ -317,8 +325,8 @@ impl Checker {
         Err(not_durable(node, &format!("applies entry {applied}")))
     }
 
-    /// Checks what a node has committed. After a power failure in the middle of a step, only this is left to check: other nodes
-    /// may have learned the commit index.
+    /// Checks the commit index of a node. This check is also necessary if a power failure has interrupted the
+    /// step, because other nodes may have learned the commit index.
     pub(super) fn check_commit_index(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
         let Some(running) = nodes[place].running() else { return Ok(()) };
         let raft = running.driver.raft();
@@ -338,21 +346,22 @@ impl Checker {
     fn check_commit_quorum(&self, place: usize, raft: &Raft, nodes: &[SimNode]) -> Result<(), Violation> {
         let Some(entry) = self.history.committed_at(raft.commit_index()) else { return Ok(()) };
         let Some(configuration) = raft.configuration() else { return Ok(()) };
-        // A leader does not count itself if it knows that an entry on its own disk is damaged. A disk counts that held the entry
-        // when the leader received the acknowledgement.
+        // A leader does not count its own disk if it knows of a damaged entry there. The disk of another node
+        // counts if it had the entry when that node acknowledged the entry.
         let is_damaged = raft.status().first_hole.is_some_and(|hole| hole <= entry.index);
         let has_on_disk = |id: NodeId| {
             nodes.get(place_of(id)).is_some_and(|node| node.counts_for(entry))
                 && !(is_damaged && id == raft.id() && raft.role() == RoleName::Leader)
         };
         let before = self.replaced(place, raft.commit_index());
-        // A power failure may have prevented the write of the newest configuration.
+        // If a power failure has prevented the write of the newest configuration, a quorum of the last
+        // written configuration is enough.
         let written = self.views[place].configurations.last().map(|(_, members)| &**members);
         let in_force = before.as_deref().into_iter().chain(written).chain(iter::once(&**configuration));
         check_commit(raft.id(), entry, in_force, has_on_disk)
     }
 
-    /// The newest snapshot of a node equals the snapshots of other nodes at the same index.
+    /// Checks that the newest snapshot of a node equals the snapshots of other nodes at the same index.
     pub(super) fn check_snapshot(&mut self, node: &SimNode) -> Result<(), Violation> {
         let Some(newest) = node.running().and_then(Running::newest_snapshot) else { return Ok(()) };
         let last = newest.meta.last;

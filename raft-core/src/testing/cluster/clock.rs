@@ -1,4 +1,4 @@
-//! The clock of a node, which can run fast, slow or jump forward.
+//! Simulates the clock of a node. The clock can run fast or slow, and can jump forward.
 //!
 //! Invariant (monotonic): the clock never goes back.
 
@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use crate::time::Time;
 
-/// See the module.
+/// A clock whose rate is constant between two changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock {
-    /// A moment of true time, and the time that the clock shows then.
+    /// The true time of the last change, and the time that the clock showed then.
     since: (Time, Time),
-    /// The rate, in thousandths of true time.
+    /// The rate of the clock, in thousandths of the true rate.
     permille: u32,
 }
 
 impl Clock {
     pub(super) const TRUE: Self = Self { since: (Time::ZERO, Time::ZERO), permille: 1000 };
 
-    /// The time that the clock shows at `at`.
+    /// The time that the clock shows at the true time `at`.
     pub(super) fn read(&self, at: Time) -> Time {
         let passed = at.as_nanos().saturating_sub(self.since.0.as_nanos());
         if self.permille == 1000 {
@@ -28,7 +28,7 @@ impl Clock {
         self.since.1 + Duration::from_nanos(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// The first moment from `at` on at which the clock shows at least `reading`.
+    /// The earliest true time, not before `at`, when the clock shows `reading` or later.
     pub(super) fn moment_of(&self, reading: Time, at: Time) -> Time {
         if reading <= self.read(at) {
             return at;
@@ -46,7 +46,7 @@ impl Clock {
         self.since = (at, self.read(at) + by);
     }
 
-    /// Jumps forward to `reading`, if it is later.
+    /// Jumps forward to `reading`, if this is later than the time of the clock.
     pub(super) fn advance_to(&mut self, at: Time, reading: Time) {
         self.since = (at, self.read(at).max(reading));
     }

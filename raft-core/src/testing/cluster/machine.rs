@@ -1,13 +1,14 @@
-//! The state machine of a simulated node: a hash of everything that was applied, with a session for each client.
+//! The state machine of a simulated node: a hash of all applied entries, and a session for each client.
 //!
-//! The payload of a command is the ticket of its proposal, and then padding or a command of the [`Application`]. The history that all
-//! nodes share knows the command of each ticket, and checks what each machine does.
+//! The payload of a command is the ticket of its proposal, and then padding or a command of the
+//! [`Application`](super::Application). All nodes share an [`ApplyHistory`], which maps tickets to
+//! commands, and checks the entries that each state machine applies.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::Command;
-use super::application::{Application, REFUSED};
+use super::application::REFUSED;
 use super::apply_history::{AppliedEntry, ApplyHistory};
 use crate::block::{Block, BlockBuilder, EntryKind, EntryRef};
 use crate::raft::input::Ticket;
@@ -16,17 +17,17 @@ use crate::state_machine::{ApplyError, StateMachine};
 use crate::testing::hash::TraceHash;
 use crate::types::LogIndex;
 
-/// See the module.
+/// The state of the machine after its last applied entry.
 pub(super) struct SimMachine {
     applied: LogIndex,
     state: u64,
-    /// By client.
+    /// The sessions, by the number of the client.
     sessions: Vec<Session>,
     application: Option<Box<dyn StateMachine<Reply = u64>>>,
     history: Arc<Mutex<ApplyHistory>>,
 }
 
-/// The newest command of a client.
+/// The last command of a client, and the reply to it.
 #[derive(Clone, Copy, Debug, Default)]
 struct Session {
     seq: u32,
@@ -34,17 +35,20 @@ struct Session {
 }
 
 impl SimMachine {
-    pub(super) fn new(application: Option<Application>, history: Arc<Mutex<ApplyHistory>>) -> Self {
-        let application = application.map(|application| (application.machine)());
+    pub(super) const fn new(
+        application: Option<Box<dyn StateMachine<Reply = u64>>>,
+        history: Arc<Mutex<ApplyHistory>>,
+    ) -> Self {
         Self { applied: LogIndex::ZERO, state: 0, sessions: Vec::new(), application, history }
     }
 
-    /// The last entry that was applied.
+    /// The last applied entry.
     pub(super) const fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// Returns the reply. A command that was sent again gets the first reply, or [`REFUSED`].
+    /// Executes a command and returns the reply. A repeated command gets the first reply, or [`REFUSED`] if
+    /// the client has sent a later command.
     fn execute(&mut self, Command { client, seq, .. }: Command) -> u64 {
         if client == 0 {
             return self.state;
@@ -61,7 +65,7 @@ impl SimMachine {
     }
 }
 
-/// The ticket of the proposal, and what the application applies.
+/// Splits the payload of an entry into the ticket of the proposal and the part that the application applies.
 fn split<'a>(entry: &EntryRef<'a>) -> (Option<Ticket>, &'a [u8]) {
     match entry.payload.split_first_chunk() {
         Some((ticket, rest)) if entry.kind == EntryKind::Normal => {
@@ -71,7 +75,7 @@ fn split<'a>(entry: &EntryRef<'a>) -> (Option<Ticket>, &'a [u8]) {
     }
 }
 
-/// The entry without its ticket.
+/// The entry without its ticket, as the application applies it.
 fn plain(entry: &EntryRef<'_>) -> Block {
     let mut builder = BlockBuilder::new();
     builder.push(entry.kind, &[split(entry).1]);
@@ -105,7 +109,7 @@ impl StateMachine for SimMachine {
         Ok(())
     }
 
-    /// Some entries take long.
+    /// About one in 32 entries takes long, so that nodes often use their background thread.
     fn takes_long(&self, entry: &EntryRef<'_>) -> bool {
         let command = EntryRef { payload: split(entry).1, ..*entry };
         entry.crc.is_multiple_of(32)
@@ -151,7 +155,7 @@ mod tests {
     use super::*;
     use crate::testing::state_machine_suite::check_state_machine;
 
-    /// Three clients send some of their commands twice.
+    /// Three clients send commands, and repeat some of them.
     #[test]
     fn the_machine_keeps_the_contract_of_state_machines() {
         let history = Arc::new(Mutex::new(ApplyHistory::default()));

@@ -1,4 +1,4 @@
-//! Kinds, hashes and summaries of messages.
+//! Determines the kind, the hashes and the description of a message.
 
 use std::hash::Hasher as _;
 
@@ -26,14 +26,15 @@ pub const fn kind(message: &Message) -> &'static str {
     }
 }
 
-/// Hash of what identifies `message` even if clocks and read rounds differ, which change as soon as anything before changes.
+/// A hash that identifies `message` without its clock readings and its read round. The clock readings and the
+/// read round change whenever an earlier action of the run changes.
 pub(super) fn content(message: &Message) -> u64 {
     let mut hash = TraceHash::default();
     hash.write(facts(message).as_bytes());
     hash.value()
 }
 
-/// Hash of the whole `message`. Messages with equal digests on a link are interchangeable.
+/// A hash of the whole `message`. Messages with equal hashes on the same link are interchangeable.
 pub(super) fn digest(message: &Message) -> u64 {
     let mut mixer = Mixer::new(&AsNamed);
     message.mix(&mut mixer);
@@ -60,7 +61,7 @@ pub fn summary(message: &Message) -> String {
     facts(message) + &round
 }
 
-/// The description without the read round.
+/// The description of `message` without its read round.
 fn facts(message: &Message) -> String {
     match message {
         Message::RequestVote(request) => {

@@ -1,4 +1,4 @@
-//! A simulated node: its clock, and its driver while it runs, or what its disks hold while it is down.
+//! A simulated node: a clock, disks, and a driver while the node runs.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::error::Error;
@@ -8,6 +8,7 @@ use super::action::{Action, Loss};
 use super::clock::Clock;
 use super::machine::SimMachine;
 use super::real::{NodeSnapshots, RealStores};
+use super::service::Serving;
 use super::transport::NodeTransport;
 use super::{Setup, SimDriver};
 use crate::driver::{Driver, Event, Outcome, Parts, StateJob};
@@ -24,15 +25,15 @@ use crate::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// See the module.
+/// A node that runs, or the data on its disks while it is down.
 pub(in crate::testing) struct SimNode {
     pub(super) id: NodeId,
     pub(super) clock: Clock,
-    /// Counts the starts of the node.
+    /// The number of times that the node has started.
     pub(in crate::testing) incarnation: u64,
-    /// The node is lost permanently. The checker still needs its disks.
+    /// Whether the node is permanently lost. The checker still needs its disks.
     pub(in crate::testing) is_gone: bool,
-    /// Whether entries are damaged that the node has not read since.
+    /// Whether entries were damaged since the node started. The node may not know of this damage yet.
     pub(super) latent_damage: bool,
     running: Option<Running>,
     log_image: LogImage,
@@ -51,13 +52,15 @@ pub(super) struct Running {
     pub(super) log: SimLog,
     pub(super) snapshots: NodeSnapshots,
     pub(super) restoring: Option<StateJob<SimMachine>>,
-    /// Inputs that wait while the process is paused.
+    /// The inputs that wait because the process is paused. `None` if the process is not paused.
     pub(super) paused: Option<Vec<Waiting>>,
-    /// What survives the crash that is planned for this process.
+    /// The data that survives the planned crash of this process.
     pub(super) planned_crash: Option<Loss>,
     pub(super) disk_failed: bool,
-    /// Requests without an answer.
+    /// The requests that the node has not answered.
     pub(super) unanswered: BTreeSet<Ticket>,
+    /// The service of the application, if the cluster runs one.
+    pub(super) serving: Option<Serving>,
     pub(super) transport: NodeTransport,
     fuse: Fuse,
     events: Events,
@@ -74,7 +77,7 @@ pub(super) enum Waiting {
 }
 
 impl Waiting {
-    /// The ticket of a request.
+    /// The ticket of the request, if the input is a request.
     const fn ticket(&self) -> Option<Ticket> {
         match self {
             Self::Event(_) => None,
@@ -104,13 +107,14 @@ impl SimNode {
         }
     }
 
-    /// Starts the node on what its disks hold.
+    /// Starts the node with the data on its disks.
     pub(super) fn start(
         &mut self,
         at: Time,
         seed: u64,
         setup: &Setup,
         state_machine: SimMachine,
+        serving: Option<Serving>,
     ) -> Result<(), Box<dyn Error>> {
         let events = Events::default();
         let (push_log, push_snapshot) = (Arc::clone(&events), Arc::clone(&events));
@@ -151,6 +155,7 @@ impl SimNode {
             planned_crash: None,
             disk_failed: false,
             unanswered: BTreeSet::new(),
+            serving,
             transport,
             fuse,
             events,
@@ -158,7 +163,7 @@ impl SimNode {
         Ok(())
     }
 
-    /// The power fails.
+    /// Simulates a power failure.
     pub(super) fn crash(&mut self, loss: Loss) {
         let Some(Running { driver, log, snapshots, .. }) = self.running.take() else { return };
         drop(driver);
@@ -191,28 +196,28 @@ impl SimNode {
         self.running().is_some_and(|running| running.paused.is_none())
     }
 
-    /// Requests that this process has not answered.
+    /// The number of requests that this process has not answered.
     pub(in crate::testing) fn unanswered(&self) -> usize {
         self.running().map_or(0, |running| running.unanswered.len())
     }
 
-    /// True time of the next deadline, but not before `now`.
+    /// The true time of the node's next deadline, but not before `now`.
     pub(in crate::testing) fn timer(&self, now: Time) -> Option<Time> {
         Some(self.clock.moment_of(self.running()?.driver.next_deadline(), now))
     }
 
-    /// Writes that are not durable, and reads without an answer.
+    /// The number of writes that are not durable, and the number of reads without an answer.
     pub(in crate::testing) fn disk_queue(&self) -> (usize, usize) {
         self.running().map_or((0, 0), |running| (running.log.pending_writes(), running.log.pending_reads()))
     }
 
-    /// Jobs of the snapshot store, and whether the state machine loads a snapshot.
+    /// The number of jobs of the snapshot store, and whether the state machine is loading a snapshot.
     pub(in crate::testing) fn snapshot_queue(&self) -> (usize, bool) {
         self.running()
             .map_or((0, false), |running| (running.snapshots.queue.pending(), running.restoring.is_some()))
     }
 
-    /// Whether the writes wait until the disk has room.
+    /// Whether the log's writes wait until the disk has free space.
     pub(in crate::testing) fn waits_for_room(&self) -> bool {
         self.running().is_some_and(|running| match &self.real {
             Some(real) => real.waits_for_room(&running.log),
@@ -220,7 +225,7 @@ impl SimNode {
         })
     }
 
-    /// The last applied entry, unless the node is down or loads a snapshot.
+    /// The last applied entry. `None` if the node is down or is loading a snapshot.
     pub(in crate::testing) fn applied(&self) -> Option<LogIndex> {
         Some(self.running()?.driver.state()?.applied())
     }
@@ -243,7 +248,7 @@ impl SimNode {
         }
     }
 
-    /// Damages an entry on disk. Returns whether it exists.
+    /// Damages an entry on disk. Returns `false` if this is not possible.
     pub(super) fn damage(&mut self, index: LogIndex) -> bool {
         if let Some(real) = &self.real {
             let payload = self.with_disk(|image| image.unique_payload(index));
@@ -262,12 +267,13 @@ impl SimNode {
         }
     }
 
-    /// Removes the end of the log although it was durable. Returns whether there was any. The node must be down.
+    /// Removes durable entries from the end of the log. Returns `false` if the log has no entries. The node
+    /// must be down.
     pub(super) fn lose_tail(&mut self, count: u64, known: bool) -> bool {
         self.log_image.lose_tail(count, known)
     }
 
-    /// The first entry after `after` that is damaged or lost on disk.
+    /// The index of the first entry after `after` that is damaged or lost on disk.
     pub(in crate::testing) fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
         self.with_disk(|image| image.first_damaged(after))
     }
@@ -285,18 +291,18 @@ impl SimNode {
             || entry.index <= self.snapshot_on_disk()
     }
 
-    /// Whether `entry` is on disk, or was lost from it. A node that has lost an entry votes only for candidates that have it, so it
-    /// still counts for the commit.
+    /// Whether `entry` is on disk, or was lost from it. A lost entry still counts for a commit, because the
+    /// node votes only for candidates that have the entry.
     pub(super) fn counts_for(&self, entry: EntryId) -> bool {
         self.disk_holds(entry) || self.with_disk(|image| image.has_lost(entry))
     }
 
-    /// The last entry in memory, or on disk if the node is down.
+    /// The last entry in memory. If the node is down, the last entry on disk.
     pub(super) fn last_entry(&self) -> EntryId {
         self.raft().map_or_else(|| self.with_disk(LogImage::last), Raft::last_entry)
     }
 
-    /// The state in memory and on disk.
+    /// Describes the state in memory and on disk, for error texts.
     pub(in crate::testing) fn describe(&self) -> String {
         let disk = self.describe_disk();
         let Some(raft) = self.raft() else {
@@ -318,7 +324,7 @@ impl SimNode {
 }
 
 impl Running {
-    /// Processes an input, or keeps it while the process is paused. Returns whether it was processed.
+    /// Processes an input. If the process is paused, stores the input for later, and returns `false`.
     pub(super) fn step(&mut self, now: Time, input: Waiting) -> bool {
         if let Some(waiting) = &mut self.paused {
             waiting.push(input);
@@ -338,7 +344,7 @@ impl Running {
         true
     }
 
-    /// Processes the events of the stores, and flushes. Returns the number of events.
+    /// Processes the events of the stores, and flushes the driver. Returns the number of events.
     pub(super) fn flush(&mut self, now: Time) -> u64 {
         let mut count = 0;
         loop {
@@ -354,7 +360,7 @@ impl Running {
         count
     }
 
-    /// Adds an event for the next flush.
+    /// Adds an event that the next flush processes.
     pub(super) fn post(&self, event: Event<SimMachine>) {
         lock(&self.events).push_back(event);
     }
@@ -365,13 +371,13 @@ impl Running {
         outcomes
     }
 
-    /// Plans a crash after this many more effects.
+    /// Plans a crash after this many further effects.
     pub(super) fn crash_after(&mut self, effects: u32, loss: Loss) {
         self.fuse.arm(effects);
         self.planned_crash = Some(loss);
     }
 
-    /// If the planned crash has interrupted the last flush: what survives it.
+    /// The data that survives the planned crash, if this crash has interrupted the last flush.
     pub(super) fn interrupted(&self) -> Option<Loss> {
         self.planned_crash.filter(|_| self.fuse.is_burnt())
     }
@@ -394,7 +400,7 @@ impl Running {
         }
     }
 
-    /// Ends the oldest job of the snapshot store. Returns whether there was one.
+    /// Completes the oldest job of the snapshot store, or makes it fail. Returns `false` if there is no job.
     pub(super) fn end_snapshot_job(&self, fails: bool) -> bool {
         let NodeSnapshots { queue, real } = &self.snapshots;
         match real {
@@ -405,7 +411,7 @@ impl Running {
     }
 }
 
-/// A panic never leaves the queue in an invalid state.
+/// Locks the queue. A panic never leaves it invalid, so a poisoned lock is still usable.
 fn lock(events: &Events) -> MutexGuard<'_, VecDeque<Event<SimMachine>>> {
     events.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Marks for rare states that the cluster can observe.
+//! Counts the rare states that are visible from outside the nodes, as [marks](crate::marks).
 
 use super::node::Running;
 use crate::driver::Outcome;
@@ -9,7 +9,7 @@ use crate::raft::message::{AppendOutcome, Message};
 use crate::testing::sim_log::{Part, Survivors};
 use crate::types::{NodeId, WriteId};
 
-/// A node sends a message.
+/// Counts the rare kinds of messages that nodes send.
 pub(super) fn sent(message: &Message) {
     match message {
         Message::RequestVote(request) if request.forced => mark!(VoteForced),
@@ -34,7 +34,7 @@ pub(super) fn sent(message: &Message) {
     }
 }
 
-/// A node with this role answers a request.
+/// Counts the rare answers to requests. `role` is the role of the node that answers.
 pub(super) fn request_ended(outcome: &Outcome<u64>, role: RoleName) {
     match outcome {
         Outcome::Proposal { result: Err(error), .. } => match error {
@@ -51,7 +51,7 @@ pub(super) fn request_ended(outcome: &Outcome<u64>, role: RoleName) {
     }
 }
 
-/// The power fails. `survivors` of the pending writes survive.
+/// Counts the rare effects of a power failure. `survivors` is the part of the pending writes that survives.
 pub(super) fn crashed(running: &Running, survivors: Survivors) {
     let pending = running.log.pending_writes();
     if pending > survivors.writes {
@@ -71,7 +71,7 @@ pub(super) fn crashed(running: &Running, survivors: Survivors) {
     }
 }
 
-/// A leader replaces a configuration.
+/// Counts the changes of the members. `after` is the new configuration, which the leader appends.
 pub(super) fn members_change(leader: NodeId, before: &Configuration, after: &Configuration) {
     if after.is_joint() {
         mark!(JointAppended);

@@ -1,15 +1,17 @@
-//! Performs actions: each becomes inputs of one or two nodes.
+//! Performs actions. Each action becomes an input of one or more nodes.
 
 use std::sync::Arc;
 
 use super::machine::SimMachine;
 use super::node::{SimNode, Waiting};
+use super::service::Serving;
 use super::transfers::{TransferState, copy};
 use super::{
-    Action, Cluster, Command, Loss, OPERATOR, Rule, Sent, TransferStep, Violation, node_id, observe, place_of,
+    Action, Cluster, Command, Loss, OPERATOR, Rule, Sent, Started, TransferStep, Violation, node_id, observe,
+    place_of,
 };
 use crate::driver::Event;
-use crate::membership::configuration::{Member, MemberChange};
+use crate::membership::configuration::MemberChange;
 use crate::raft::RoleName;
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
@@ -19,13 +21,15 @@ use crate::time::Time;
 use crate::transport::TransportEvent;
 use crate::types::LogIndex;
 
-/// Padding of the shortest command.
+/// The number of padding bytes in the shortest command.
 const LEAST_PADDING: usize = 6;
 
 impl Cluster {
-    /// Performs an action on the node at place `node` at true time `at`, which never falls, and checks all rules. Returns whether
-    /// the action was possible. An impossible one, such as a crash of a node that is down, changes nothing. Messages are delivered
-    /// by [`deliver`](Self::deliver) instead.
+    /// Performs an action on the node at place `node`, and checks all rules. `at` is the true time, which
+    /// never decreases. To deliver a message, call [`deliver`](Self::deliver) instead.
+    ///
+    /// Returns whether the action was possible. An impossible action, such as a crash of a node that is down,
+    /// changes nothing.
     pub(in crate::testing) fn perform(
         &mut self,
         at: Time,
@@ -90,12 +94,13 @@ impl Cluster {
         }
     }
 
-    /// Delivers a message at true time `at`. Returns whether the receiver runs.
+    /// Delivers a message at the true time `at`. Returns `false` if the receiver is down.
     pub(in crate::testing) fn deliver(&mut self, at: Time, sent: Sent) -> Result<bool, Violation> {
         let Sent { from, to, digest, message } = sent;
         self.now = self.now.max(at);
         let Some(running) = self.nodes[to].running() else { return Ok(false) };
-        // As in a real handshake, a member greets a node that belongs to no cluster before it sends messages.
+        // If the receiver belongs to no cluster yet, it first gets the cluster id from the sender. A real
+        // transport sends this id in its handshake.
         let is_new = running.driver.raft().hard_state().cluster_id.is_none();
         if let Some(cluster_id) = self.checker.cluster_id.filter(|_| is_new) {
             mark!(NodeGreeted);
@@ -105,12 +110,12 @@ impl Cluster {
         self.report(to, TransportEvent::Message { from: node_id(from), message })
     }
 
-    /// The transport reports an event to a node.
+    /// Passes an event of the transport to a node.
     fn report(&mut self, node: usize, event: TransportEvent) -> Result<bool, Violation> {
         self.input(node, Waiting::Event(Event::Transport(event)))
     }
 
-    /// Performs one input and all that follows from it.
+    /// Processes one input and all its consequences.
     fn input(&mut self, node: usize, input: Waiting) -> Result<bool, Violation> {
         if self.nodes[node].running().is_none() {
             return Ok(false);
@@ -120,14 +125,14 @@ impl Cluster {
         Ok(true)
     }
 
-    fn enter(&mut self, node: usize, input: Waiting) {
+    pub(super) fn enter(&mut self, node: usize, input: Waiting) {
         let now = self.nodes[node].clock.read(self.now);
         if let Some(running) = self.nodes[node].running_mut() {
             self.tally.events += u64::from(running.step(now, input));
         }
     }
 
-    /// Returns whether there was such an entry.
+    /// Damages the entry that is `back` entries before the last one. Returns `false` if this is not possible.
     fn damage(&mut self, node: usize, back: u64) -> bool {
         let last = self.nodes[node].with_disk(LogImage::last).index;
         let is_damaged = self.nodes[node].damage(LogIndex(last.0.saturating_sub(back)));
@@ -137,11 +142,13 @@ impl Cluster {
         is_damaged
     }
 
-    /// Returns whether the node was running or there was an entry to lose.
+    /// Crashes the node and removes durable entries from the end of its log. Returns `false` if the node was
+    /// down and its log is empty.
     fn lose_tail(&mut self, node: usize, count: u64, known: bool) -> bool {
         let was_running = self.crash(node, Loss::default());
         if self.setup.stores.is_some() {
-            // A real log keeps the places of lost entries.
+            // A real log keeps the places of damaged entries, so the simulator damages an entry instead of
+            // removing the end of the log.
             return self.damage(node, count.saturating_sub(1)) || was_running;
         }
         let lost = self.nodes[node].lose_tail(count, known);
@@ -164,7 +171,8 @@ impl Cluster {
         Ok(true)
     }
 
-    /// The timer fires. If it is early, the clock first jumps to the deadline. Leases rely on clocks, so they exclude such a jump.
+    /// Fires the timer of a node. If the timer is not due yet, the clock first jumps to the deadline. With
+    /// leases, the timer does not fire early, because leases require clocks that do not jump.
     fn tick(&mut self, node: usize) -> Result<bool, Violation> {
         let Some(running) = self.nodes[node].running() else { return Ok(false) };
         if running.paused.is_some() {
@@ -199,7 +207,7 @@ impl Cluster {
         self.input(node, Waiting::Event(Event::StateJobDone(job.run())))
     }
 
-    /// An operator asks a node for something. Tickets of operators differ from those of clients.
+    /// Sends a request of an operator to a node.
     fn operate(&mut self, node: usize, request: impl FnOnce(Ticket) -> Waiting) -> Result<bool, Violation> {
         if self.nodes[node].running().is_none() {
             return Ok(false);
@@ -208,7 +216,7 @@ impl Cluster {
         self.input(node, request(ticket))
     }
 
-    fn next_ticket(&mut self) -> Ticket {
+    pub(super) fn next_ticket(&mut self) -> Ticket {
         self.last_ticket += 1;
         Ticket(self.last_ticket)
     }
@@ -219,13 +227,9 @@ impl Cluster {
         }
         for _ in 0..=command.more {
             let ticket = self.next_ticket();
-            let mut history = self.checker.apply_history();
-            history.proposal(ticket).command = command;
-            let bytes = match self.setup.application {
-                Some(application) => (application.encode)(command, history.first_of(command.client)),
-                None => vec![0x55; LEAST_PADDING + usize::from(command.padding)],
-            };
-            drop(history);
+            self.checker.apply_history().proposal(ticket).command = command;
+            let padding = || vec![0x55; LEAST_PADDING + usize::from(command.padding)];
+            let bytes = self.encode(node, command).unwrap_or_else(padding);
             self.enter(node, Waiting::Propose(ticket, bytes));
         }
         self.settle(node)?;
@@ -242,10 +246,7 @@ impl Cluster {
     }
 
     fn change_members(&mut self, node: usize, changes: &[MemberChange]) -> Result<bool, Violation> {
-        let is_known = |change: &MemberChange| {
-            let (MemberChange::Put(Member { id, .. }) | MemberChange::Remove(id)) = change;
-            place_of(*id) < self.nodes.len()
-        };
+        let is_known = |change: &MemberChange| place_of(change.id()) < self.nodes.len();
         if !changes.iter().all(is_known) {
             return Ok(false);
         }
@@ -264,7 +265,7 @@ impl Cluster {
         self.start(node, seed)
     }
 
-    /// The power of a node fails. Returns whether the node was up.
+    /// Simulates a power failure of a node. Returns `false` if the node was down.
     pub(super) fn crash(&mut self, node: usize, loss: Loss) -> bool {
         if self.nodes[node].running().is_none() {
             return false;
@@ -288,8 +289,11 @@ impl Cluster {
         if self.nodes[node].running().is_some() || self.nodes[node].is_gone {
             return Ok(false);
         }
-        let machine = SimMachine::new(self.setup.application, Arc::clone(&self.checker.apply_history));
-        if let Err(reason) = self.nodes[node].start(self.now, seed, &self.setup, machine) {
+        let application = self.setup.application.as_ref().map(|application| application.start());
+        let (machine, service) = application.map(|Started { machine, service }| (machine, service)).unzip();
+        let machine = SimMachine::new(machine, Arc::clone(&self.checker.apply_history));
+        let serving = service.map(Serving::new);
+        if let Err(reason) = self.nodes[node].start(self.now, seed, &self.setup, machine, serving) {
             let what = format!("{} does not start: {reason}", name(self.nodes[node].id));
             return Err(Violation::new(Rule::Restart, what));
         }
@@ -313,7 +317,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Whether the node leads, while another node leads a later term.
+    /// Whether the node is a leader although another node leads in a later term.
     fn is_outdated_leader(&self, node: usize) -> bool {
         let term_led = |node: &SimNode| {
             node.raft()
@@ -326,7 +330,7 @@ impl Cluster {
 
     fn transfer_step(&mut self, from: usize, to: usize, step: TransferStep) -> Result<bool, Violation> {
         let Some(transfer) = self.transfers.by_link.get_mut(&(from, to)) else { return Ok(false) };
-        // A sender that has ended has no connections.
+        // The connection breaks when the process of the sender ends.
         let sender = &self.nodes[from];
         let broken = sender.running().is_none() || sender.incarnation != transfer.sender;
         let step = if broken { TransferStep::Break } else { step };
@@ -365,7 +369,7 @@ impl Cluster {
         }
     }
 
-    /// The receiver learns that a transfer has ended.
+    /// Reports the end of a transfer to the receiver.
     fn received(&mut self, from: usize, to: usize, complete: bool) -> Result<bool, Violation> {
         let Some(transfer) = self.transfers.by_link.get(&(from, to)) else { return Ok(false) };
         let offer = transfer.offer.clone();
@@ -374,7 +378,8 @@ impl Cluster {
         self.report(to, TransportEvent::SnapshotReceived { from: node_id(from), offer, complete })
     }
 
-    /// The sender learns how a transfer ended, unless its process has restarted since.
+    /// Reports the result of a transfer to the sender, unless the sender has restarted since the transfer
+    /// began.
     fn report_transfer(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         let link = (from, to);
         let Some(TransferState::Ended { complete }) = self.transfers.by_link.get(&link).map(|one| &one.state)

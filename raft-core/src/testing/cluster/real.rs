@@ -1,8 +1,11 @@
-//! Real stores under the nodes of a cluster.
+//! Runs the nodes of a simulated cluster on real log and snapshot stores.
 //!
-//! [`Setup::stores`](super::Setup::stores) opens the stores of each node on simulated disks. [`SimLog`] and [`SimSnapshots`] then only
-//! queue the work of the driver. The real stores do it when the cluster lets them, and their events go to the driver. [`SimLog`] also
-//! holds what the disk must hold. After a power failure, the real log must find a state that the contract of [`LogStore`] allows.
+//! [`Setup::stores`](super::Setup::stores) opens the stores of each node on simulated disks. [`SimLog`] and
+//! [`SimSnapshots`] then only queue the requests of the driver. The real stores process these requests when
+//! the cluster performs an action on a disk. The driver receives the events of the real stores.
+//!
+//! [`SimLog`] also holds the data that must be durable. After a power failure, the real log must recover a
+//! state that the contract of [`LogStore`] allows.
 
 use std::io::Read;
 use std::sync::mpsc::{self, Receiver};
@@ -18,7 +21,7 @@ use crate::testing::sim_snapshots::{Job, SimSnapshots};
 use crate::testing::suite::Leaves;
 use crate::types::{EntryId, NodeId, WriteId};
 
-/// The disks of a node.
+/// The simulated disks of a node.
 #[derive(Clone, Debug)]
 pub struct Disks {
     /// The disk of the log.
@@ -27,7 +30,7 @@ pub struct Disks {
     pub snapshots: SimFs,
 }
 
-/// Opens the stores of a node on its disks. Creates them on empty disks.
+/// Opens the stores of a node on its disks. If the disks are empty, creates the stores first.
 pub type OpenStores =
     fn(NodeId, &Disks, Sink<LogEvent>, Sink<SnapshotEvent>) -> Result<OpenedStores, StoreError>;
 
@@ -35,25 +38,26 @@ pub type OpenStores =
 pub struct OpenedStores {
     /// The log.
     pub log: Box<dyn Stepped<dyn LogStore>>,
-    /// What the log has found.
+    /// The data that the log has recovered.
     pub recovered: Recovered,
     /// The snapshots.
     pub snapshots: Box<dyn Stepped<dyn SnapshotStore>>,
 }
 
-/// A store that works only when it is told to.
+/// A store that works only when the simulator calls it.
 pub trait Stepped<S: ?Sized>: Send {
     /// The store.
     fn store(&mut self) -> &mut S;
 
-    /// Works until nothing is left to do, or until the disk is full.
+    /// Processes the requests that the store has received, until none is left or the disk is full.
     fn run(&mut self);
 
-    /// Does what a store does when it is idle for long. After that, it must notice damage to everything that is durable.
+    /// Does the work of a store that has been idle for a long time. After this call, the store must detect
+    /// damage to all durable data.
     fn idle(&mut self) {}
 }
 
-/// A store has not found what was durable.
+/// The error of a store that has not recovered all durable data.
 #[derive(Debug, thiserror::Error)]
 enum Lost {
     #[error("the log recovers {found:?}, but {durable:?} was durable")]
@@ -62,7 +66,7 @@ enum Lost {
     Snapshot { found: EntryId, published: EntryId },
 }
 
-/// The stores and disks of a node. Clones share them.
+/// The stores and disks of a node. Clones share the stores and disks.
 #[derive(Clone)]
 pub(super) struct RealStores(Arc<Mutex<State>>);
 
@@ -70,21 +74,22 @@ struct State {
     id: NodeId,
     open: OpenStores,
     disks: Disks,
-    /// They are open while the node is down as well. An error appears when the node starts.
+    /// The stores, which are also open while the node is down. If they fail to open, the node does not start.
     stores: Result<OpenedStores, StoreError>,
     log_events: Receiver<LogEvent>,
     snapshot_events: Receiver<SnapshotEvent>,
-    /// The last write that the log has got from this process.
+    /// The last write of this process that the log has received.
     submitted: WriteId,
-    /// The last entry of the newest snapshot that the store has reported or found.
+    /// The last entry of the newest snapshot that the store has reported or recovered.
     published: EntryId,
-    /// A disk has failed or is full, so the log may not know what is durable.
+    /// Whether a disk has failed or was full since the stores were opened. After such a fault, the log may
+    /// not know which data is durable.
     is_troubled: bool,
     dice: Dice,
 }
 
 impl RealStores {
-    /// Creates the stores of a node whose log starts as `image`.
+    /// Creates the stores of a node. The log starts with the contents of `image`.
     pub(super) fn new(open: OpenStores, id: NodeId, seed: u64, image: &LogImage) -> Self {
         let mut dice = Dice::new(seed, id.get());
         let disks = Disks { log: SimFs::new(dice.next_u64()), snapshots: SimFs::new(dice.next_u64()) };
@@ -114,11 +119,11 @@ impl RealStores {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid.
+        // A panic never leaves the state invalid, so a poisoned lock is still usable.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the node finds when it starts. Its log must hold `image`.
+    /// The data that the log has recovered. Fails if this data does not match `image`.
     pub(super) fn recovered(&self, image: &mut LogImage) -> Result<Recovered, StoreError> {
         image.start_after(self.newest_snapshot());
         let found =
@@ -134,7 +139,7 @@ impl RealStores {
         self.state().newest_snapshot()
     }
 
-    /// Performs an action on the disk of the log. `queue` has the writes and reads of the driver.
+    /// Performs an action on the disk of the log. `queue` contains the writes and reads of the driver.
     pub(super) fn use_log(&self, queue: &SimLog, action: &Action) {
         let mut state = self.state();
         match *action {
@@ -150,7 +155,7 @@ impl RealStores {
                 }
             }
             _ => {
-                // One of the next operations fails.
+                // One of the next three operations on the disk fails.
                 state.submit(queue, usize::MAX);
                 state.is_troubled = true;
                 let at = state.disks.log.operations() + state.dice.below(3);
@@ -160,14 +165,16 @@ impl RealStores {
         state.run_log(queue);
     }
 
-    /// Whether the log has writes that wait for room on the disk.
+    /// Whether the log has writes that wait for free space on the disk.
     pub(super) fn waits_for_room(&self, queue: &SimLog) -> bool {
         let mut newer = 0;
         queue.with_submitted_after(self.state().submitted, |_| newer += 1);
         queue.pending_writes() > newer
     }
 
-    /// Flips a bit in every copy of a payload. `queue` belongs to the running node. Returns whether there was a copy.
+    /// Flips a bit in every copy of `payload` on the disk of the log. `queue` is the log of the running node,
+    /// or `None` if the node is down. Returns `false` if there is no copy, or if a disk has failed or was
+    /// full.
     pub(super) fn damage(&self, queue: Option<&SimLog>, payload: &[u8]) -> bool {
         let mut state = self.state();
         if state.is_troubled {
@@ -183,7 +190,8 @@ impl RealStores {
         copies > 0
     }
 
-    /// Does a job of the snapshot store. If it `fails`, one of the next operations of the disk does.
+    /// Performs a job of the snapshot store. If `fails` is set, one of the next four operations on the disk
+    /// fails.
     pub(super) fn carry_out(&self, job: Job, fails: bool) -> SnapshotEvent {
         let mut state = self.state();
         if fails {
@@ -198,7 +206,8 @@ impl RealStores {
         event
     }
 
-    /// The power fails, perhaps during a write, and the stores recover. Returns what the log holds now.
+    /// Simulates a power failure and the recovery of the stores. The power failure can interrupt a write.
+    /// Returns the log after the recovery.
     pub(super) fn crash(&self, queue: &SimLog, jobs: &SimSnapshots, loss: Loss) -> LogImage {
         let mut state = self.state();
         if loss.log != Survivors::default() {
@@ -228,7 +237,7 @@ impl State {
         }
     }
 
-    /// Passes up to `count` more writes to the log.
+    /// Passes up to `count` further writes of the driver to the log.
     fn submit(&mut self, queue: &SimLog, count: usize) {
         let mut writes = Vec::new();
         queue.with_submitted_after(self.submitted, |write| writes.push(write.clone()));
@@ -241,7 +250,7 @@ impl State {
         });
     }
 
-    /// Lets the log work, and reports its events to the driver.
+    /// Runs the log, and reports its events to the driver.
     fn run_log(&mut self, queue: &SimLog) {
         self.with_log(|log| log.run());
         self.log_events.try_iter().for_each(|event| queue.report(event));
@@ -262,7 +271,8 @@ impl State {
         newest.map_or(EntryId::ZERO, |info| info.meta.last)
     }
 
-    /// The stores recover from a power failure. Sometimes the power fails again meanwhile.
+    /// Simulates the recovery of the stores after a power failure. In a quarter of the cases, the power fails
+    /// again during the recovery.
     fn recover(&mut self) {
         if self.dice.chance(250) {
             let leaves = self.draw_leaves();
@@ -283,14 +293,15 @@ impl State {
     fn restart(&mut self, leaves: Leaves) {
         self.disks = self.disks.after(leaves);
         (self.stores, self.log_events, self.snapshot_events) = opened(self.open, self.id, &self.disks);
-        // The stores must open on a full disk. The node then starts with room.
+        // The stores must be able to open on a full disk. Afterwards the node starts with free space.
         self.disks.log.set_capacity(None);
         self.disks.snapshots.set_capacity(None);
         (self.submitted, self.is_troubled) = (WriteId(0), false);
     }
 
-    /// Draws what a power failure leaves. If only the process ends, the cache stays. After a failed sync, a cache can contain names
-    /// that no later sync makes durable, and no store can notice that.
+    /// Chooses at random which data survives a power failure. In one of six cases only the process ends, and
+    /// the cache survives. The cache never survives after a disk has failed. The cache can then contain names
+    /// that no later sync makes durable, and no store can detect this.
     fn draw_leaves(&mut self) -> Leaves {
         let choice = self.dice.next_u64();
         match self.dice.below(6) {
@@ -311,7 +322,7 @@ impl Disks {
 
 type Opened = (Result<OpenedStores, StoreError>, Receiver<LogEvent>, Receiver<SnapshotEvent>);
 
-/// Opens the stores, and collects their events.
+/// Opens the stores, and creates channels for their events.
 fn opened(open: OpenStores, id: NodeId, disks: &Disks) -> Opened {
     let ((tell_log, log_events), (tell_snapshots, snapshot_events)) = (mpsc::channel(), mpsc::channel());
     let stores = open(
@@ -323,7 +334,8 @@ fn opened(open: OpenStores, id: NodeId, disks: &Disks) -> Opened {
     (stores, log_events, snapshot_events)
 }
 
-/// The snapshot store of a driver. With real stores, `queue` only has the jobs.
+/// The snapshot store of a driver. With real stores, `queue` contains only the waiting jobs, and `real`
+/// contains the snapshots.
 #[derive(Clone)]
 pub(super) struct NodeSnapshots {
     pub(super) queue: SimSnapshots,

@@ -1,4 +1,5 @@
-//! The end of each step: the node flushes, the checker checks it, and the cluster takes its messages and answers.
+//! Ends each step: the node flushes its driver, the checker checks the node, and the cluster takes the
+//! messages and answers of the node.
 
 use super::checker::untrue;
 use super::transfers::{Transfer, TransferState};
@@ -12,13 +13,14 @@ use crate::transport::{TransferId, TransportEvent};
 use crate::types::{EntryId, NodeId};
 
 impl Cluster {
-    /// Performs all that follows from the inputs of a node.
+    /// Flushes a node, checks it, and processes its messages and answers.
     pub(super) fn settle(&mut self, node: usize) -> Result<(), Violation> {
-        let now = self.nodes[node].clock.read(self.now);
-        let Some(running) = self.nodes[node].running_mut() else { return Ok(()) };
-        if running.paused.is_some() {
+        if !self.nodes[node].is_awake() {
             return Ok(());
         }
+        self.submit_requests(node);
+        let now = self.nodes[node].clock.read(self.now);
+        let Some(running) = self.nodes[node].running_mut() else { return Ok(()) };
         let events = running.flush(now);
         self.tally.events += events;
         let (raft, applied) = (running.driver.raft(), running.driver.applied().index);
@@ -39,7 +41,7 @@ impl Cluster {
         for outcome in running.take_outcomes() {
             self.end_request(node, outcome)?;
         }
-        Ok(())
+        self.step_service(node)
     }
 
     fn check(&mut self, node: usize) -> Result<(), Violation> {
@@ -48,7 +50,7 @@ impl Cluster {
         if let Some(halt) = running.driver.halt() {
             let loss = running.planned_crash.unwrap_or_default();
             if running.disk_failed && matches!(halt, Halt::LogFailed(_)) {
-                // A node must halt when its disk fails.
+                // A node must stop when its disk fails.
                 mark!(DiskFailed);
                 self.crash(node, loss);
                 return Ok(());
@@ -95,7 +97,8 @@ impl Cluster {
     ) {
         let link = (from, place_of(to));
         if self.transfers.by_link.contains_key(&link) {
-            // A link has one transfer at a time. The sender learns of the refusal with its next event.
+            // The link already has a transfer, so the new one fails. The sender learns this with its next
+            // event.
             let event = TransportEvent::SnapshotSent { to, info: offer.info, complete: false };
             if let Some(running) = self.nodes[from].running() {
                 running.post(Event::Transport(event));
@@ -131,7 +134,8 @@ impl Cluster {
                 self.answer_operator(node, ticket, is_open, result.map(|done| done.id).ok())
             }
             Outcome::Proposal { ticket, result } => {
-                self.tally.acknowledged += u64::from(result.is_ok());
+                let is_from_client = !self.answer_service(node, ticket, result.is_ok());
+                self.tally.acknowledged += u64::from(result.is_ok() && is_from_client);
                 let answer = match result {
                     Ok(_) => Answer::Done,
                     Err(ProposeError::NotLeader { leader }) => Answer::NotLeader(leader),
@@ -143,7 +147,8 @@ impl Cluster {
             }
             Outcome::Transfer { ticket, .. } => self.answer_operator(node, ticket, is_open, None),
             Outcome::Read { ticket, result } => {
-                self.tally.reads += u64::from(result.is_ok());
+                let is_from_client = !self.answer_service(node, ticket, result.is_ok());
+                self.tally.reads += u64::from(result.is_ok() && is_from_client);
                 let answer = match result {
                     Ok(_) => Answer::Done,
                     Err(ReadError::NotLeader { leader }) => Answer::NotLeader(leader),
@@ -156,7 +161,9 @@ impl Cluster {
         }
     }
 
-    /// An operator gets one answer, and a change that succeeds is committed on the node that answers.
+    /// Checks the answer to an operator. A request must get only one answer. If the answer reports a
+    /// successful change of the members, the entry with this change must be committed on the node that
+    /// answers.
     fn answer_operator(
         &self,
         node: usize,

@@ -1,34 +1,34 @@
-//! Snapshot transfers, at most one for each link.
+//! The snapshot transfers of a simulated cluster. Each link has at most one transfer at a time.
 
 use std::collections::BTreeMap;
 
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotOffer};
 use crate::transport::TransferId;
 
-/// One transfer.
+/// A snapshot transfer.
 pub(super) struct Transfer {
     pub(super) id: TransferId,
     pub(super) offer: SnapshotOffer,
     pub(super) source: Box<dyn ChunkSource>,
     pub(super) state: TransferState,
-    /// No chunk has arrived.
+    /// Whether no chunk has arrived yet.
     pub(super) fresh: bool,
-    /// Incarnation of the sender.
+    /// The incarnation of the sender at the start of the transfer.
     pub(super) sender: u64,
 }
 
 pub(in crate::testing) enum TransferState {
-    /// The offer is in flight.
+    /// The offer is in transit.
     Offered,
-    /// The receiver decides in its present step.
+    /// The receiver has the offer, and has not answered it yet.
     Deciding,
-    /// Chunks arrive.
+    /// The receiver has accepted the offer, and receives chunks.
     Accepted(Box<dyn ChunkSink>),
-    /// The receiver knows the end, the sender does not.
+    /// The transfer has ended. The receiver knows this, but the sender does not.
     Ended { complete: bool },
 }
 
-/// Transfers by link: places of sender and receiver.
+/// The transfers by link, which is the place of the sender and the place of the receiver.
 #[derive(Default)]
 pub(super) struct Transfers {
     pub(super) by_link: BTreeMap<(usize, usize), Transfer>,
@@ -46,7 +46,8 @@ impl Transfers {
     }
 }
 
-/// Copies up to `limit` missing chunks. Returns whether the file is complete, or `None` if the copy fails.
+/// Copies up to `limit` missing chunks. Returns whether the file is complete, or `None` if the transfer has
+/// failed.
 pub(super) fn copy(
     info: &SnapshotInfo,
     source: &mut dyn ChunkSource,

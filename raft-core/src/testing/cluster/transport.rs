@@ -1,4 +1,4 @@
-//! The network end of a node.
+//! The transport of a simulated node.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -9,7 +9,7 @@ use crate::testing::fuse::Fuse;
 use crate::transport::{SendError, TransferId, Transport};
 use crate::types::{ClusterId, NodeId};
 
-/// An effect on the network.
+/// An effect of a node on the network.
 pub(super) enum Outgoing {
     Message { to: NodeId, message: Message },
     Snapshot { to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource> },
@@ -17,7 +17,7 @@ pub(super) enum Outgoing {
     Refuse { transfer: TransferId },
 }
 
-/// See the module. It keeps all effects until the cluster takes them after the flush.
+/// Collects the effects of a node until the cluster takes them after the flush.
 #[derive(Clone)]
 pub(super) struct NodeTransport {
     outgoing: Arc<Mutex<Vec<Outgoing>>>,
@@ -35,7 +35,7 @@ impl NodeTransport {
         }
     }
 
-    /// The effects since the last call.
+    /// The effects of the node since the last call.
     pub(super) fn take(&self) -> Vec<Outgoing> {
         std::mem::take(&mut self.outgoing.lock().unwrap_or_else(PoisonError::into_inner))
     }

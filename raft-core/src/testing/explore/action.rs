@@ -1,42 +1,44 @@
-//! What can happen next in a cluster.
+//! The actions that can change a cluster.
 
 use std::fmt;
 
 use crate::types::LogIndex;
 
-/// One step. Nodes and messages in flight are named by their place.
+/// One action. `place` is the position of a message among the messages in flight. `slot` is the position of a
+/// node in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// A message arrives. `again`: a copy stays in flight.
+    /// A message arrives. If `again`, a copy stays in flight.
     Deliver { place: u8, again: bool },
     /// A message is lost.
     Lose { place: u8 },
-    /// Something else happens to a node.
+    /// An event on a node, other than the arrival of a message.
     Node { slot: u8, event: Event },
 }
 
-/// Something that happens to one node. Messages and changes are named by their number.
+/// An event on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Event {
-    /// A message arrives.
+    /// The message with this number arrives.
     Deliver(u32),
     /// The election timeout has passed, and the timer fires.
     Timeout,
-    /// The election timeout has passed, but the timer is late.
+    /// The election timeout has passed, but the timer has not fired yet.
     Overdue,
     /// A heartbeat interval has passed, and the timer fires.
     Heartbeat,
     /// The oldest write becomes durable.
     Sync,
-    /// The power fails. This many pending writes are on disk, and of the next one its term and vote if `part`.
+    /// The power fails. The disk has the first `keeps` pending writes. If `part`, it also has the term and
+    /// the vote of the next write.
     Crash { keeps: u8, part: bool },
-    /// The node starts on its disk.
+    /// The node starts with the data on its disk.
     Restart,
     /// A client proposes a command.
     Propose,
-    /// A client reads. This index was committed before.
+    /// A client reads. The entry at this index was committed before the read began.
     Read(LogIndex),
-    /// An operator changes the members.
+    /// An operator requests the change of the members with this number.
     ChangeMembers(u8),
 }
 

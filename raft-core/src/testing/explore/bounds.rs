@@ -1,42 +1,45 @@
 //! The limits of an exploration.
 
-/// What can happen, and how often.
+/// The events that an exploration allows, and how often they can happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Voters at the start: at most 5. With `changes` there are at most 4, and a spare node.
+    /// The number of voters at the start, at most 5. With `changes` it is at most 4, because a spare node can
+    /// join.
     pub nodes: u8,
-    /// Terms after the first one.
+    /// The number of terms after the first one.
     pub terms: u8,
-    /// Commands in any one log.
+    /// The number of commands that each log can have.
     pub entries: u8,
-    /// Messages in flight, at most 6. Further ones are lost.
+    /// The maximum number of messages in flight. This maximum must not exceed 6. If an event would exceed
+    /// this maximum, the search also tries the loss of each message.
     pub messages: u8,
-    /// Crashes in total.
+    /// The total number of crashes.
     pub crashes: u8,
-    /// Configurations in any one log, after the first.
+    /// The number of configurations that each log can have after the first one.
     pub changes: u8,
-    /// Reads in total.
+    /// The total number of reads.
     pub reads: u8,
-    /// Messages that arrive twice, in total.
+    /// The total number of messages that arrive twice.
     pub repeats: u8,
-    /// Writes become durable at any time. Otherwise they are durable at once.
+    /// Whether a write can stay pending while other events happen. Otherwise writes are durable at once.
     pub slow_disks: bool,
-    /// Timers can be overdue when something else happens, and fire while a write is pending. Otherwise election timers fire only
-    /// without pending writes.
+    /// Whether election timers can fire while a write is pending, and other events can happen before an
+    /// overdue timer fires. Otherwise election timers fire only when no write is pending.
     pub late_timers: bool,
-    /// Leaders send heartbeats.
+    /// Whether leaders send heartbeats.
     pub heartbeats: bool,
-    /// Pre-votes are messages in flight. Otherwise they are answered at once.
+    /// Whether pre-votes are messages in flight. Otherwise the voters answer pre-votes at once.
     pub questions: bool,
-    /// The log of each voter at the start, as the terms of its entries. All voters are in the last of these terms. The state must be
-    /// possible with only the first entry committed. If empty, every log is `[1]`.
+    /// The terms of the entries in the log of each voter at the start. If this is empty, every log is `[1]`.
+    /// All voters start in the highest of these terms. The logs must be possible in a cluster that has
+    /// committed only the first entry.
     pub logs: Vec<Vec<u64>>,
     /// The search stops after this many states.
     pub states: u64,
 }
 
 impl Default for Bounds {
-    /// Bounds that take about a second.
+    /// Bounds for a search that takes about a second.
     fn default() -> Self {
         Self {
             nodes: 3,

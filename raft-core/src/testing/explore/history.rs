@@ -1,4 +1,4 @@
-//! What the exploration remembers of the past, and the checks that need it.
+//! The past events that the exploration needs for its checks.
 
 use super::node::{Node, Tag};
 use crate::block::EntryKind;
@@ -8,7 +8,7 @@ use crate::testing::rules::quorum::check_commit;
 use crate::testing::rules::{self, Content, Violation, history};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// See the module.
+/// The leaders and committed entries so far, and the number of events that the bounds limit.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     pub(super) permanent: history::History,
@@ -18,7 +18,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Checks a node after an event. `members`: the node when its configuration was the one under which it commits now.
+    /// Checks a node after an event. `members` is the state of the same node, before or after the event,
+    /// whose configuration determines the quorum for new commits.
     pub(super) fn observe<'a>(
         &mut self,
         [before, after]: [&Node; 2],
@@ -36,7 +37,9 @@ impl History {
         let checked = if is_changed { LogIndex::ZERO } else { before.commit() };
         if self.permanent.advance(raft, before.commit(), checked, others.clone().filter_map(Node::raft))? {
             let commit = usize::try_from(after.commit().0).expect("explored logs are short");
-            // If the leader has appended a configuration in this step, the one before it counts up to its own entry.
+            // If the leader has appended a configuration in this step, two quorums count. The previous quorum
+            // must have the entries through the previous configuration. The new quorum must have all
+            // committed entries.
             let [earlier, later] = [members, after].map(configured_at);
             let length = if earlier < later { earlier.min(commit) } else { commit };
             check_quorum(after, length, members, others.clone())?;
@@ -61,7 +64,7 @@ impl History {
     }
 }
 
-/// Length of the log up to its newest configuration.
+/// The number of log entries through the newest configuration.
 fn configured_at(node: &Node) -> usize {
     let entry = node.log.iter().rposition(|tag| tag.kind == EntryKind::Configuration);
     entry.map_or(0, |place| place + 1)
@@ -82,7 +85,8 @@ fn check_matching(node: &Node, other: &Node) -> Result<(), Violation> {
     Ok(())
 }
 
-/// The first `length` entries of `leader` are on the disks of a quorum of the configuration of `members`.
+/// Checks that the first `length` entries of `leader` are on the disks of a quorum. The configuration of the
+/// node `members` determines the quorum.
 fn check_quorum<'a>(
     leader: &Node,
     length: usize,
@@ -94,7 +98,8 @@ fn check_quorum<'a>(
         let view = own.or_else(|| others.clone().find(|other| other.id == id));
         view.is_some_and(|view| view.log_on_disk.get(..length) == leader.log.get(..length))
     };
-    // Only a leader can be the first to commit an entry.
+    // Only a leader can be the first to commit an entry. For any other node the check has no configuration,
+    // and fails.
     let in_force = members.raft().and_then(Raft::configuration);
     let in_force =
         in_force.map(|members| &**members).filter(|_| leader.leads() && length <= leader.log.len());

@@ -1,4 +1,4 @@
-//! The possible actions in a state of the cluster, and the state after each of them.
+//! Determines the possible actions in each state, and the state that follows each action.
 
 #[cfg(test)]
 mod tests;
@@ -22,16 +22,16 @@ use crate::types::{HardState, Term};
 
 type Sent = SmallVec<[u32; 4]>;
 
-/// The effect of an event on a node.
+/// The result of an event on a node.
 #[derive(Clone, Debug)]
 struct Reaction {
     node: u32,
     sent: Sent,
-    /// Whether the history must check it.
+    /// Whether the node has changed in a way that [`History`] must check.
     is_relevant: bool,
 }
 
-/// See the module.
+/// Computes the next states, and caches the reaction of each node state to each event.
 pub(super) struct Model {
     bounds: Bounds,
     nodes: Interned<Node>,
@@ -39,7 +39,7 @@ pub(super) struct Model {
     histories: Interned<History>,
     reactions: Table<(u32, Event), Reaction>,
     renamings: Vec<Renaming>,
-    /// Changes of the members that a leader can be asked for.
+    /// The changes of the members that an operator can request.
     changes: Vec<Vec<MemberChange>>,
 }
 
@@ -60,7 +60,8 @@ impl Model {
         }
     }
 
-    /// A cluster without a leader. It has just been founded, or has the logs that the bounds give. The disk of a spare node is empty.
+    /// The first state. The cluster has no leader. Each voter has the log that [`Bounds::logs`] specifies, or
+    /// a log with only the first configuration. The spare node has an empty log.
     pub(super) fn initial(&mut self) -> Result<State, Violation> {
         let voters = usize::from(self.bounds.nodes);
         let configuration = founder(voters, 0);
@@ -69,7 +70,8 @@ impl Model {
             false => self.bounds.logs.clone(),
         };
         let current_term = Term(logs.iter().flatten().max().copied().unwrap_or_default());
-        // A node with an entry of the last term led this term, or voted for its leader. So every node has used its vote.
+        // The first node with an entry of the last term counts as the leader of this term. All nodes have
+        // voted for it.
         let leader = logs.iter().position(|log| current_term > Term(1) && log.contains(&current_term.0));
         let cluster_id = Some(configuration.cluster_id());
         let hard_state = HardState { cluster_id, current_term, voted_for: leader.map(node_id) };
@@ -86,8 +88,8 @@ impl Model {
         Ok(State::new(&nodes, history))
     }
 
-    /// All possible actions except losses. A message that is never delivered equals a lost one, unless another message needs its
-    /// place.
+    /// All possible actions except the loss of a message. A message that is never delivered is as good as
+    /// lost. The search needs losses only to make room for other messages.
     pub(super) fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         actions.clear();
         let history = self.histories.get(state.history);
@@ -110,7 +112,8 @@ impl Model {
         if node.raft().is_none() {
             return actions.push(Action::Node { slot, event: Event::Restart });
         }
-        // A node does not campaign while its disk is stuck, and a disk is stuck if a write takes a whole election timeout.
+        // If a write takes an election timeout, the node assumes that its disk hangs, and does not campaign.
+        // With `late_timers`, the pending write can have started just before the timer fires.
         let may_campaign = node.term() <= Term(u64::from(bounds.terms));
         if node.leads() || (may_campaign && (node.pending() == 0 || bounds.late_timers)) {
             actions.push(Action::Node { slot, event: Event::Timeout });
@@ -155,10 +158,10 @@ impl Model {
         }
     }
 
-    /// The state after `action`. `None` if it has too many messages in flight.
+    /// The state after `action`. `None` if it would have too many messages in flight.
     ///
     /// # Errors
-    /// The broken rule.
+    /// The rule that the action breaks.
     pub(super) fn apply(&mut self, state: &State, action: Action) -> Result<Option<State>, Violation> {
         let mut next = *state;
         let (slot, event) = match action {
@@ -189,13 +192,14 @@ impl Model {
         Ok(all_fit.then_some(next))
     }
 
-    /// Puts the messages of `slot` in flight. Pre-votes are answered at once, unless the bounds exclude that. Returns whether all
-    /// messages fit.
+    /// Adds the messages of node `slot` to the messages in flight. Pre-votes get their answers at once,
+    /// unless the bounds treat them as messages in flight. Returns whether there was room for all messages.
     fn post(&mut self, state: &mut State, slot: usize, sent: Sent) -> Result<bool, Violation> {
         let (mut all_fit, mut answers) = (true, Sent::new());
         for message in sent {
             let envelope = self.messages.get(message);
-            // This message announces the commit index before the next heartbeat does. It is lost if there are no heartbeats.
+            // The message `Committed` contains a commit index that the next heartbeat also contains. If the
+            // bounds exclude heartbeats, the search also excludes this message.
             if !self.bounds.heartbeats && matches!(&envelope.message, Message::Committed(_)) {
                 continue;
             }
@@ -212,8 +216,8 @@ impl Model {
         Ok(all_fit & self.answer(state, slot, answers)?)
     }
 
-    /// Delivers the answers to a pre-vote until the node needs no more. Granted votes arrive first, so the order of the nodes makes no
-    /// difference.
+    /// Delivers the answers to a pre-vote, as long as the node is a pre-candidate. Granted pre-votes arrive
+    /// first, so the result does not depend on the order of the nodes.
     fn answer(&mut self, state: &mut State, slot: usize, mut answers: Sent) -> Result<bool, Violation> {
         let refuses = |answer: &u32| !matches!(&self.messages.get(*answer).message, Message::RequestVoteResponse(answer) if answer.granted);
         answers.sort_by_key(refuses);
@@ -245,7 +249,9 @@ impl Model {
             let others = state.nodes().iter().enumerate().filter(|(other, _)| *other != slot);
             let others = others.map(|(_, node)| self.nodes.get(*node));
             let [was, is] = [before, reaction.node].map(|node| self.nodes.get(node));
-            // A requested configuration is in force at once. Any other one follows from an entry that the leader has just committed.
+            // A leader that gets a request to change the members uses the new configuration at once. In any
+            // other event, the leader appends a configuration only after it has committed entries with the
+            // previous one.
             let members = if matches!(event, Event::ChangeMembers(_)) { is } else { was };
             history.observe([was, is], members, others)?;
             state.history = self.number_history(history);
@@ -285,14 +291,15 @@ impl Model {
         self.histories.number(history, |history, at| history.fingerprint_as(&renamings[at]))
     }
 
-    /// A fingerprint that is equal for states that differ only in the order of the nodes.
+    /// A fingerprint of the state. States that differ only in the ids of the nodes have equal fingerprints.
     pub(super) fn fingerprint(&self, state: &State) -> u64 {
         let prints = (0..self.renamings.len()).map(|renaming| self.fingerprint_under(state, renaming));
         let smallest = prints.min().unwrap_or_default();
         (smallest ^ (smallest >> 64)) as u64
     }
 
-    /// The sum of the fingerprints of all parts. Each part includes the ids of its nodes.
+    /// The sum of the fingerprints of all nodes, all messages and the history. Each of these fingerprints
+    /// includes the ids of the nodes, so their order does not matter.
     fn fingerprint_under(&self, state: &State, renaming: usize) -> u128 {
         let nodes = state.nodes().iter().map(|node| self.nodes.print(*node, renaming));
         let messages = state.messages().iter().map(|message| self.messages.print(*message, renaming));
@@ -300,7 +307,7 @@ impl Model {
         nodes.chain(messages).fold(history, u128::wrapping_add)
     }
 
-    /// Numbers of different node states and messages.
+    /// The numbers of different node states and of different messages.
     pub(super) fn sizes(&self) -> [usize; 2] {
         [self.nodes.len(), self.messages.len()]
     }
@@ -322,7 +329,7 @@ impl Model {
     }
 }
 
-/// The spare node joins, or a voter leaves, or both at once.
+/// The changes that an operator can request: the spare node joins, a voter leaves, or both at once.
 fn changes(voters: usize) -> Vec<Vec<MemberChange>> {
     let joins = MemberChange::Put(member(voters, MemberRole::Voter));
     let leaves = (0..voters).map(|place| MemberChange::Remove(node_id(place)));

@@ -1,8 +1,9 @@
-//! One node: the real [`Raft`], a slow disk, and a clock.
+//! A node of the exploration: the real [`Raft`], a simulated disk, and a clock.
 //!
-//! The clock only advances in two kinds of steps. After a short one, the next heartbeat of a leader is due. After a long one, every
-//! timeout has passed. No number of short steps adds up to a long one, so the effect of time on a node is a few flags, and its
-//! fingerprint contains them.
+//! The clock advances only in steps of two sizes. A short step is a heartbeat interval. A long step exceeds
+//! every timeout. A search is too short for its short steps to add up to a timeout. Time therefore affects a
+//! node only through a few flags, for example whether a timer is overdue. The fingerprint contains these
+//! flags instead of the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,14 +29,15 @@ use crate::types::{HardState, LogIndex, NodeId, Term};
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3600);
 const HEARTBEAT: Duration = Duration::from_nanos(1);
 
-/// What identifies an entry at a given index. All commands have the same payload.
+/// Identifies an entry at a given index. The payload is not necessary, because all commands have the same
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag {
     pub(super) term: Term,
     pub(super) kind: EntryKind,
 }
 
-/// The log on a disk.
+/// The entries of the log on a disk.
 fn tags(disk: &LogImage) -> Vec<Tag> {
     let entries = disk.blocks().flat_map(Block::entries);
     entries.map(|entry| Tag { term: entry.id.term, kind: entry.kind }).collect()
@@ -61,7 +63,7 @@ pub(super) struct Envelope {
     pub(super) message: Message,
 }
 
-/// See the module.
+/// The state of a node, including its disk.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) id: NodeId,
@@ -71,9 +73,9 @@ pub(super) struct Node {
     /// Writes that are not durable, oldest first.
     queue: VecDeque<Write>,
     applied: LogIndex,
-    /// Number of starts.
+    /// The number of times that the node has started.
     life: u64,
-    /// Writes are durable at once.
+    /// Whether writes are durable at once.
     syncs_at_once: bool,
     /// The log in memory after the last event.
     pub(super) log: Vec<Tag>,
@@ -106,7 +108,7 @@ impl Node {
     /// The node after an event, and the messages that it sends.
     ///
     /// # Errors
-    /// A rule that the node breaks without the help of others.
+    /// The rule that the node breaks. `History` checks the rules that concern several nodes.
     pub(super) fn react(
         &self,
         event: Event,
@@ -118,11 +120,13 @@ impl Node {
         match event {
             Event::Deliver(message) => node.deliver(messages.get(message), &mut sent)?,
             Event::Timeout => {
-                // Without a pending write, more time makes no difference.
+                // If the timer is already overdue, it fires without a further delay, so that a pending write
+                // does not count as hanging. Without a pending write, the delay makes no difference.
                 if node.queue.is_empty() || !node.is_overdue() {
                     node.clock = node.clock + ELECTION_TIMEOUT * 2;
                 }
-                // The timer fires twice before the node reacts. Messages that a leader sends in between are lost.
+                // An election timer must fire twice before the node campaigns. Messages that a leader sends
+                // at the first tick are lost.
                 node.step(Input::Tick, &mut Vec::new())?;
                 node.clock = node.clock + HEARTBEAT;
                 node.step(Input::Tick, &mut sent)?;
@@ -152,14 +156,15 @@ impl Node {
         Ok((node.with_logs(), sent))
     }
 
-    /// Requests for votes arrive after the election timeout, when a follower can grant them. Earlier ones matter only for stable
-    /// leadership and for leases, which the exploration leaves out.
+    /// Delivers a message. A vote request arrives after the election timeout, because a follower refuses
+    /// earlier ones. Such refusals matter only for stable leadership and leases, which the exploration does
+    /// not cover.
     fn deliver(&mut self, envelope: &Envelope, sent: &mut Vec<Envelope>) -> Result<(), Violation> {
         if matches!(envelope.message, Message::RequestVote(_)) && !self.leads() {
             self.clock = self.clock + ELECTION_TIMEOUT * 2;
         }
         let (from, mut message) = (envelope.from, envelope.message.clone());
-        // A request to campaign is valid however late it arrives.
+        // An order to campaign never expires here.
         if let Message::TimeoutNow(order) = &mut message {
             order.lapses_at = Time::MAX;
         }
@@ -203,7 +208,7 @@ impl Node {
         self.call(sent, |raft, now| raft.step(now, input))
     }
 
-    /// Calls the core, and performs its effects. A refusal has no effect.
+    /// Calls `Raft`, and performs its effects. If `Raft` refuses a request, the node does not change.
     fn call<T>(
         &mut self,
         sent: &mut Vec<Envelope>,
@@ -256,7 +261,8 @@ impl Node {
             Effect::Halt(halt) => {
                 return Err(Violation::new(Rule::Halted, format!("{} halts: {halt}", name(node))));
             }
-            // Other effects are answers to callers, or belong to features that the exploration leaves out.
+            // Other effects are answers to callers, or belong to features that the exploration does not
+            // cover.
             _ => {}
         }
         Ok(())
@@ -284,7 +290,7 @@ impl Node {
         self
     }
 
-    /// The log on disk after all pending writes.
+    /// The log in memory, which equals the log on disk after all pending writes.
     fn log_in_memory(&self) -> Vec<Tag> {
         let mut disk = self.disk.clone();
         self.queue.iter().for_each(|write| perform(&mut disk, write));
@@ -307,18 +313,18 @@ impl Node {
         self.raft().map_or(LogIndex::ZERO, Raft::commit_index)
     }
 
-    /// Whether its election timer should have fired.
+    /// Whether the election timer is due but has not fired.
     pub(super) fn is_overdue(&self) -> bool {
         let waits = self.raft.as_ref().filter(|raft| raft.role() != RoleName::Leader);
         waits.is_some_and(|raft| raft.next_deadline() <= self.clock)
     }
 
-    /// Number of writes that are not durable.
+    /// The number of writes that are not durable.
     pub(super) fn pending(&self) -> usize {
         self.queue.len()
     }
 
-    /// Whether a crash can leave a part of this pending write.
+    /// Whether a crash can leave only the hard state of this pending write.
     pub(super) fn can_tear(&self, place: usize) -> bool {
         let torn = |write: &Write| {
             write.hard_state.is_some() && (!write.append.is_empty() || write.truncate_from.is_some())
@@ -331,7 +337,7 @@ impl Node {
             self;
         let mut mixer = Mixer::new(naming);
         mixer.node(*id);
-        // No time has passed since the last step, except if a timer is late.
+        // The time affects the behaviour of the node only if a timer is overdue.
         mixer.flag(self.is_overdue());
         mixer.option(raft.as_ref(), |mixer, raft| {
             let print = raft.fingerprint_as(naming);

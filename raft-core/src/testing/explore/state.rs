@@ -1,16 +1,17 @@
-//! The state of a whole cluster as a few numbers.
+//! The state of a cluster in a few bytes: numbers that refer to the tables of the model.
 
 pub(super) const NODES: usize = 5;
 pub(super) const MESSAGES: usize = 6;
 
-/// No message, or no node.
+/// Marks an unused place for a node or a message.
 const NONE: u32 = u32::MAX;
 
-/// Numbers of the node states, the messages in flight and the history.
+/// The numbers of the node states, the messages in flight and the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct State {
     nodes: [u32; NODES],
-    /// Ascending and distinct. A message that arrives twice is a separate action.
+    /// The numbers of the messages in flight, ascending and distinct. A message that arrives twice stays in
+    /// flight after its first arrival.
     messages: [u32; MESSAGES],
     pub(super) history: u32,
 }
@@ -41,7 +42,7 @@ impl State {
         self.messages[MESSAGES - 1] = NONE;
     }
 
-    /// Adds a message. Returns `false` if `limit` messages are already in flight.
+    /// Adds a message, unless it is in flight already. Returns `false` if there is no room for it.
     pub(super) fn add_message(&mut self, message: u32, limit: usize) -> bool {
         let in_flight = self.messages();
         let Err(place) = in_flight.binary_search(&message) else { return true };

@@ -1,7 +1,9 @@
-//! Symmetry: two states that differ only in the order of the nodes have the same future, so one of them is explored.
+//! Detects states that differ only in the ids of the nodes. Such states have the same future, so the search
+//! continues from only one of them.
 //!
-//! The smallest fingerprint under all renamings of the first voters represents such states. That is sound because
-//! [`Raft`](crate::Raft) uses the order of ids only to treat all peers alike, one after the other.
+//! The fingerprint of a state is the smallest fingerprint that the state has after any renaming of the first
+//! voters. Renamed states have the same future, because [`Raft`](crate::Raft) treats all peers alike. `Raft`
+//! uses the order of the ids only to iterate over the peers.
 
 use crate::fingerprint::Naming;
 use crate::options::Options;
@@ -11,11 +13,12 @@ use crate::storage::Recovered;
 use crate::time::Time;
 use crate::types::NodeId;
 
-/// New ids for the nodes.
+/// New ids for the nodes, used only to compute fingerprints.
 pub(super) struct Renaming {
-    /// By id. No node has id 0.
+    /// The new id of each node, by its old id. The first element is unused, because no node has id 0.
     ids: Vec<u64>,
-    /// The first request number of each start of each node. The numbers after a renaming differ between starts, not between nodes.
+    /// For each start of each node: the number of the start, and the id of its first request for reads. A
+    /// renamed request id contains the number of the start and the position of the request, but not the node.
     first_requests: Vec<(u64, u64)>,
 }
 
@@ -34,7 +37,8 @@ impl Naming for Renaming {
     }
 }
 
-/// All renamings of the nodes 1 to `voters`. The nodes after them, up to `nodes`, keep their ids. The first renaming changes nothing.
+/// All renamings of the nodes 1 to `voters`. Later nodes, through `nodes`, keep their ids. The first renaming
+/// keeps all ids.
 pub(super) fn renamings(voters: u64, nodes: u64, lives: u64) -> Vec<Renaming> {
     let mut orders = vec![vec![]];
     for id in 1..=voters {

@@ -1,7 +1,8 @@
-//! Numbers for node states, messages and histories.
+//! Stores each node state, message and history once, under a number.
 //!
-//! A cluster of three nodes has hundreds of millions of states, but each node has only thousands. So the state of a cluster is a few
-//! numbers, and the search computes each reaction of a node once.
+//! A cluster of three nodes has hundreds of millions of states, but each node has only thousands. The state
+//! of a cluster therefore consists of a few numbers, and the search computes each reaction of a node only
+//! once.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasherDefault;
@@ -14,10 +15,11 @@ pub(super) type Table<K, V> = HashMap<K, V, BuildHasherDefault<TraceHash>>;
 /// A set with a fast hasher.
 pub(super) type Set<K> = HashSet<K, BuildHasherDefault<TraceHash>>;
 
-/// Numbered values, each with its fingerprint under every renaming of the nodes.
+/// Values with their numbers, and the fingerprints of each value under all renamings of the nodes.
 pub(super) struct Interned<T> {
     values: Vec<T>,
-    /// One for each renaming of each value. The first renaming changes nothing.
+    /// The fingerprints of the first value, then those of the second, and so on. The first renaming keeps all
+    /// ids.
     prints: Vec<u128>,
     renamings: usize,
     numbers: Table<u128, u32>,
@@ -46,7 +48,7 @@ impl<T> Interned<T> {
         &self.values[number as usize]
     }
 
-    /// The fingerprint under a renaming.
+    /// The fingerprint of a value under a renaming.
     pub(super) fn print(&self, number: u32, renaming: usize) -> u128 {
         self.prints[number as usize * self.renamings + renaming]
     }

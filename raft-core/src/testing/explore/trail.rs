@@ -1,4 +1,4 @@
-//! The way to each state, and counterexamples.
+//! Records how the search has reached each state, and describes counterexamples.
 
 use std::fmt;
 
@@ -10,14 +10,15 @@ use crate::membership::configuration::MemberChange;
 use crate::testing::cluster::{kind, summary};
 use crate::testing::rules::Violation;
 
-/// For each state, in the order of discovery: the state before it, and the action in between.
+/// For each state, in the order of discovery: the number of the previous state, and the action that led from
+/// there to this state.
 #[derive(Default)]
 pub(super) struct Trail {
     steps: Vec<(u32, Action)>,
 }
 
 impl Trail {
-    /// Adds the first state.
+    /// Adds the first state. No action leads to this state, so the stored action has no meaning.
     pub(super) fn begin(&mut self) {
         self.push(0, Action::Lose { place: 0 });
     }
@@ -27,7 +28,7 @@ impl Trail {
         self.steps.push((before, action));
     }
 
-    /// The actions from the first state to the one of this number.
+    /// The actions from the first state to the state with this number.
     pub(super) fn to(&self, number: u64) -> impl Iterator<Item = Action> + use<> {
         let mut actions = Vec::new();
         let mut number = usize::try_from(number).expect("states are counted in memory");
@@ -40,12 +41,12 @@ impl Trail {
     }
 }
 
-/// A shortest way to break a rule.
+/// A shortest sequence of actions that breaks a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
     /// The broken rule.
     pub violation: Violation,
-    /// The actions, and the nodes that they change.
+    /// A description of each action, and the new states of the nodes that the action has changed.
     pub steps: Vec<String>,
 }
 
@@ -59,12 +60,12 @@ impl fmt::Display for Counterexample {
 }
 
 impl Counterexample {
-    /// The first state breaks a rule.
+    /// A counterexample without actions, because the first state breaks a rule.
     pub(super) fn at_start(violation: Violation) -> Box<Self> {
         Box::new(Self { violation, steps: Vec::new() })
     }
 
-    /// Repeats `actions` from the first state. The last one breaks the rule.
+    /// Describes `actions`, which start in the first state. The last action breaks the rule.
     pub(super) fn new(model: &mut Model, actions: Vec<Action>, violation: Violation) -> Box<Self> {
         let mut steps = Vec::new();
         let mut state = model.initial().expect("exploration began there");
@@ -94,6 +95,7 @@ fn describe(model: &Model, state: &State, action: Action) -> String {
             let changes = model.change(change).iter().map(|change| match change {
                 MemberChange::Put(member) => format!("add node {}", member.id.get()),
                 MemberChange::Remove(id) => format!("remove node {}", id.get()),
+                MemberChange::Upgrade { id, .. } => format!("upgrade node {}", id.get()),
             });
             format!("node {}: {}", slot + 1, changes.collect::<Vec<_>>().join(" and "))
         }

@@ -1,11 +1,12 @@
-//! Crashes at every operation of the store, with different outcomes, and what must be there then.
+//! Crashes the store at every operation, with different outcomes, and checks the log that the store then
+//! recovers.
 
 use super::script::{append, block, scripts, with_vote};
 use super::session::Session;
 use super::{Checked, LogFailure, LogHarness, LogSentence};
 use crate::testing::suite::{Crash, crash_everywhere};
 
-/// Returns the sentences that the harness cannot test.
+/// Returns the sentences of the contract that the harness cannot test.
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<LogSentence>, LogFailure> {
     for (name, groups) in scripts() {
         let can_crash = crash_everywhere(|crash| {
@@ -25,7 +26,8 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<
     Ok(Vec::new())
 }
 
-/// A store that recovered must take writes and survive another crash, which now finds everything durable.
+/// After a crash, the store must accept new writes. Once these writes are durable, another crash must not
+/// lose them.
 fn go_on<H: LogHarness>(session: &mut Session<H>) -> Checked {
     let first = session.submitted.last().index.0 + 1;
     let term = session.durable.hard_state.current_term.0 + 1;

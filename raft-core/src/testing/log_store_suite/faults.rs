@@ -1,4 +1,4 @@
-//! Failing syncs and rotten payloads.
+//! Tests the store with failed syncs and damaged payloads.
 
 use super::script::{append, block, fill, payload, truncate, with_vote};
 use super::session::Session;
@@ -7,7 +7,7 @@ use crate::storage::{LogEvent, ReadFailure, Recovered};
 use crate::testing::suite::Crash;
 use crate::types::LogIndex;
 
-/// Checks, and says what the harness could not do.
+/// Returns the sentences of the contract that the harness cannot test.
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<LogSentence>, LogFailure> {
     let mut skipped = Vec::new();
     if !failed_sync(Session::open("a failed sync", fresh())?)? {
@@ -47,11 +47,13 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Result<bool, LogFailur
     Ok(true)
 }
 
-/// Damages an entry while the store is closed. The store may know its bytes from elsewhere.
+/// Damages an entry while the store is closed. The store must report the damage, or return the original bytes
+/// from another copy.
 fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.submit(with_vote(1, 1, append([block(1, 1, 5)])));
     session.settle()?;
-    // Later writes distinguish damage from a write that a crash interrupted.
+    // The log gets durable writes after the damaged entry. Without them, the store could conclude that a
+    // crash has interrupted the write of this entry.
     for first in [6, 11, 16] {
         session.submit(append([block(1, first, first + 4)]));
         session.settle()?;
@@ -81,8 +83,8 @@ fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     if is_named { mend(session, index) } else { Ok(()) }
 }
 
-/// Gives the entry back to the store, as a core does that has it from another node. The fill also contains entries that
-/// are intact. Neither later writes nor a restart may undo it.
+/// Fills a damaged entry, as `Raft` does when it receives the entry from another node. The fill also contains
+/// intact entries. Neither later writes nor a restart may undo the fill.
 fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     let through = (index + 2).min(20);
     session.submit(fill([block(1, index, through)]));
@@ -111,7 +113,7 @@ fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.reopen()
 }
 
-/// Reads the whole log, which ends at `last`.
+/// Checks that the whole log is readable through `last`, after a fill of entry `index`.
 fn expect_filled<H: LogHarness>(session: &mut Session<H>, index: u64, last: u64) -> Checked {
     let read = session.expect_read(1, last, usize::MAX);
     read.map_err(|failure| {

@@ -1,4 +1,4 @@
-//! Full disks: writes wait, and nothing else happens to them.
+//! Tests that writes wait on a full disk, and that the store loses none of them.
 
 use super::script::{append, block, vote, with_vote};
 use super::session::Session;
@@ -6,10 +6,10 @@ use super::{Checked, LogFailure, LogHarness, LogSentence};
 use crate::storage::LogEvent;
 use crate::testing::suite::Crash;
 
-/// Enough writes of ten entries each to fill what a store may have prepared.
+/// This many writes, with ten entries each, need more space than most stores allocate in advance.
 const WRITES: u64 = 60;
 
-/// Checks, and names what the harness could not do.
+/// Returns the sentences of the contract that the harness cannot test.
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<LogSentence>, LogFailure> {
     if !fresh().set_full(false) {
         return Ok(vec![LogSentence::Full]);
@@ -22,7 +22,8 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<
     Ok(Vec::new())
 }
 
-/// Writes entries on a full disk until writes wait. A store that has prepared much room may write all of them.
+/// Submits entries on a full disk. If a write has to wait, the store must report the full disk. A store that
+/// has allocated enough space in advance may complete all writes.
 fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.harness.set_full(true);
     for _ in 0..WRITES {
@@ -41,7 +42,7 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.expect_contents()
 }
 
-/// Gives room back. All writes become durable.
+/// Frees space on the disk. All waiting writes must then become durable.
 fn make_room<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.harness.set_full(false);
     session.settle()?;

@@ -1,4 +1,5 @@
-//! Whether the contract allows what a store has recovered, and if not, which sentence it breaks.
+//! Checks whether the contract allows the log that a store has recovered. If not, finds the sentence that the
+//! store breaks.
 
 use super::model::{reset_to, without};
 use super::session::Session;
@@ -7,7 +8,8 @@ use crate::storage::Recovered;
 use crate::testing::sim_log::LogImage;
 
 impl<H: LogHarness> Session<H> {
-    /// After it was closed, the store recovers all that is durable, and nothing else.
+    /// Checks the log that a store has recovered after it was closed. The log must contain all durable
+    /// writes, and nothing else.
     pub(super) fn expect_recovered(&self, recovered: &Recovered) -> Checked {
         match self.matching(&self.durable, recovered) {
             Some(_) => Ok(()),
@@ -19,7 +21,7 @@ impl<H: LogHarness> Session<H> {
         }
     }
 
-    /// The log that a store has recovered after a crash.
+    /// Checks the log that a store has recovered after a crash, and returns this log.
     pub(super) fn judge(&self, recovered: &Recovered) -> Result<LogImage, LogFailure> {
         let mut allowed = vec![self.durable.clone()];
         for write in &self.queued {
@@ -32,17 +34,21 @@ impl<H: LogHarness> Session<H> {
         }
     }
 
-    /// The recovered log, if it is `log` without some compacted entries.
+    /// Returns the log that the store has recovered, if `log` was on the disk before. If `log` lacks the last
+    /// entry of the newest snapshot, the store must have replaced it by an empty one.
     fn matching(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
-        let candidates = [Some(log.clone()), reset_to(log, self.floor.last)];
-        candidates.into_iter().flatten().find_map(|log| {
-            let base = recovered.base.index;
-            let log = without(&log, base).filter(|_| base <= self.may_drop.max(log.base().index))?;
-            (log.recovered() == *recovered).then_some(log)
-        })
+        self.equal(&reset_to(log, self.floor.last).unwrap_or_else(|| log.clone()), recovered)
     }
 
-    /// The sentence that a store breaks, which has recovered none of the `allowed` logs.
+    /// Returns the log that the store has recovered, if it equals `log`. The store can have removed compacted
+    /// entries.
+    fn equal(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
+        let base = recovered.base.index;
+        let log = without(log, base).filter(|_| base <= self.may_drop.max(log.base().index))?;
+        (log.recovered() == *recovered).then_some(log)
+    }
+
+    /// The violation of a store whose recovered log is none of the `allowed` ones.
     fn convict(&self, recovered: &Recovered, allowed: &[LogImage]) -> LogFailure {
         let with_other_vote = |log: &LogImage| {
             let recovered = Recovered { hard_state: log.hard_state, ..recovered.clone() };
@@ -52,7 +58,9 @@ impl<H: LogHarness> Session<H> {
         let is_short = recovered.last.index < self.durable.last().index
             && allowed.iter().all(|log| log.last().index > recovered.last.index);
         let vote_is_allowed = allowed.iter().any(|log| log.hard_state == recovered.hard_state);
+        let is_not_reset = allowed.iter().any(|log| self.equal(log, recovered).is_some());
         let sentence = match allowed.iter().any(with_other_vote) {
+            _ if is_not_reset => LogSentence::Recovered,
             true if vote_is_allowed => LogSentence::HardStateFirst,
             true => LogSentence::Durable,
             false if is_past || is_short => LogSentence::Durable,

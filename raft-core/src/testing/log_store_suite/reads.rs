@@ -1,4 +1,4 @@
-//! What reads answer: ranges, sizes, and races with writes.
+//! Tests the answers to reads: ranges, size limits, and reads that race with writes.
 
 use super::model::entries_of;
 use super::script::{append, block, configuration_block, reset, truncate, two_term_block, with_vote};
@@ -24,13 +24,14 @@ fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
         for max_bytes in [0, 1, 100, 700, 3000, 10_000] {
             session.expect_read(from, 17, max_bytes)?;
         }
-        // Entries that do not exist are left out, not made up.
+        // The range continues after the last entry. The answer must contain only the entries that exist.
         session.expect_read(from, 30, usize::MAX)?;
     }
     session.expect_read(18, 20, usize::MAX)
 }
 
-/// Either the old entries or the new ones may come, each with its own identity.
+/// The answer to a read that races with a truncation can contain the old entries or the new ones. The term
+/// and the payload of an entry must belong together.
 fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
     session.submit(with_vote(2, 1, append([block(1, 1, 12)])));
     session.settle()?;

@@ -1,4 +1,4 @@
-//! What is durable is there after the store was closed and opened.
+//! Tests that a store has all durable writes after it was closed and opened again.
 
 use super::script::{append, block, scripts, vote};
 use super::session::Session;
@@ -16,7 +16,7 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
     compaction(Session::open("recovery after compaction", fresh())?)
 }
 
-/// Opens the store twice, because opening must change nothing that it reports.
+/// Opens the store twice, because the first opening must not change the log.
 fn settle_and_reopen<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.settle()?;
     session.expect_contents()?;

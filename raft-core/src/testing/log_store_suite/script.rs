@@ -1,4 +1,4 @@
-//! The writes that the suite submits, all such as a core could submit.
+//! The writes that the suite submits. `Raft` could submit each of them.
 
 use std::sync::Arc;
 
@@ -9,10 +9,12 @@ use crate::testing::draw::{draw, draw_below};
 use crate::testing::suite::configuration;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term};
 
-/// A name, and groups of writes. The writes of a group are submitted at once, after all earlier ones are durable.
+/// A name, and groups of writes. The suite submits the writes of a group together, after all earlier groups
+/// are durable.
 pub(super) type Script = (&'static str, Vec<Vec<Write>>);
 
-/// Together they cover every part of a write. The suite reopens the store after each group, and crashes it in the last one.
+/// Writes that together use every field of [`Write`]. One check reopens the store after each group. Another
+/// check crashes the store during the last group.
 pub(super) fn scripts() -> Vec<Script> {
     let log = [configuration_block(1, 1, 3), block(1, 2, 6), block(2, 7, 10)];
     let begin = vec![vec![vote(1, 0)], vec![with_vote(3, 1, append(log))]];
@@ -63,9 +65,9 @@ fn truncations() -> [Script; 3] {
         (
             "truncations",
             vec![
-                // Inside a block, and with new entries in the same write.
+                // A truncation inside a block, with new entries in the same write.
                 vec![truncate(9, [block(3, 9, 10)])],
-                // Alone, at the start of a block.
+                // A truncation at the start of a block, without new entries.
                 vec![truncate(7, [])],
                 vec![append([block(3, 7, 10)])],
                 vec![
@@ -120,7 +122,7 @@ pub(super) fn vote(term: u64, vote: u64) -> Write {
     with_vote(term, vote, Write::default())
 }
 
-/// The same write with a term and a vote.
+/// Adds a term and a vote to `write`. Vote 0 stands for no vote.
 pub(super) fn with_vote(term: u64, vote: u64, write: Write) -> Write {
     let (current_term, voted_for) = (Term(term), NodeId::new(vote));
     let hard_state = HardState { cluster_id: Some(ClusterId(0xC1)), current_term, voted_for };
@@ -143,7 +145,8 @@ pub(super) fn fill(blocks: impl IntoIterator<Item = Block>) -> Write {
     Write { fill: blocks.into_iter().collect(), ..Write::default() }
 }
 
-/// Entries of `term` at `from..=through`, in one block. Payloads have all lengths up to more than a page, and all differ.
+/// The entries `from..=through` of `term`, in one block. Their payloads are all different, and some are
+/// longer than a page.
 pub(super) fn block(term: u64, from: u64, through: u64) -> Block {
     let mut builder = BlockBuilder::new();
     for index in from..=through {
@@ -156,7 +159,8 @@ pub(super) fn block(term: u64, from: u64, through: u64) -> Block {
     builder.finish(LogIndex(from), Term(term)).expect("a range of at least one entry")
 }
 
-/// One block of two terms: `first` up to before `split`, `second` from there on.
+/// One block with entries of two terms. The entries before `split` are of term `first`, and the others are of
+/// term `second`.
 pub(super) fn two_term_block(first: u64, second: u64, from: u64, split: u64, through: u64) -> Block {
     let (head, tail) = (block(first, from, split - 1), block(second, split, through));
     let mut header = head.header();

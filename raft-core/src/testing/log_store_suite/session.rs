@@ -1,8 +1,8 @@
-//! A store under test, and the log that it must have.
+//! A store under test, with the log that the store must have.
 
 use std::collections::VecDeque;
 
-use super::model::{entries_of, reset_to, without};
+use super::model::{entries_of, without};
 use super::script::snapshot;
 use super::{Checked, LogFailure, LogHarness, LogSentence};
 use crate::block::Block;
@@ -19,19 +19,19 @@ pub(super) struct Session<H: LogHarness> {
     name: String,
     pub(super) harness: H,
     store: Option<H::Store>,
-    /// The log with all writes that were reported durable.
+    /// The log after all writes that the store has reported as durable.
     pub(super) durable: LogImage,
-    /// What `durable` was before, since opening.
+    /// The earlier values of `durable` since the store was opened.
     pub(super) history: Vec<LogImage>,
-    /// Writes submitted and not yet reported.
+    /// The submitted writes that the store has not reported as durable.
     pub(super) queued: VecDeque<Write>,
-    /// The log with all writes that were submitted.
+    /// The log after all submitted writes.
     pub(super) submitted: LogImage,
     /// The newest published snapshot.
     pub(super) floor: SnapshotMeta,
-    /// The store may have dropped entries through here.
+    /// The store may have removed the entries through this index.
     pub(super) may_drop: LogIndex,
-    /// Whether the store has reported a full disk, and no room since.
+    /// Whether the store has reported a full disk, and no free space since then.
     pub(super) reports_full: bool,
     last_id: WriteId,
     last_durable: WriteId,
@@ -39,7 +39,7 @@ pub(super) struct Session<H: LogHarness> {
 }
 
 impl<H: LogHarness> Session<H> {
-    /// Opens an empty medium.
+    /// Opens a store on an empty medium.
     pub(super) fn open(name: impl Into<String>, mut harness: H) -> Result<Self, LogFailure> {
         let (name, floor) = (name.into(), SnapshotMeta::NONE);
         let (store, recovered) = harness.open(&floor).map_err(|error| refused(&name, &error))?;
@@ -81,21 +81,23 @@ impl<H: LogHarness> Session<H> {
         self.store().submit(write);
     }
 
-    /// Publishes a snapshot that ends with `through`. The store can remove what it covers.
+    /// Publishes a snapshot that ends with `through`. The store may then remove all entries that the snapshot
+    /// covers.
     pub(super) fn compact(&mut self, through: EntryId) {
         self.floor = snapshot(through);
         self.may_drop = through.index;
         self.store().compact(through.index);
     }
 
-    /// Runs the store, and notes what it reports as durable. Returns the other events.
+    /// Runs the store, and applies the writes that it reports as durable to the model. Returns all other
+    /// events.
     pub(super) fn run(&mut self) -> Result<Vec<LogEvent>, LogFailure> {
         let store = self.store.as_mut().expect("a store is open between two calls of the session");
         let events = self.harness.run(store);
         self.book(events)
     }
 
-    /// Runs the store. Every write must be durable afterwards, and the store must report nothing else.
+    /// Runs the store. Afterwards all writes must be durable. The store must report no other events.
     pub(super) fn settle(&mut self) -> Checked {
         let others = self.run()?;
         if let Some(event) = others.first() {
@@ -144,7 +146,7 @@ impl<H: LogHarness> Session<H> {
         Ok(others)
     }
 
-    /// As [`LogHarness::fail_next_sync`].
+    /// Calls [`LogHarness::fail_next_sync`].
     pub(super) fn fail_next_sync(&mut self) -> bool {
         let store = self.store.as_mut().expect("a store is open between two calls of the session");
         self.harness.fail_next_sync(store)
@@ -159,7 +161,7 @@ impl<H: LogHarness> Session<H> {
         request
     }
 
-    /// Runs the store, which must report the answer to `request` and nothing else.
+    /// Runs the store, which must answer `request` and report nothing else.
     pub(super) fn answer(&mut self, request: &ReadRequest) -> Result<Answer, LogFailure> {
         let mut events = self.run()?;
         match (events.pop(), events.is_empty()) {
@@ -203,7 +205,8 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// Compares the whole log of the store with the durable log, and reads before its start.
+    /// Compares the whole log of the store with the durable log. Also checks that a read before the start of
+    /// the log fails.
     pub(super) fn expect_contents(&mut self) -> Checked {
         self.learn_base()?;
         let (base, last) = (self.durable.base().index.0, self.durable.last().index.0);
@@ -216,7 +219,8 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// The store may have compacted its log. A read shows how far.
+    /// Reads the first entry of the model. If the store has already compacted its log past this entry,
+    /// compacts the model in the same way.
     fn learn_base(&mut self) -> Checked {
         let first = self.durable.base().index.next();
         if first > self.may_drop {
@@ -235,7 +239,7 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// The entry at `index` does not exist any more. A read must report where the log starts.
+    /// Checks that a read of a removed entry fails, and that the answer contains the first index of the log.
     pub(super) fn expect_compacted(&mut self, index: u64) -> Checked {
         let first = self.durable.base().index.next();
         let request = self.ask(index, index, usize::MAX);
@@ -249,14 +253,15 @@ impl<H: LogHarness> Session<H> {
         }
     }
 
-    /// Closes the idle store, opens it again, and compares.
+    /// Closes the idle store and opens it again. The store must still have the same log.
     pub(super) fn reopen(&mut self) -> Checked {
         let recovered = self.try_reopen(|_| true)?.map_err(|error| refused(&self.name, &error))?;
         self.expect_recovered(&recovered)?;
         self.expect_contents()
     }
 
-    /// Closes the store, calls `meanwhile`, which can change the medium, and opens the store again.
+    /// Closes the store, calls `meanwhile`, and opens the store again. `meanwhile` can damage the medium.
+    /// `meanwhile` returns `false` if the medium does not contain the payload that it must damage.
     pub(super) fn try_reopen(
         &mut self,
         meanwhile: impl FnOnce(&mut H) -> bool,
@@ -277,8 +282,9 @@ impl<H: LogHarness> Session<H> {
         Ok(recovered)
     }
 
-    /// Crashes the store and opens it again. The contract must allow what it recovers. Returns whether all writes were reported durable
-    /// before, or `None` if the harness does not support crashes.
+    /// Crashes the store and opens it again. The contract must allow the log that the store recovers. Returns
+    /// whether the store had reported all writes as durable before the crash, or `None` if the harness does
+    /// not support crashes.
     pub(super) fn crash(&mut self, crash: Crash) -> Result<Option<bool>, LogFailure> {
         let store = self.store.take().expect("a store is open between two calls of the session");
         let Some(events) = self.harness.crash(store, crash) else { return Ok(None) };
@@ -290,10 +296,6 @@ impl<H: LogHarness> Session<H> {
         self.queued.clear();
         self.submitted = self.durable.clone();
         self.expect_contents()?;
-        // As a core does that finds its log without the end of its snapshot.
-        if reset_to(&self.durable, self.floor.last).is_some() {
-            self.submit(Write { reset: Some(self.floor.last), ..Write::default() });
-        }
         Ok(Some(all_durable))
     }
 }

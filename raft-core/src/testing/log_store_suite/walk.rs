@@ -1,4 +1,4 @@
-//! Random walks: long sequences of legal writes, reads, reopenings and crashes.
+//! Tests the store with long random sequences of valid writes, reads, restarts and crashes.
 
 use super::model::entries_of;
 use super::script::{append, block, configuration_block, fill, reset, truncate, vote, with_vote};
@@ -54,7 +54,7 @@ impl<H: LogHarness> Walk<H> {
         self.session.submitted.last().index.0
     }
 
-    /// A new term, or a vote in this one.
+    /// Starts a new term, with or without a vote.
     fn vote(&mut self) {
         let (term, candidate) = (self.term() + 1, self.dice.below(4));
         self.session.submit(vote(term, candidate));
@@ -71,7 +71,7 @@ impl<H: LogHarness> Walk<H> {
         self.session.submit(append(blocks));
     }
 
-    /// Entries of a new leader replace some of an old one.
+    /// Replaces entries at the end of the log by entries of a new term, as a follower of a new leader does.
     fn overwrite(&mut self) {
         let held = self.session.submitted.base().index.max(self.session.may_drop).0;
         if self.last() == held {
@@ -86,7 +86,7 @@ impl<H: LogHarness> Walk<H> {
         self.session.submit(with_vote(term, 0, truncate(from, blocks)));
     }
 
-    /// A fill of entries that are intact changes nothing.
+    /// Fills an entry that is intact. Such a fill must not change the log.
     fn fill(&mut self) {
         let entries = entries_of(self.session.submitted.blocks());
         if entries.is_empty() {
@@ -113,7 +113,8 @@ impl<H: LogHarness> Walk<H> {
         self.session.expect_read(from, through, max_bytes)
     }
 
-    /// A snapshot of a durable entry is published, and the log before it may go.
+    /// Publishes a snapshot that ends with a durable entry. The store may then remove all entries that the
+    /// snapshot covers.
     fn compact(&mut self) -> Checked {
         self.session.settle()?;
         let entries = entries_of(self.session.durable.blocks());
@@ -128,7 +129,8 @@ impl<H: LogHarness> Walk<H> {
         }
     }
 
-    /// A received snapshot replaces the log.
+    /// Replaces the log by an empty log that starts after a later entry, as a node does when it has received
+    /// a snapshot.
     fn reset(&mut self) -> Checked {
         self.session.settle()?;
         let base = EntryId::new(Term(self.term()), LogIndex(self.last() + 1 + self.dice.below(30)));

@@ -1,11 +1,11 @@
-//! `[Raft Figure 2]` Every message that leaves a node is compared with the disk of the node at that moment.
+//! Compares each message that a node sends with the node's disk at that moment. `[Raft Figure 2]`
 
 use super::{Rule, Violation, name};
 use crate::raft::message::{AppendOutcome, Message};
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
-/// What must be on the disk of the sender before a message leaves.
+/// The data that must be on the disk of the sender before it sends a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::testing) enum Needs {
     Nothing,
@@ -27,7 +27,7 @@ pub(in crate::testing) trait Sender {
 }
 
 impl Needs {
-    /// What `message` needs, which node `from` sends to node `to`.
+    /// The requirement of `message`, which node `from` sends to node `to`.
     pub(in crate::testing) fn of(from: NodeId, to: NodeId, message: &Message) -> Self {
         match message {
             Message::RequestVote(request) if !request.pre => Self::Vote(from),
@@ -37,9 +37,11 @@ impl Needs {
                 AppendOutcome::Conflict { .. } if response.sent_at == Time::ZERO => Self::Nothing,
                 AppendOutcome::Conflict { .. } => Self::Term,
             },
-            // The leader's lease relies on an answer that repeats the leader's send time.
+            // An answer that contains the send time of the heartbeat extends the leader's lease. The term of
+            // the follower must therefore survive a crash.
             Message::HeartbeatResponse(response) if response.sent_at > Time::ZERO => Self::Term,
-            // Only the winner of a term sends these, so its own vote must be durable.
+            // Only the leader of a term sends these messages. The term of the leader has been durable since
+            // its campaign.
             Message::AppendEntries(_) | Message::Heartbeat(_) | Message::Committed(_) => Self::Term,
             Message::RequestVote(_)
             | Message::RequestVoteResponse(_)
@@ -50,7 +52,7 @@ impl Needs {
         }
     }
 
-    /// Checks that the disk of `sender` has all that `message` needs.
+    /// Checks that the required data is on the disk of `sender`.
     pub(in crate::testing) fn check(self, sender: &impl Sender, message: &Message) -> Result<(), Violation> {
         let HardState { current_term, voted_for, .. } = sender.disk_hard_state();
         let is_in_term = current_term == message.term();
@@ -67,13 +69,14 @@ impl Needs {
     }
 }
 
-/// The violation of a node that `does` something too early.
+/// The violation of a node that does something before the necessary data is on its disk. `does` is a verb
+/// phrase for the error text.
 pub(in crate::testing) fn not_durable(node: &impl Sender, does: &str) -> Violation {
     let what = format!("{} {does}, but its disk holds {}", name(node.id()), node.describe_disk());
     Violation::new(Rule::Durability, what)
 }
 
-/// The state of a disk, in words.
+/// The state of a disk, for error texts.
 pub(in crate::testing) fn describe_disk(hard_state: HardState, last: EntryId) -> String {
     let vote =
         hard_state.voted_for.map_or_else(|| "no vote".to_owned(), |id| format!("vote for {}", name(id)));

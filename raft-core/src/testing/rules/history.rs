@@ -1,20 +1,20 @@
-//! What can never change in a cluster: the leader of each term, and the committed entries.
+//! The facts about a cluster that must never change: the leader of each term, and the committed entries.
 
 use super::{Rule, Violation, name};
 use crate::raft::{Raft, RoleName};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// See the module.
+/// All leaders and all committed entries of a cluster.
 #[derive(Clone, Debug, Default)]
 pub(in crate::testing) struct History {
-    /// Ascending by term.
+    /// The leader of each term, ascending by term.
     leaders: Vec<(Term, NodeId)>,
     /// Every committed entry from index 1 on, and the term of the node that committed it first.
     committed: Vec<(EntryId, Term)>,
 }
 
 impl History {
-    /// The terms that had a leader.
+    /// Each term that had a leader, and this leader.
     pub(in crate::testing) fn leaders(&self) -> &[(Term, NodeId)] {
         &self.leaders
     }
@@ -24,7 +24,7 @@ impl History {
         &self.committed
     }
 
-    /// Index of the last committed entry.
+    /// The index of the last committed entry.
     pub(in crate::testing) const fn commit_index(&self) -> LogIndex {
         LogIndex(self.committed.len() as u64)
     }
@@ -35,7 +35,7 @@ impl History {
         self.committed.get(place).map(|(entry, _)| *entry)
     }
 
-    /// A node has become leader. `[Raft §5.2, §5.4]`
+    /// Records that a node has become leader, and checks the rules for elections. `[Raft §5.2, §5.4]`
     pub(in crate::testing) fn elected(&mut self, leader: &Raft) -> Result<(), Violation> {
         let (term, id) = (leader.hard_state().current_term, leader.id());
         match self.leaders.binary_search_by_key(&term, |(term, _)| *term) {
@@ -51,8 +51,9 @@ impl History {
         self.check_complete(leader)
     }
 
-    /// Leader Completeness: the log of a leader has the entries that were committed in earlier terms. It may lack entries of its
-    /// own term or later ones, because its votes may have been on their way for long.
+    /// Checks Leader Completeness: the log of a leader has all entries that were committed in earlier terms.
+    /// A leader can lack entries that were committed in later terms, because delayed votes can elect it after
+    /// the leader of a later term.
     fn check_complete(&self, leader: &Raft) -> Result<(), Violation> {
         let known = usize::try_from(leader.commit_index().0).unwrap_or(usize::MAX);
         let leads = leader.hard_state().current_term;
@@ -60,8 +61,9 @@ impl History {
         earlier.into_iter().try_for_each(|(entry, _)| check_has(leader, *entry, "leads a later term"))
     }
 
-    /// The commit index of `node` has changed from `before`, or its log has changed. `checked`: the committed entries through
-    /// this index are known to be in its log. Whether entries are committed that no node has committed yet.
+    /// Checks `node` after a change of its log or its commit index, and records new committed entries.
+    /// `before` is its previous commit index. An earlier call has checked the log through entry `checked`.
+    /// Returns whether `node` is the first to commit an entry.
     pub(in crate::testing) fn advance<'a>(
         &mut self,
         node: &Raft,

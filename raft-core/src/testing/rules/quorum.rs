@@ -1,11 +1,12 @@
-//! Quorums, counted without the code under test.
+//! Computes quorums independently of the code under test.
 
 use super::{Rule, Violation, name};
 use crate::membership::configuration::Configuration;
 use crate::membership::quorum::Quorum;
 use crate::types::{EntryId, NodeId};
 
-/// Whether the nodes for which `is_in` is true are a quorum. A joint configuration needs two majorities. `[Raft §6]`
+/// Whether the nodes for which `is_in` is true are a quorum. A joint configuration needs two majorities.
+/// `[Raft §6]`
 pub(in crate::testing) fn is_quorum(quorum: &Quorum, is_in: impl Fn(NodeId) -> bool) -> bool {
     let majority = |voters: &[NodeId]| voters.iter().filter(|id| is_in(**id)).count() * 2 > voters.len();
     majority(&quorum.incoming) && (quorum.outgoing.is_empty() || majority(&quorum.outgoing))
@@ -22,8 +23,8 @@ pub(in crate::testing) fn overlap(one: &Quorum, other: &Quorum) -> bool {
         .all(|side| !(is_quorum(one, |id| is_in(side, id)) && is_quorum(other, |id| !is_in(side, id))))
 }
 
-/// Checks that `entry`, which `node` has just committed, is on the disks of a quorum of one of the configurations that were in
-/// force.
+/// Checks that `entry`, which `node` has just committed, is on the disks of a quorum. `in_force` lists the
+/// configurations that the leader can have used. A quorum of one of them is enough.
 pub(in crate::testing) fn check_commit<'a>(
     node: NodeId,
     entry: EntryId,
@@ -54,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn one_voter_more_or_less_overlaps_and_two_do_not_unless_joint() {
+    fn quorums_overlap_after_a_change_of_one_voter_or_in_a_joint_configuration() {
         let three = quorum(&[1, 2, 3], &[]);
         assert!(overlap(&three, &quorum(&[1, 2, 3, 4], &[])));
         assert!(overlap(&three, &quorum(&[1, 2], &[])));

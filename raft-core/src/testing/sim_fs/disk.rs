@@ -25,7 +25,7 @@ impl Disk {
         Self { seed, faults, files: BTreeMap::new(), names, next_node: 0, locked: BTreeSet::new() }
     }
 
-    // Names.
+    // Operations on names.
 
     pub(super) fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
         self.faults.check_alive()?;
@@ -116,7 +116,7 @@ impl Disk {
         self.locked.remove(&node);
     }
 
-    // Files.
+    // Operations on files.
 
     pub(super) fn cached(&self, node: Node) -> io::Result<&[u8]> {
         self.faults.check_alive()?;
@@ -169,7 +169,7 @@ impl Disk {
         Ok(())
     }
 
-    // Changes and looks of a test. They are no operations.
+    // Functions for tests, which do not count as operations.
 
     pub(super) fn settle(&mut self) {
         self.files.values_mut().for_each(FileData::sync);
@@ -199,7 +199,7 @@ impl Disk {
         Ok(files.filter_map(|(path, entry)| Some((path.display().to_string(), bytes(entry)?))).collect())
     }
 
-    /// Number of effects that a power cut can undo now.
+    /// The number of effects that a power failure can undo now.
     pub(super) fn unsynced(&self) -> usize {
         let of = |file: &FileData| usize::from(file.length_is_unsynced()) + file.dirty_sectors();
         self.named_files().map(|(_, file)| of(file)).sum::<usize>() + self.names.pending()
@@ -232,9 +232,9 @@ impl Disk {
         Self { files, names, faults: self.faults.for_next_process(), locked: BTreeSet::new(), ..*self }
     }
 
-    // Helpers.
+    // Helper functions.
 
-    /// Begins an operation of which a fault leaves nothing.
+    /// Begins an operation that has no effect if it fails.
     fn begin(&mut self, kind: OperationKind, path: &Path) -> io::Result<()> {
         match self.faults.begin(kind, path.to_owned())? {
             Fate::Whole => Ok(()),
@@ -246,18 +246,18 @@ impl Disk {
         self.files.get_mut(&node).expect("a file lives as long as its disk")
     }
 
-    /// The files that have a name, or may have one after a power cut.
+    /// The files that have a name, or can have one after a power failure.
     fn named_files(&self) -> impl Iterator<Item = (Node, &FileData)> {
         let named = self.names.files();
         self.files.iter().filter(move |(node, _)| named.contains(node)).map(|(&node, file)| (node, file))
     }
 
-    /// Bytes in all files.
+    /// The total size of all files in bytes.
     pub(super) fn used(&self) -> usize {
         self.named_files().map(|(_, file)| file.cached().len()).sum()
     }
 
-    /// How long `node` may become. A file never loses the room that it has.
+    /// The maximum length of `node` in bytes, which is never less than the current length.
     fn room_for(&self, node: Node) -> usize {
         let Some(capacity) = self.faults.capacity else { return usize::MAX };
         self.files[&node].cached().len() + capacity.saturating_sub(self.used())

@@ -1,4 +1,4 @@
-//! Planned faults, and the log of operations.
+//! Plans the faults of a simulated disk, and records its operations.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use crate::testing::draw::draw_below;
 
-/// What an operation does to the disk. Reads are not operations, because they change nothing.
+/// The kind of an operation that changes the disk. Reads are not operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum OperationKind {
@@ -28,16 +28,16 @@ pub enum OperationKind {
     SyncDir,
 }
 
-/// An operation of the program.
+/// An operation of the code under test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// What it does.
+    /// The kind of the operation.
     pub kind: OperationKind,
-    /// The file or folder, under the name by which it was opened.
+    /// The file or folder, with the path that the caller used to open it.
     pub path: PathBuf,
 }
 
-/// The simulated process has ended.
+/// The error of each call after the simulated process has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("simulated crash at operation {operation}")]
 pub struct Crashed {
@@ -45,14 +45,14 @@ pub struct Crashed {
     pub operation: u64,
 }
 
-/// The error of a medium that does not answer.
+/// The error code of a medium that fails.
 const EIO: i32 = 5;
 
-/// What becomes of an operation that is allowed to begin.
+/// The result of an operation.
 pub(super) enum Fate {
-    /// It is carried out.
+    /// The operation succeeds.
     Whole,
-    /// It fails with this error. A write leaves some of its first bytes.
+    /// The operation fails with this error. A write can first write some of its bytes.
     Broken(io::Error),
 }
 
@@ -60,12 +60,12 @@ pub(super) enum Fate {
 #[derive(Default)]
 pub(super) struct Faults {
     pub(super) crash_at: Option<u64>,
-    /// Whether the crash cuts a write short, instead of leaving nothing of it.
+    /// Whether a write that the crash interrupts first writes some of its bytes.
     pub(super) cuts_write: bool,
     pub(super) fail_at: BTreeSet<u64>,
     pub(super) full_at: BTreeSet<u64>,
     pub(super) fail_sync_at: BTreeSet<u64>,
-    /// Bytes that all files together may have.
+    /// The maximum total size of all files in bytes.
     pub(super) capacity: Option<usize>,
     pub(super) crashed: Option<Crashed>,
     pub(super) log: Vec<Operation>,
@@ -77,12 +77,12 @@ impl Faults {
         Self { capacity: self.capacity, ..Self::default() }
     }
 
-    /// An error if the process is dead.
+    /// Fails if the simulated process has ended.
     pub(super) fn check_alive(&self) -> io::Result<()> {
         self.crashed.map_or(Ok(()), |crashed| Err(io::Error::other(crashed)))
     }
 
-    /// Begins an operation. An error means that it does not happen.
+    /// Begins an operation. If this returns an error, the operation has no effect.
     pub(super) fn begin(&mut self, kind: OperationKind, path: PathBuf) -> io::Result<Fate> {
         self.check_alive()?;
         let operation = self.log.len() as u64;
@@ -107,7 +107,7 @@ impl Faults {
         })
     }
 
-    /// How many of the `bytes` of a broken write reach the cache.
+    /// The number of bytes that a failing write of `bytes` bytes writes to the cache.
     pub(super) fn broken_write(&self, seed: u64, bytes: usize) -> usize {
         draw_below(seed, 1, self.log.len() as u64, bytes as u64 + 1) as usize
     }

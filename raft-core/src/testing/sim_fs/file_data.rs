@@ -1,25 +1,26 @@
-//! The two images of one file: what its readers see, and what the medium holds.
+//! The contents of one file, in the cache and on the medium.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The medium writes these bytes as one. Each sector survives a power cut independently.
+/// The size of a sector. Each sector survives a power failure independently.
 pub(super) const SECTOR_BYTES: usize = 512;
 
-/// How much of an unsynced sector survives.
+/// The part of an unsynced sector that survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Survives {
-    /// The old bytes.
+    /// The sector has its old bytes.
     Nothing,
-    /// The new bytes.
+    /// The sector has its new bytes.
     Whole,
-    /// This many new bytes, and then old ones.
+    /// The sector starts with this many new bytes, and continues with old ones.
     First(usize),
 }
 
-/// A file without its name. Clones are cheap, because the images share their bytes until one changes.
+/// The contents of a file. Clones are cheap, because they share their bytes until one of them changes.
 ///
-/// Invariant (clean): a sector that is not dirty reads alike from both images, unless a sync failed on it.
+/// Invariant (clean): a sector that is not dirty has the same bytes in `cached` and in `durable`, unless a
+/// sync of it has failed.
 #[derive(Clone, Default)]
 pub(super) struct FileData {
     cached: Arc<Vec<u8>>,
@@ -34,7 +35,7 @@ impl FileData {
         Self { cached: Arc::clone(&durable), durable, dirty: BTreeSet::new() }
     }
 
-    /// What readers see.
+    /// The bytes that a reader gets.
     pub(super) fn cached(&self) -> &[u8] {
         &self.cached
     }
@@ -43,12 +44,12 @@ impl FileData {
         self.cached.len() != self.durable.len()
     }
 
-    /// Number of sectors that the next sync writes.
+    /// The number of sectors that the next sync must write.
     pub(super) fn dirty_sectors(&self) -> usize {
         self.dirty.len()
     }
 
-    /// Writes into the cache, growing the file if needed.
+    /// Writes to the cache. The file grows if necessary.
     pub(super) fn write(&mut self, bytes: &[u8], offset: usize) {
         let end = offset + bytes.len();
         if bytes.is_empty() {
@@ -61,11 +62,12 @@ impl FileData {
         self.dirty.extend(offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
     }
 
-    /// Cuts the file or extends it by zeros, in the cache.
+    /// Changes the length in the cache. If the file grows, the new bytes are zeros.
     pub(super) fn set_len(&mut self, length: usize) {
         let old = self.cached.len();
         Arc::make_mut(&mut self.cached).resize(length, 0);
-        // Zeros over bytes that the medium still holds from before a cut are a write like any other.
+        // The medium can still have old bytes from before a truncation. The new zeros replace them, so these
+        // sectors are dirty.
         self.dirty.extend(old / SECTOR_BYTES..length.min(self.durable.len()).div_ceil(SECTOR_BYTES));
         self.dirty.split_off(&length.div_ceil(SECTOR_BYTES));
     }
@@ -82,12 +84,13 @@ impl FileData {
         }
     }
 
-    /// A sync that fails as on Linux: nothing becomes durable, and later syncs do not write these sectors.
+    /// Makes a sync fail as on Linux: nothing becomes durable, and later syncs do not write these sectors
+    /// either.
     pub(super) fn fail_sync(&mut self) {
         self.dirty.clear();
     }
 
-    /// Clean sectors are read from the medium again.
+    /// Drops the cache of clean sectors. Later reads get the bytes of the medium.
     pub(super) fn drop_cache(&mut self) {
         let mut medium = Arc::clone(&self.durable);
         if !self.dirty.is_empty() || self.length_is_unsynced() {
@@ -100,13 +103,15 @@ impl FileData {
         self.cached = medium;
     }
 
-    /// Flips a bit in every copy of `pattern`, in both images. Returns the number of copies in the cache.
+    /// Flips a bit in every copy of `pattern`, in the cache and on the medium. Returns the number of copies
+    /// in the cache.
     pub(super) fn damage(&mut self, pattern: &[u8]) -> usize {
         flip_each(&mut Arc::make_mut(&mut self.durable)[..], pattern);
         flip_each(&mut Arc::make_mut(&mut self.cached)[..], pattern)
     }
 
-    /// The medium after a power cut. An unsynced length survives if `keep_length`, and `survives` decides on each unsynced sector.
+    /// The bytes on the medium after a power failure. `keep_length` determines whether an unsynced length
+    /// survives. `survives` determines the surviving part of each unsynced sector.
     pub(super) fn after_power_cut(
         &self,
         keep_length: bool,
@@ -127,7 +132,7 @@ impl FileData {
     }
 }
 
-/// Copies the first `bytes` bytes of a sector, as far as both images reach.
+/// Copies the first `bytes` bytes of a sector, at most through the end of the shorter image.
 fn copy_sector(sector: usize, from: &[u8], to: &mut [u8], bytes: usize) {
     let start = sector * SECTOR_BYTES;
     let end = (start + bytes).min(from.len()).min(to.len());

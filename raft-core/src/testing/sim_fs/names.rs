@@ -1,36 +1,38 @@
-//! The names on a disk, and which of them a power cut leaves.
+//! The names of files and folders on a simulated disk, and the names that survive a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Component, Path, PathBuf};
 
-/// A file, whatever its name.
+/// Identifies a file independently of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Node(pub(super) u64);
 
-/// What a path leads to.
+/// The file or folder that a path names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Entry {
     Folder,
     File(Node),
 }
 
-/// A name that was created, moved or removed. A power cut keeps or loses it as a whole.
+/// A name that was created, moved or removed. After a power failure, the whole change has survived or none of
+/// it.
 #[derive(Clone)]
 struct Change {
     entry: Entry,
     removed: Option<PathBuf>,
     added: Option<PathBuf>,
-    /// Folders of the change that were not synced since.
+    /// The folders of this change that were not synced since the change.
     waits_for: BTreeSet<PathBuf>,
 }
 
-/// By path from the root.
+/// The files and folders by their absolute path.
 type Entries = BTreeMap<PathBuf, Entry>;
 
 /// All names on a disk.
 ///
-/// Invariant (names): `cached` is `durable` with the changes of `pending` made in order, unless a folder sync failed.
+/// Invariant (names): `cached` equals `durable` after the changes in `pending`, unless a sync of a folder has
+/// failed.
 #[derive(Clone)]
 pub(super) struct Names {
     cached: Entries,
@@ -48,7 +50,7 @@ impl Names {
         self.cached.get(path).copied()
     }
 
-    /// What `path` leads to, if it exists. Its folder must exist.
+    /// The file or folder at `path`, if it exists. Fails if the folder that should contain it does not exist.
     pub(super) fn find(&self, path: &Path) -> io::Result<Option<Entry>> {
         let above = path.ancestors().skip(1).find_map(|above| Some((above, self.get(above)?)));
         match above {
@@ -58,7 +60,7 @@ impl Names {
         }
     }
 
-    /// The names below a folder, with their paths relative to it.
+    /// The names below a folder, with their paths relative to this folder.
     pub(super) fn below(&self, folder: &Path) -> io::Result<impl Iterator<Item = (&Path, Entry)>> {
         match self.find(folder)?.ok_or(ErrorKind::NotFound)? {
             Entry::Folder => {}
@@ -68,7 +70,7 @@ impl Names {
         Ok(entries.filter_map(move |(path, entry)| Some((path.strip_prefix(folder).ok()?, *entry))))
     }
 
-    /// Changes names in the cache. They are durable once each folder of the change is synced.
+    /// Changes names in the cache. The change is durable when each folder that it affects was synced.
     pub(super) fn change(&mut self, entry: Entry, removed: Option<PathBuf>, added: Option<PathBuf>) {
         let folders = removed.iter().chain(&added).filter_map(|path| path.parent());
         let waits_for = folders.map(Path::to_owned).collect();
@@ -77,7 +79,7 @@ impl Names {
         self.pending.push(change);
     }
 
-    /// Number of changes that a power cut can undo.
+    /// The number of changes that a power failure can undo.
     pub(super) fn pending(&self) -> usize {
         self.pending.len()
     }
@@ -93,7 +95,8 @@ impl Names {
         self.pending.retain(|change| !change.waits_for.is_empty());
     }
 
-    /// A sync that fails as on Linux: nothing becomes durable, also not by a later sync.
+    /// Makes a sync fail as on Linux: nothing becomes durable, and a later sync does not make these changes
+    /// durable either.
     pub(super) fn fail_sync(&mut self, folder: &Path) {
         self.pending.retain(|change| !change.waits_for.contains(folder));
     }
@@ -104,7 +107,8 @@ impl Names {
         self.durable.clone_from(&self.cached);
     }
 
-    /// The names after a power cut. `survives` decides on each pending change, in order.
+    /// The names after a power failure. `survives` is called for each pending change, in order, and returns
+    /// whether the change survives.
     pub(super) fn after_power_cut(&self, mut survives: impl FnMut() -> bool) -> Self {
         let mut all = self.durable.clone();
         self.pending.iter().filter(|_| survives()).for_each(|change| apply(&mut all, change));
@@ -117,7 +121,7 @@ impl Names {
         Self { cached: durable.clone(), durable, pending: Vec::new() }
     }
 
-    /// The files that have a name, or can have one after a power cut.
+    /// The files that have a name, or can have one after a power failure.
     pub(super) fn files(&self) -> BTreeSet<Node> {
         let entries = self.cached.values().chain(self.durable.values());
         let entries = entries.chain(self.pending.iter().map(|change| &change.entry));
@@ -125,7 +129,7 @@ impl Names {
     }
 }
 
-/// The path from the root, at which relative paths start too.
+/// The absolute path without `.`. Relative paths start at the root.
 pub(super) fn absolute(path: &Path) -> io::Result<PathBuf> {
     if path.components().any(|component| component == Component::ParentDir) {
         return Err(ErrorKind::Unsupported.into());

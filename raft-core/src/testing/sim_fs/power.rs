@@ -1,37 +1,41 @@
-//! Power cuts: which unsynced effects survive.
+//! Chooses which unsynced effects survive a power failure.
 
 use super::file_data::{SECTOR_BYTES, Survives};
 use crate::testing::draw::{draw, draw_below};
 
-/// Which unsynced effects survive a power cut. Each file has its length as an effect, and then its sectors. The names follow, oldest first.
+/// The unsynced effects that survive a power failure. The effects are numbered from 0: for each file its
+/// length and then its sectors, and after all files the changes of names, oldest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PowerLoss {
-    /// None.
+    /// No effect survives.
     NothingUnsynced,
-    /// All.
+    /// All effects survive.
     EverythingUnsynced,
-    /// Each with a chance of one half, by this seed.
+    /// Each effect survives with a probability of one half. The number is the random seed.
     Coin(u64),
-    /// The same, but of some sectors only the first bytes survive.
+    /// The same as `Coin`, but only the first bytes of some sectors survive.
     Torn(u64),
-    /// All but this one.
+    /// All effects except this one survive.
     AllBut(usize),
-    /// This one alone.
+    /// Only this effect survives.
     Only(usize),
-    /// Those whose bit is set. Effect 0 has the lowest bit.
+    /// The effects whose bit is set survive. Effect 0 has the lowest bit.
     Subset(u64),
 }
 
-/// Up to this many effects, [`PowerLoss::choices`] includes every subset.
+/// If there are at most this many effects, [`PowerLoss::choices`] includes every subset of them.
 const EXHAUSTIVE: usize = 6;
-/// Otherwise it includes this many random subsets, half of them with torn sectors,
+/// If there are more than [`EXHAUSTIVE`] effects, [`PowerLoss::choices`] includes this many random subsets.
+/// Half of them have torn sectors.
 const SAMPLES: u64 = 16;
-/// and about this many single effects, each kept alone and lost alone.
+/// If there are more than [`EXHAUSTIVE`] effects, [`PowerLoss::choices`] also selects up to this many of
+/// them. Each selected effect adds two choices: only this effect survives, or only this effect is lost.
 const SINGLED_OUT: usize = 32;
 
 impl PowerLoss {
-    /// Choices that cover this many effects well, at most 82.
+    /// The choices that a test should try if a power failure can undo this many effects. There are at most 82
+    /// choices.
     #[must_use]
     pub fn choices(effects: usize, seed: u64) -> Vec<Self> {
         let torn = |count| (0..count).map(move |number| Self::Torn(draw(seed, 2, number)));
@@ -64,12 +68,12 @@ impl PowerLoss {
         }
     }
 
-    /// What of effect `number`, a sector, survives.
+    /// The part of a sector that survives. `number` is the number of its effect.
     pub(super) fn sector(self, seed: u64, number: usize) -> Survives {
         match (self.keeps(seed, number), self) {
             (false, _) => Survives::Nothing,
             (true, Self::Torn(choice)) => {
-                // Half of the survivors whole, the rest cut anywhere inside.
+                // Half of the surviving sectors are complete. The others are cut at a random position.
                 let cut = draw_below(seed, !choice, number as u64, 2 * SECTOR_BYTES as u64) as usize;
                 if cut < SECTOR_BYTES { Survives::First(cut) } else { Survives::Whole }
             }

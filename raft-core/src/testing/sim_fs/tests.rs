@@ -9,7 +9,7 @@ fn disk() -> SimFs {
     fs
 }
 
-/// A durable file of `bytes`, opened for writing.
+/// Creates a durable file with these bytes, and opens it for writing.
 fn durable_file(fs: &SimFs, path: &str, bytes: &[u8]) -> SimFile {
     let file = fs.create_new(Path::new(path)).unwrap();
     file.write_all_at(bytes, 0).unwrap();
@@ -70,7 +70,7 @@ fn a_torn_sector_keeps_its_first_new_bytes() {
 }
 
 #[test]
-fn length_and_bytes_survive_apart() {
+fn the_length_and_the_bytes_of_a_file_survive_independently() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", &[1; 512]);
     file.write_all_at(&[2; 512], 512).unwrap();
@@ -81,7 +81,7 @@ fn length_and_bytes_survive_apart() {
 }
 
 #[test]
-fn bytes_cut_off_and_grown_over_by_zeros_are_old_or_zero() {
+fn bytes_that_were_truncated_and_extended_again_are_old_or_zero() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", &[1; 1024]);
     file.set_len(100).unwrap();
@@ -106,7 +106,7 @@ fn a_synced_file_without_a_synced_name_may_be_gone() {
 }
 
 #[test]
-fn a_folder_is_gone_with_all_in_it_until_its_own_parent_is_synced() {
+fn a_new_folder_and_its_contents_are_lost_unless_its_parent_is_synced() {
     let fs = SimFs::new(1);
     fs.create_dir_all(Path::new("/a/b")).unwrap();
     let file = fs.create_new(Path::new("/a/b/c")).unwrap();
@@ -164,7 +164,7 @@ fn a_removed_file_may_come_back_until_its_folder_is_synced() {
 }
 
 #[test]
-fn from_the_crash_on_every_call_fails_and_does_nothing() {
+fn after_a_crash_every_call_fails_and_has_no_effect() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", b"old");
     let before = fs.operations();
@@ -196,7 +196,7 @@ fn a_crash_during_a_write_leaves_its_first_bytes() {
 }
 
 #[test]
-fn what_was_unsynced_before_a_kill_is_unsynced_after_it() {
+fn unsynced_data_is_still_not_durable_after_the_end_of_the_process() {
     let fs = disk();
     let file = durable_file(&fs, "/d/a", b"old");
     file.write_all_at(b"new", 0).unwrap();
@@ -244,7 +244,7 @@ fn a_failed_write_leaves_some_of_its_first_bytes_and_the_next_one_works() {
 }
 
 #[test]
-fn a_full_disk_takes_what_fits() {
+fn a_write_to_a_full_disk_writes_only_the_bytes_that_fit() {
     let fs = disk();
     durable_file(&fs, "/d/a", &[1; 60]);
     fs.set_capacity(Some(100));
@@ -257,7 +257,8 @@ fn a_full_disk_takes_what_fits() {
     file.write_all_at(&[1; 50], 0).unwrap();
 }
 
-/// Generic as the code under test is: what counts is the line here, not one in `SimFs`.
+/// Calls the syncs through the traits, as the code under test does. The recorded sites must be the lines of
+/// this function, not lines in `SimFs`.
 fn generic_program<F: Fs>(fs: &F) -> io::Result<()> {
     let file = fs.create_new(Path::new("/d/a"))?;
     file.write_all_at(b"x", 0)?;
@@ -266,7 +267,7 @@ fn generic_program<F: Fs>(fs: &F) -> io::Result<()> {
 }
 
 #[test]
-fn a_sync_is_known_by_the_line_that_calls_it_through_the_traits() {
+fn a_sync_site_is_the_line_that_calls_the_sync_through_the_traits() {
     let fs = disk();
     generic_program(&fs).unwrap();
     let sites = fs.sync_sites();
@@ -277,7 +278,7 @@ fn a_sync_is_known_by_the_line_that_calls_it_through_the_traits() {
 }
 
 #[test]
-fn each_suppressed_sync_loses_what_it_was_for() {
+fn without_any_one_of_its_syncs_a_program_loses_data() {
     let probe = disk();
     generic_program(&probe).unwrap();
     assert!(probe.power_loss(PowerLoss::NothingUnsynced).contents("/d/a").is_ok_and(|bytes| bytes == b"x"));

@@ -1,4 +1,4 @@
-//! What a simulated log has on its medium.
+//! The data that a simulated log store has on its medium.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,43 +8,46 @@ use crate::membership::configuration::Configuration;
 use crate::storage::{ReadFailure, ReadRequest, Recovered, VoteFloor, Write};
 use crate::types::{EntryId, HardState, LogIndex, Term};
 
-/// Hard state and entries. Clones are cheap, because blocks share their bytes.
+/// The hard state and the entries of a log. Clones are cheap, because blocks share their bytes.
 ///
-/// Invariant (contiguous): the first block starts after `base`, and each other one after the block before it.
+/// Invariant (contiguous): the first block starts after `base`, and each other block starts after the
+/// previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogImage {
     /// Term, vote and cluster.
     pub hard_state: HardState,
     base: EntryId,
     blocks: VecDeque<Block>,
-    /// Entries whose payload is damaged.
+    /// The entries whose payloads are damaged.
     rotten: BTreeSet<LogIndex>,
     lost: Option<LostTail>,
 }
 
-/// Entries that damage has removed at the end of the log. They count until the log has an equal or later last entry again.
+/// Durable entries that damage has removed from the end of the log. The log forgets the lost entries when its
+/// last entry is equal to or later than the last lost one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LostTail {
-    /// The last of them, if the log still knows it.
+    /// The last lost entry, or `None` if the log cannot determine it.
     floor: Option<EntryId>,
-    /// The log itself does not know them. The checker needs them.
+    /// All lost entries. Only the checker uses this set. A real log would not know the lost entries.
     entries: BTreeSet<EntryId>,
 }
 
 /// The part of a write that survives a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
-    /// Nothing.
+    /// No part of the write.
     #[default]
     Nothing,
-    /// Its hard state only.
+    /// Only the hard state.
     HardState,
-    /// Everything except the entries after the first ones, which are this many.
+    /// The hard state, the reset, the truncation, and this many appended entries. Fills survive only if all
+    /// appended entries do.
     Entries(usize),
 }
 
 impl LogImage {
-    /// The entry before the first one.
+    /// The entry before the first entry of the log.
     #[must_use]
     pub const fn base(&self) -> EntryId {
         self.base
@@ -61,7 +64,7 @@ impl LogImage {
         self.blocks.iter()
     }
 
-    /// Term of the entry at `index`. The base counts as well.
+    /// The term of the entry at `index`. The base also has a term.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.index {
@@ -71,7 +74,7 @@ impl LogImage {
         Some(runs[runs.partition_point(|run| run.first <= index) - 1].term)
     }
 
-    /// Performs a whole write.
+    /// Performs a complete write.
     ///
     /// # Panics
     /// If the write breaks the contract: it truncates at or before the base, or leaves a gap.
@@ -82,7 +85,7 @@ impl LogImage {
     /// Performs a part of a write.
     ///
     /// # Panics
-    /// As [`apply`](Self::apply).
+    /// In the same cases as [`apply`](Self::apply).
     pub fn apply_part(&mut self, write: &Write, part: Part) {
         let Part::Entries(mut left) = part else {
             let survives = write.hard_state.filter(|_| part == Part::HardState);
@@ -110,7 +113,7 @@ impl LogImage {
         }
     }
 
-    /// The log before `write`, and after each part of it that a crash can leave.
+    /// The log before `write`, and the log after each part of `write` that can survive a crash.
     pub(in crate::testing) fn stages(&self, write: &Write) -> Vec<Self> {
         let entries = write.append.iter().map(Block::entry_count).sum();
         let parts = [Part::Nothing, Part::HardState].into_iter().chain((0..=entries).map(Part::Entries));
@@ -125,9 +128,9 @@ impl LogImage {
         parts.map(|part| (with_fills(0), part)).chain(fills).map(after).collect()
     }
 
-    /// Starts the log again after the last entry of the newest snapshot, unless it has that entry. Every log store does this when it
-    /// opens. Returns whether the log has changed.
-    pub(in crate::testing) fn start_after(&mut self, snapshot: EntryId) -> bool {
+    /// If the log lacks the last entry of the newest snapshot, replaces it by an empty log that starts after
+    /// this entry. Every log store does this when it opens. Returns whether the log has changed.
+    pub fn start_after(&mut self, snapshot: EntryId) -> bool {
         let lacks = self.base.index < snapshot.index && self.term_at(snapshot.index) != Some(snapshot.term);
         if lacks {
             self.apply(&Write { reset: Some(snapshot), ..Write::default() });
@@ -135,7 +138,8 @@ impl LogImage {
         lacks
     }
 
-    /// Whether a store that recovers `found` has this log. It may still have entries that are compacted here.
+    /// Whether `found` describes this log. The store that has reported `found` can still have entries that
+    /// this log has compacted.
     pub(in crate::testing) fn is_recovered_as(&self, found: &Recovered) -> bool {
         if (self.hard_state, self.last()) != (found.hard_state, found.last) || found.base > self.base {
             return false;
@@ -155,7 +159,7 @@ impl LogImage {
             && found.floor == expected.floor
     }
 
-    /// The log has caught up if its last entry is not earlier than the last one that was lost.
+    /// Forgets the lost entries, if the last entry of the log is equal to or later than the last lost one.
     fn make_up_for_lost(&mut self) {
         let last = self.last();
         if self.lost.take_if(|lost| lost.floor.is_some_and(|floor| last >= floor)).is_some() {
@@ -163,8 +167,8 @@ impl LogImage {
         }
     }
 
-    /// Removes up to `count` entries at the end, although they were durable. `known`: the log still knows the last of them. Returns whether
-    /// there was any.
+    /// Removes up to `count` durable entries from the end of the log, as damage can do. If `known` is set,
+    /// the log still knows the last lost entry. Returns whether the log has lost any entries.
     pub fn lose_tail(&mut self, count: u64, known: bool) -> bool {
         let last = self.last();
         let from = LogIndex(last.index.0.saturating_sub(count)).max(self.base.index).next();
@@ -184,7 +188,8 @@ impl LogImage {
         true
     }
 
-    /// Whether this entry was lost, and the log has not caught up. The node votes for no candidate that lacks it.
+    /// Whether damage has removed this entry, and the log has not caught up since. Until then, the node votes
+    /// only for candidates that have this entry.
     #[must_use]
     pub fn has_lost(&self, entry: EntryId) -> bool {
         self.lost.as_ref().is_some_and(|lost| lost.entries.contains(&entry))
@@ -234,7 +239,7 @@ impl LogImage {
     /// Answers a read.
     ///
     /// # Errors
-    /// As [`ReadFailure`] describes.
+    /// See [`ReadFailure`].
     pub fn read(&self, request: &ReadRequest) -> Result<Vec<Block>, ReadFailure> {
         if request.from <= self.base.index {
             return Err(ReadFailure::Compacted { first: self.base.index.next() });
@@ -265,7 +270,7 @@ impl LogImage {
         Ok(answer)
     }
 
-    /// What a node finds that starts on this image.
+    /// The data that a log store recovers from this image.
     ///
     /// # Panics
     /// If a configuration entry cannot be decoded.
@@ -308,14 +313,14 @@ impl LogImage {
         (is_intact && is_unique()).then(|| payload.to_vec())
     }
 
-    /// The first entry after `after` whose payload is damaged, or that was lost.
+    /// The first index after `after` at which an entry is damaged or lost.
     #[must_use]
     pub fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
         let lost = self.lost.as_ref().map(|_| self.last().index.max(after).next());
         self.rotten.range(after.next()..).next().copied().or(lost)
     }
 
-    /// Replaces a damaged entry by the same one.
+    /// Replaces the payload of a damaged entry. Does nothing if the entry is intact or has another term.
     fn fill(&mut self, entry: EntryRef<'_>) {
         let index = entry.id.index;
         if self.rotten.contains(&index) && self.term_at(index) == Some(entry.id.term) {
@@ -324,7 +329,8 @@ impl LogImage {
         }
     }
 
-    /// Changes the payload of the entry at `index`, unless it is empty.
+    /// Changes the payload of the entry at `index`. Returns `false` if the entry does not exist or has no
+    /// payload.
     fn edit(&mut self, index: LogIndex, edit: impl FnOnce(&mut [u8])) -> bool {
         let Some(block) = self.block_of(index) else { return false };
         let before = block.entries().take_while(|entry| entry.id.index < index);
@@ -348,7 +354,7 @@ impl LogImage {
     }
 }
 
-/// As many first entries of `block` as fit `max_bytes`, at least one.
+/// The first entries of `block` that fit in `max_bytes`, but at least one.
 fn cut_to(block: &Block, max_bytes: usize) -> Block {
     let first = block.first_index();
     let heads =

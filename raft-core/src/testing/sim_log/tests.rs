@@ -14,7 +14,7 @@ fn write(id: u64, term: u64, append: Vec<Block>) -> Write {
     Write { id: WriteId(id), hard_state, append: append.into(), ..Write::default() }
 }
 
-/// A log with two writes queued: entries 1 to 3 of term 1, 4 to 6 of term 2.
+/// A log with two waiting writes: the entries 1 to 3 of term 1, and the entries 4 to 6 of term 2.
 fn with_two_writes() -> (SimLog, Arc<Mutex<Vec<LogEvent>>>) {
     let events = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&events);
@@ -30,7 +30,7 @@ fn last_and_term(image: &LogImage) -> (u64, u64) {
 }
 
 #[test]
-fn nothing_is_durable_until_the_world_says_so() {
+fn writes_are_durable_only_after_the_simulator_completes_them() {
     let (log, events) = with_two_writes();
     assert_eq!(log.with_durable(last_and_term), (0, 0));
     assert_eq!(log.complete_writes(1), Some(WriteId(1)));
@@ -50,7 +50,7 @@ fn nothing_is_durable_until_the_world_says_so() {
 }
 
 #[test]
-fn a_crash_spares_as_many_writes_and_as_much_of_the_next_as_it_is_told() {
+fn a_crash_keeps_the_chosen_writes_and_the_chosen_part_of_the_next_one() {
     let after = |writes, part| last_and_term(&with_two_writes().0.crash(Survivors { writes, part }));
     assert_eq!(after(0, Part::Nothing), (0, 0));
     assert_eq!(after(0, Part::HardState), (0, 1));
@@ -71,7 +71,7 @@ fn every_outcome_of_a_crash_is_chosen_by_some_seed() {
 }
 
 #[test]
-fn a_dead_log_takes_no_more_writes() {
+fn a_crashed_log_ignores_new_writes() {
     let (mut log, events) = with_two_writes();
     let image = log.crash(Survivors::default());
     log.submit(write(3, 3, vec![block(3, 1, 1)]));
@@ -95,7 +95,7 @@ fn compaction_drops_entries_inside_a_block_and_keeps_the_term_before_the_log() {
 }
 
 #[test]
-fn a_lost_tail_is_the_floor_until_the_log_is_as_late_again() {
+fn the_last_lost_entry_is_the_vote_floor_until_the_log_has_caught_up() {
     let (log, _) = with_two_writes();
     let mut image = log.crash(Survivors { writes: 2, part: Part::Nothing });
     assert!(image.lose_tail(2, true) && image.lose_tail(2, true) && !LogImage::default().lose_tail(1, true));
@@ -112,7 +112,7 @@ fn a_lost_tail_is_the_floor_until_the_log_is_as_late_again() {
 }
 
 #[test]
-fn a_floor_that_nobody_knows_stays_unknown() {
+fn an_unknown_vote_floor_stays_unknown() {
     let (log, _) = with_two_writes();
     let mut image = log.crash(Survivors { writes: 2, part: Part::Nothing });
     assert!(image.lose_tail(1, false));

@@ -1,4 +1,5 @@
-//! The published snapshots of a simulated store. They survive crashes. A file holds the state, and nothing else.
+//! The published snapshots of a simulated store, which survive crashes. A file contains only the state of the
+//! state machine.
 
 use std::io;
 
@@ -6,10 +7,10 @@ use bytes::Bytes;
 
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotView};
 
-/// Small snapshots have several chunks too.
+/// The size of a chunk, so small that even small snapshots have several chunks.
 const CHUNK_BYTES: u32 = 64;
 
-/// Number of published snapshots that the store keeps.
+/// The number of published snapshots that the store keeps.
 const KEPT: usize = 2;
 
 /// A snapshot file.
@@ -43,7 +44,7 @@ impl SnapshotFile {
     }
 }
 
-/// A checksum instead of BLAKE3, because only this store computes it.
+/// The digest of a file. The digest is a CRC instead of a BLAKE3 hash, because only this store computes it.
 fn digest(bytes: &[u8]) -> [u8; 32] {
     let mut digest = [0; 32];
     digest[..4].copy_from_slice(&crc32fast::hash(bytes).to_le_bytes());
@@ -69,7 +70,7 @@ impl SnapshotImage {
         self.files.last()
     }
 
-    /// Adds a file in order of its index, and drops the oldest ones.
+    /// Adds a file, and removes the oldest files if there are more than two.
     pub fn publish(&mut self, file: SnapshotFile) {
         self.files.retain(|other| other.info.meta.last != file.info.meta.last);
         self.files.push(file);
@@ -84,7 +85,8 @@ impl SnapshotImage {
         damaged.map(|file| file.info).collect()
     }
 
-    /// Flips a bit in every copy of `pattern` in every file. Returns the number of copies. An empty pattern has none.
+    /// Flips a bit in every copy of `pattern` in every file. Returns the number of copies. An empty pattern
+    /// has no copies.
     pub fn damage(&mut self, pattern: &[u8]) -> usize {
         let mut copies = 0;
         for file in self.files.iter_mut().filter(|_| !pattern.is_empty()) {

@@ -1,4 +1,4 @@
-//! Crashes at every operation of creating, receiving and publishing.
+//! Crashes the store at every operation while it creates, receives and publishes a snapshot.
 
 use super::session::{Session, Shipment, State, meta, state};
 use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
@@ -6,7 +6,7 @@ use crate::snapshot::SnapshotInfo;
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::suite::{Crash, crash_everywhere};
 
-/// Returns the sentences that the harness cannot test.
+/// Returns the sentences of the contract that the harness cannot test.
 pub(super) fn check<H: SnapshotHarness>(
     fresh: &mut impl FnMut() -> H,
 ) -> Result<Vec<SnapshotSentence>, SnapshotFailure> {
@@ -26,7 +26,11 @@ pub(super) fn check<H: SnapshotHarness>(
     Ok(Vec::new())
 }
 
-/// Returns whether the store reported the new snapshot before the crash, or `None` if the harness does not support crashes.
+/// Crashes the store while it creates or receives a snapshot. After the crash, the store must have the old
+/// snapshot or the new one, and must continue to work.
+///
+/// Returns whether the store reported the new snapshot before the crash, or `None` if the harness does not
+/// support crashes.
 fn crash_and_go_on<H: SnapshotHarness>(
     mut session: Session<H>,
     crash: Crash,
@@ -37,7 +41,7 @@ fn crash_and_go_on<H: SnapshotHarness>(
     session.create(20)?;
     let work = |store: &mut H::Store| {
         if receives {
-            // A crash makes the transfer fail. A leader would retry it.
+            // The crash can make the transfer fail. A leader would then retry it.
             if shipment.send(store, None).is_ok() {
                 store.publish(shipment.info.clone());
             }
@@ -49,7 +53,7 @@ fn crash_and_go_on<H: SnapshotHarness>(
     let reported =
         events.iter().any(|event| matches!(event, SnapshotEvent::Created(_) | SnapshotEvent::Published(_)));
     expect_old_or_new(&mut session, reported, &shipment.info)?;
-    // The store must still take the same snapshot, and a newer one.
+    // The store must still be able to receive the same snapshot, and to create a newer one.
     if session.newest.as_ref().is_none_or(|(newest, _)| newest != &shipment.info) {
         session.receive(shipment, 30)?;
     }

@@ -1,4 +1,4 @@
-//! Creating snapshots.
+//! Tests that the store creates snapshots and reports them.
 
 use super::session::Session;
 use super::{Checked, SnapshotHarness, SnapshotSentence};
@@ -35,7 +35,7 @@ fn in_turn<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.expect_newest()
 }
 
-/// One of the nodes has created another snapshot before. The bytes must not depend on it.
+/// Two nodes must create the same bytes from the same state. One of them has created another snapshot before.
 fn the_same_everywhere<H: SnapshotHarness>(mut one: Session<H>, mut other: Session<H>) -> Checked {
     other.create(4)?;
     one.create(12)?;

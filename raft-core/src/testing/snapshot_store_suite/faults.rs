@@ -1,10 +1,10 @@
-//! States that cannot be written, failed syncs, and damaged files.
+//! Tests the store with states that cannot be written, failed syncs and damaged files.
 
 use super::session::{Published, Session, state};
 use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 
-/// Returns the sentences that the harness cannot test.
+/// Returns the sentences of the contract that the harness cannot test.
 pub(super) fn check<H: SnapshotHarness>(
     fresh: &mut impl FnMut() -> H,
 ) -> Result<Vec<SnapshotSentence>, SnapshotFailure> {
@@ -22,7 +22,7 @@ pub(super) fn check<H: SnapshotHarness>(
     Ok(skipped)
 }
 
-/// Some bytes of the state at `index`, as they are in its file.
+/// Some bytes of the state at `index`. The harness uses them to find and damage the snapshot file.
 fn pattern(index: u64) -> Vec<u8> {
     state(index)[1000..1016].to_vec()
 }
@@ -72,7 +72,8 @@ fn rot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.reopen()
 }
 
-/// Damage to the newest snapshots shows which older ones the store keeps.
+/// The store must keep the newest two of three snapshots. The suite damages the newest one, so the store must
+/// serve the second. After damage to the second one, the store must have no snapshot.
 fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(5)?;
     session.create(6)?;
@@ -82,7 +83,7 @@ fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     expect_after_rot(&mut session, 6, None)
 }
 
-/// Damages the newest snapshot, at `index`. The store must then serve `next`.
+/// Damages the snapshot at `index`, which is the newest one. The store must then serve `next`.
 fn expect_after_rot<H: SnapshotHarness>(session: &mut Session<H>, index: u64, next: Published) -> Checked {
     session.reopen_damaged(&[pattern(index)])?;
     session.newest = next;

@@ -1,4 +1,4 @@
-//! Receiving snapshots.
+//! Tests that the store receives snapshots, and refuses incomplete and damaged ones.
 
 use std::io::{self, ErrorKind};
 
@@ -7,7 +7,7 @@ use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::SnapshotStore;
 
-/// Returns the sentences that the store does not support.
+/// Returns the sentences of the contract that the suite has skipped.
 pub(super) fn check<H: SnapshotHarness>(
     fresh: &mut impl FnMut() -> H,
 ) -> Result<Vec<SnapshotSentence>, SnapshotFailure> {
@@ -43,7 +43,7 @@ fn unfinished<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) 
     session.expect_no_publish(&shipment.info)?;
     session.send(shipment, Some(1))?;
     session.reopen()?;
-    // The transfer finishes, but the store does not publish it.
+    // The sink finishes, but the store gets no call to publish the snapshot.
     session.send(shipment, None)?;
     session.expect_serves(SnapshotSentence::Ignored)?;
     session.reopen_damaged(&[])?;
@@ -79,7 +79,7 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment
     session.receive(shipment, 30)
 }
 
-/// After a transfer with a wrong digest, the next transfer must succeed.
+/// The store must refuse a file whose bytes do not match the digest. The next transfer must succeed.
 fn wrong_bytes<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> Checked {
     session.create(20)?;
     let mut damaged = shipment.clone();

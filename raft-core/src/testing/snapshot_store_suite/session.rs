@@ -1,4 +1,4 @@
-//! A store under test, and the snapshot that it must serve.
+//! A store under test, with the snapshot that the store must serve.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::testing::draw::draw;
 use crate::testing::suite::{Crash, configuration};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// A frozen state. Writing it can fail halfway.
+/// A frozen state. If `fails` is set, writing it fails after half of the bytes.
 pub(super) struct State {
     pub(super) bytes: Vec<u8>,
     pub(super) fails: bool,
@@ -27,12 +27,12 @@ impl SnapshotView for State {
     }
 }
 
-/// The state at `index`, about 10 KiB. All states differ.
+/// The state at `index`, with about 10 KiB. All states are different.
 pub(super) fn state(index: u64) -> Vec<u8> {
     (0..1250 + index).flat_map(|word| draw(index, 6, word).to_le_bytes()).collect()
 }
 
-/// The meta of a snapshot at `index`.
+/// The description of the snapshot at `index`.
 pub(super) fn meta(index: u64) -> SnapshotMeta {
     SnapshotMeta {
         last: EntryId::new(Term(1 + index / 10), LogIndex(index)),
@@ -41,7 +41,7 @@ pub(super) fn meta(index: u64) -> SnapshotMeta {
     }
 }
 
-/// A snapshot as a leader sends it.
+/// A snapshot file in chunks, as a leader sends it.
 #[derive(Clone)]
 pub(super) struct Shipment {
     pub(super) info: SnapshotInfo,
@@ -53,7 +53,8 @@ impl Shipment {
         SnapshotOffer { term: Term(99), info: self.info.clone() }
     }
 
-    /// Sends all missing chunks, the last one first, and finishes. With `only`, it sends the first ones, and does not finish.
+    /// Sends the missing chunks in descending order, and finishes the sink. With `only`, sends the first
+    /// `only` missing chunks, and does not finish.
     pub(super) fn send(&self, store: &mut impl SnapshotStore, only: Option<usize>) -> io::Result<()> {
         let mut sink = store.sink(&self.offer());
         let have = sink.have()?;
@@ -70,14 +71,14 @@ impl Shipment {
     }
 }
 
-/// A published snapshot with its state.
+/// A published snapshot and its state.
 pub(super) type Published = Option<(SnapshotInfo, Vec<u8>)>;
 
 pub(super) struct Session<H: SnapshotHarness> {
     name: String,
     harness: H,
     store: Option<H::Store>,
-    /// The newest published snapshot, with its state.
+    /// The snapshot that the store must serve, with its state.
     pub(super) newest: Published,
 }
 
@@ -134,7 +135,7 @@ impl<H: SnapshotHarness> Session<H> {
         self.store().create(meta(index), Box::new(State { bytes: state(index), fails }));
     }
 
-    /// Creates the snapshot at `index`, which must become the newest one.
+    /// Creates the snapshot at `index`, and checks that the store then serves it.
     pub(super) fn create(&mut self, index: u64) -> Checked {
         self.begin_create(index, false);
         let event = self.event()?;
@@ -156,7 +157,8 @@ impl<H: SnapshotHarness> Session<H> {
         }
     }
 
-    /// Receives `shipment`, the state at `index`, which must become the newest one.
+    /// Receives and publishes `shipment`, which contains the state at `index`. Checks that the store then
+    /// serves it.
     pub(super) fn receive(&mut self, shipment: &Shipment, index: u64) -> Checked {
         self.send(shipment, None)?;
         self.store().publish(shipment.info.clone());
@@ -172,7 +174,7 @@ impl<H: SnapshotHarness> Session<H> {
         }
     }
 
-    /// Sends a snapshot, or some of its chunks. The store must accept them.
+    /// Sends all chunks of a snapshot, or the first `only` missing ones. The store must accept these chunks.
     pub(super) fn send(&mut self, shipment: &Shipment, only: Option<usize>) -> Checked {
         shipment.send(self.store(), only).map_err(|error| {
             let found = format!("a sound transfer is refused: {error}");
@@ -180,7 +182,8 @@ impl<H: SnapshotHarness> Session<H> {
         })
     }
 
-    /// The store must refuse to publish an incomplete snapshot, and change nothing.
+    /// Asks the store to publish an incomplete snapshot. The store must refuse this, and still serve the
+    /// previous snapshot.
     pub(super) fn expect_no_publish(&mut self, info: &SnapshotInfo) -> Checked {
         self.store().publish(info.clone());
         match self.event()? {
@@ -194,12 +197,12 @@ impl<H: SnapshotHarness> Session<H> {
         }
     }
 
-    /// Compares what the store serves with the newest published snapshot.
+    /// Checks that the store serves the newest published snapshot.
     pub(super) fn expect_newest(&mut self) -> Checked {
         self.expect_serves(SnapshotSentence::Served)
     }
 
-    /// As [`expect_newest`](Self::expect_newest). A difference breaks `sentence`.
+    /// The same as [`expect_newest`](Self::expect_newest), but a difference is a violation of `sentence`.
     pub(super) fn expect_serves(&mut self, sentence: SnapshotSentence) -> Checked {
         match self.difference() {
             None => Ok(()),
@@ -247,13 +250,13 @@ impl<H: SnapshotHarness> Session<H> {
         Ok(shipment)
     }
 
-    /// Closes the store and opens it again. It must serve the same snapshot.
+    /// Closes the store and opens it again. The store must serve the same snapshot as before.
     pub(super) fn reopen(&mut self) -> Checked {
         self.reopen_damaged(&[])?;
         self.expect_newest()
     }
 
-    /// Closes the store, damages every copy of the patterns, and opens the store again.
+    /// Closes the store, damages every copy of the patterns on the medium, and opens the store again.
     pub(super) fn reopen_damaged(&mut self, patterns: &[Vec<u8>]) -> Checked {
         let store = self.store.take().expect("a store is open between two calls of the session");
         self.harness.close(store);
@@ -266,8 +269,8 @@ impl<H: SnapshotHarness> Session<H> {
         self.open_again()
     }
 
-    /// Crashes the store during `work`, and opens it again. Returns the events before the crash, or `None` if the harness does not support
-    /// crashes.
+    /// Crashes the store during `work`, and opens it again. Returns the events before the crash, or `None` if
+    /// the harness does not support crashes.
     pub(super) fn crash(
         &mut self,
         crash: Crash,
@@ -280,7 +283,8 @@ impl<H: SnapshotHarness> Session<H> {
     }
 }
 
-/// All chunks of the newest snapshot. Their lengths must match its description.
+/// All chunks of the newest snapshot. Fails if a chunk does not have the length that the snapshot's
+/// description specifies.
 fn ship(store: &impl SnapshotStore) -> io::Result<Option<Shipment>> {
     let Some((info, mut source)) = store.source() else { return Ok(None) };
     let mut chunks = Vec::new();

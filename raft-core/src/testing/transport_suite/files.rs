@@ -1,4 +1,4 @@
-//! Sources and sinks for snapshot transfers.
+//! The snapshot files that the suite sends, and the sinks that receive them.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,19 +10,19 @@ use crate::types::{EntryId, LogIndex, Term};
 
 const CHUNK: u32 = 700;
 
-/// Offers the snapshot at `index`, with this length.
+/// The offer of a snapshot that ends at entry `index` and has `length` bytes.
 pub(super) fn offer(index: u64, length: u64) -> SnapshotOffer {
     let meta = SnapshotMeta { last: EntryId::new(Term(3), LogIndex(index)), ..SnapshotMeta::NONE };
     let digest = [index as u8; 32];
     SnapshotOffer { term: Term(7), info: SnapshotInfo { meta, length, chunk_bytes: CHUNK, digest } }
 }
 
-/// The bytes of this snapshot.
+/// The bytes of the snapshot file.
 pub(super) fn content(info: &SnapshotInfo) -> Vec<u8> {
     (0..info.length).map(|at| (at * 131 + info.meta.last.index.0) as u8).collect()
 }
 
-/// A snapshot file that fails at chunk `broken`.
+/// Reads a snapshot file. Reading the chunk `broken` fails.
 pub(super) struct Source {
     pub(super) info: SnapshotInfo,
     pub(super) broken: Option<u64>,
@@ -36,15 +36,15 @@ impl ChunkSource for Source {
     }
 }
 
-/// A received file.
+/// The progress of a sink, which the suite can observe.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Received {
-    /// Chunks that were written.
+    /// The chunks that the transport has written.
     pub(super) written: Vec<u64>,
     pub(super) finished: bool,
 }
 
-/// A sink that can fail at one place.
+/// A sink for a snapshot file. `fails` selects the call that returns an error, if there is one.
 pub(super) struct Sink {
     info: SnapshotInfo,
     have: ChunkSet,
@@ -59,11 +59,11 @@ pub(super) enum Failing {
     Finish,
 }
 
-/// The file of a sink that the transport owns.
+/// Shares the progress of a sink that the transport owns.
 pub(super) type Look = Arc<Mutex<Received>>;
 
 impl Sink {
-    /// A sink that already has these chunks.
+    /// Creates a sink that already has the chunks `have`.
     pub(super) fn new(info: &SnapshotInfo, have: &[u64], fails: Option<Failing>) -> (Box<Self>, Look) {
         let mut set = ChunkSet::default();
         have.iter().for_each(|&number| set.insert(number));

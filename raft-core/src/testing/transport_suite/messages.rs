@@ -1,4 +1,4 @@
-//! Messages, and reports about lost ones.
+//! Tests the delivery of messages, and the reports of lost messages.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::time::Time;
 use crate::transport::{SendError, Transport, TransportEvent};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// A queue must be full after this many messages, each with two blocks of this many bytes.
+/// The number of messages that must fill the queue of a transport, and the least number of payload bytes in
+/// each of the two blocks of a message.
 const FLOOD: (u64, usize) = (20_000, 500);
 
 pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
@@ -24,7 +25,7 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
     lost(Session::cluster("a connection that breaks", fresh(), 2))
 }
 
-/// One message of each kind. `number` identifies the sender.
+/// One message of each kind. `number` makes the messages of each link different.
 fn every_kind(number: u64) -> Vec<Message> {
     let (term, last_entry) = (Term(number), EntryId::new(Term(1), LogIndex(number)));
     let answer =
@@ -52,7 +53,7 @@ fn every_kind(number: u64) -> Vec<Message> {
 }
 
 fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
-    // Each link has its own messages.
+    // Each link has different messages, so that the suite detects a message with a wrong sender or receiver.
     let sent = |from: u64, to: u64| every_kind(from * 10 + to);
     let links = [(1, 2), (1, 3), (2, 1), (2, 3), (3, 1), (3, 2)];
     for (from, to) in links {
@@ -90,7 +91,8 @@ fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
     Ok(())
 }
 
-/// Nodes 1 and 2 belong to one cluster and node 3 to another, but all configurations list all three.
+/// Nodes 1 and 2 belong to one cluster, and node 3 belongs to another. All configurations list all three
+/// nodes. The transport must not deliver messages between the clusters.
 fn strangers<H: TransportHarness>(mut session: Session<H>) -> Checked {
     for (number, cluster) in [(1, CLUSTER), (2, CLUSTER), (3, OTHER_CLUSTER)] {
         session.harness.start(number, Some(cluster));
@@ -101,7 +103,7 @@ fn strangers<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.quiet();
     for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
         for message in [heartbeat(from), append(from, 10)] {
-            // The transport may refuse it, but must not deliver it.
+            // The transport may refuse the message, but must not deliver it.
             let _refused = session.send(from, to, message);
         }
     }
@@ -120,7 +122,8 @@ fn greeting<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.harness.start(2, None);
     session.configure(1, 1..=2);
     session.harness.run();
-    // Before the nodes are connected, a transport may refuse messages. A driver also retries.
+    // A transport may refuse messages before the nodes are connected. The suite therefore retries, as a
+    // driver does.
     for number in 0..3 {
         let _refused = session.send(1, 2, heartbeat(number));
         session.harness.run();
@@ -155,7 +158,7 @@ fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
         }
     };
     expect(&mut session, 9)?;
-    // Node 3 must not connect either, because node 1 could answer on that connection.
+    // Node 3 must not connect to node 1 either, because node 1 could then send messages over this connection.
     session.configure(3, [3]);
     session.quiet();
     session.configure(1, 1..=2);
@@ -167,7 +170,8 @@ fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.talks(1, 3, 2)
 }
 
-/// While the network does not run, the transport must refuse entries at some point. A heartbeat must still fit.
+/// Sends entries while the network does not run. The transport must refuse entries when its queue is full,
+/// but must still accept a heartbeat.
 fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let (most, bytes) = FLOOD;
     let Some(refused) = (0..most).find_map(|number| session.send(1, 2, append(number, bytes)).err()) else {
@@ -192,7 +196,7 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
     Ok(())
 }
 
-/// The transport reports messages that are lost on a broken link.
+/// Sends messages over a broken link. The transport must report that they are lost.
 fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.harness.set_link(1, 2, false);
     let mut told = Vec::new();

@@ -1,4 +1,5 @@
-//! Snapshot transfers: complete, resumed, refused and broken. Each end learns the result once.
+//! Tests snapshot transfers: complete, resumed, refused and broken. Both nodes must learn the result exactly
+//! once.
 
 use super::TransportSentence as Sentence;
 use super::files::{Failing, Look, Sink, Source, lock, offer};
@@ -28,7 +29,7 @@ impl<H: TransportHarness> Session<H> {
         self.harness.transport(1).send_snapshot(id(to), offer.clone(), Box::new(source));
     }
 
-    /// Node 2 must receive this offer.
+    /// Checks that node 2 receives this offer and no other.
     fn offered(&mut self, expected: &SnapshotOffer) -> Result<TransferId, TransportFailure> {
         let told = self.told(2);
         let offered = told.iter().filter_map(|event| match event {
@@ -44,7 +45,8 @@ impl<H: TransportHarness> Session<H> {
         }
     }
 
-    /// Both ends must learn once that the transfer has ended, the receiver only if it accepted. Returns whether it was complete.
+    /// Checks that both nodes learn the result exactly once. The receiver learns the result only if it has
+    /// accepted the offer. Returns whether the transfer was complete.
     fn ends(
         &mut self,
         offer: &SnapshotOffer,
@@ -70,7 +72,8 @@ impl<H: TransportHarness> Session<H> {
     }
 }
 
-/// The reported ends of a transfer with `peer`, each with whether it was complete.
+/// For each event in `told` that reports the end of this transfer with `peer`: whether the transfer was
+/// complete.
 fn ends(told: &[TransportEvent], peer: u64, of: &SnapshotOffer) -> Vec<bool> {
     let end = |event: &TransportEvent| match event {
         TransportEvent::SnapshotSent { to, info, complete } if *to == id(peer) && *info == of.info => {
@@ -197,7 +200,7 @@ fn unknown_peer<H: TransportHarness>(mut session: Session<H>) -> Checked {
     }
 }
 
-/// Before the offer arrives, and after it was accepted.
+/// The link breaks twice: first before the offer arrives, and then before the receiver accepts an offer.
 fn cut<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offer = offer(20, 9_000);
     session.harness.set_link(1, 2, false);

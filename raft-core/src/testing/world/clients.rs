@@ -1,4 +1,5 @@
-//! Clients. Each has one request at a time, follows hints to the leader, and sends a command again under the same number.
+//! Simulates clients. Each client has one request at a time, follows hints to the leader, and repeats a
+//! command with the same number.
 
 use super::plan::ClientsPlan;
 use crate::raft::input::Ticket;
@@ -14,22 +15,22 @@ pub(super) enum Request {
     Read(ReadProof),
 }
 
-/// See the module.
+/// A client that has at most one request in flight.
 pub(super) struct Client {
     pub(super) dice: Dice,
-    /// Its number, from 1.
+    /// The number of the client, starting at 1.
     number: u16,
     seq: u32,
-    /// The node that gets its next request.
+    /// The node that receives the next request.
     pub(super) target: usize,
-    /// The request that has no final answer.
+    /// The request that has no final answer yet.
     pub(super) request: Option<Request>,
     ticket: Option<Ticket>,
-    /// Counts what it has sent.
+    /// The number of requests that the client has sent, including retries.
     pub(super) attempt: u32,
 }
 
-/// What a client does next.
+/// The next step of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Nothing,
@@ -43,7 +44,7 @@ impl Client {
         Self { dice, number, seq: 0, target: 0, request: None, ticket: None, attempt: 0 }
     }
 
-    /// The request without an answer, or a new one.
+    /// Returns the request that has no final answer yet. If there is none, creates a new request.
     pub(super) fn request(&mut self, plan: &ClientsPlan) -> Request {
         if let Some(request) = self.request {
             return request;
@@ -64,7 +65,7 @@ impl Client {
         request
     }
 
-    /// It has sent its request. The answer carries `ticket`.
+    /// Records that the client has sent its request. The answer will have this `ticket`.
     pub(super) const fn sent(&mut self, ticket: Option<Ticket>) {
         self.attempt += 1;
         self.ticket = ticket;
@@ -89,7 +90,7 @@ impl Client {
         Next::Retry
     }
 
-    /// It has waited long enough for the answer to this attempt.
+    /// Handles the timeout of an attempt. Does nothing if the attempt has an answer.
     pub(super) fn time_out(&mut self, attempt: u32, nodes: &[usize]) -> Next {
         if self.attempt != attempt || self.ticket.is_none() {
             return Next::Nothing;
@@ -97,7 +98,8 @@ impl Client {
         self.ticket = None;
         self.look_elsewhere(nodes);
         if self.dice.chance(100) {
-            // It gives up. Its command can arrive after its next one.
+            // The client gives up this command. The command can still reach a node, even after the next
+            // command of this client.
             self.request = None;
             return Next::Think;
         }

@@ -1,7 +1,8 @@
-//! Combinations of faults that some seeds concentrate on.
+//! Combines faults that rarely coincide by chance.
 //!
-//! Some rules are tested only if several faults coincide often. A lease, for example, needs clocks that differ as much as they may,
-//! a leader that is cut off, and voters that have just restarted. Plans drawn evenly hardly ever combine them.
+//! Some rules can break only if several faults coincide. For example, a lease can fail only with the largest
+//! allowed difference between clocks, a leader that is cut off, and voters that have just restarted. Random
+//! plans rarely combine these faults, so some seeds concentrate on one such combination.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::options::Lease;
 use crate::testing::draw::Dice;
 
 impl Plan {
-    /// Adapts the plan to the focus of its seed. Seven of sixteen seeds have none.
+    /// Adapts the plan to a combination of faults, which `focus` selects. Seven of the 16 values of `focus`
+    /// select no combination.
     pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
         match focus {
             0 | 1 => self.concentrate_on_leases(dice),
@@ -24,10 +26,11 @@ impl Plan {
         }
     }
 
-    /// Lease reads at leaders that are cut off, while voters restart and clocks differ.
+    /// Tests lease reads at leaders that are cut off, while voters restart and clocks differ.
     ///
-    /// Everything is fast, so that a new leader can be elected before the lease of the old one ends. Writes are rare, because the old
-    /// leader learns of the new one with each write, and a client that waits for a write does not read.
+    /// Messages and disks are fast, so that a new leader can be elected before the lease of the old one ends.
+    /// Writes are rare, because the answer to a write can tell the old leader that a new leader exists. A
+    /// client that waits for a write also sends no reads.
     fn concentrate_on_leases(&mut self, dice: &mut Dice) {
         let timeout = self.election_timeout();
         self.setup.voters = dice.pick(&[3, 3, 3, 5]);
@@ -53,7 +56,8 @@ impl Plan {
         }
     }
 
-    /// Requests to campaign arrive late, at voters whose power fails before a new term is durable.
+    /// Delays orders to campaign, so that the orders can arrive at voters that have lost a newer term in a
+    /// power failure.
     fn concentrate_on_forgotten_terms(&mut self) {
         let timeout = self.election_timeout();
         self.network.ordered = false;
@@ -63,7 +67,8 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout);
     }
 
-    /// Messages or their duplicates arrive very late. By then the sender leads again in another term, or has restarted.
+    /// Delays messages and duplicates for a long time. When the messages arrive, the sender can already lead
+    /// again in another term, or can have restarted.
     fn concentrate_on_stragglers(&mut self, dice: &mut Dice) {
         let timeout = self.election_timeout();
         self.network.ordered = false;
@@ -81,9 +86,10 @@ impl Plan {
         self.set_fault(Fault::Clog, timeout * 2);
     }
 
-    /// Changes of the members, also by leaders that are cut off or have just been elected.
+    /// Changes the members often. Some of the leaders that do this are cut off, or have just been elected.
     ///
-    /// Even numbers of voters: two different single changes of the same four voters can have quorums without overlap.
+    /// The number of voters is even. In this case, two different changes of one voter can lead to
+    /// configurations whose quorums do not overlap.
     fn concentrate_on_members(&mut self, dice: &mut Dice) {
         let timeout = self.election_timeout();
         self.setup.voters = dice.pick(&[2, 4, 4, 4, 6]);
@@ -95,7 +101,7 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout * 4);
     }
 
-    /// Damage that is found at a restart while leaders change.
+    /// Damages disks while nodes restart and leaders change.
     fn concentrate_on_damage(&mut self, dice: &mut Dice) {
         let timeout = self.election_timeout();
         self.setup.voters = dice.pick(&[3, 3, 5]);
@@ -105,7 +111,7 @@ impl Plan {
         self.set_fault(Fault::Partition, timeout * 3);
     }
 
-    /// Disks that take longer than a leadership lasts.
+    /// Makes some syncs so slow that the cluster can elect a new leader before they complete.
     fn concentrate_on_slow_disks(&mut self, dice: &mut Dice) {
         let timeout = self.election_timeout();
         self.network.delay.max = timeout / 50;
@@ -116,7 +122,7 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout * 4);
     }
 
-    /// Short logs and a bad network, so that a slow follower needs a snapshot.
+    /// Keeps the logs short and the network unreliable, so that slow followers need snapshots.
     fn concentrate_on_snapshots(&mut self, dice: &mut Dice) {
         let timeout = self.election_timeout();
         self.setup.policy.every_bytes = 400;
@@ -130,7 +136,7 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout * 4);
     }
 
-    /// Sets how often a fault strikes.
+    /// Sets the average time between two faults of this kind to about `every`.
     fn set_fault(&mut self, fault: Fault, every: Duration) {
         self.faults.retain(|plan| plan.fault != fault);
         self.faults.push(FaultPlan { fault, every: Range { min: every / 8, max: every * 2 } });

@@ -1,5 +1,5 @@
-//! The end of a run, without faults: the leader keeps its term whatever harmless thing happens, and an operator can transfer
-//! leadership.
+//! Checks the leadership at the end of a run, without faults. The leader must keep its term during harmless
+//! events, and an operator must be able to transfer leadership.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::testing::cluster::{Action, Command, Rule, Violation, node_id};
 use crate::time::Time;
 use crate::types::Term;
 
-/// Election timeouts after which a node that missed the leader has reacted to it.
+/// If a harmless event wrongly causes an election, the election happens within this many election timeouts.
 const WATCHED: u32 = 4;
 
-/// Election timeouts within which a transfer of leadership ends.
+/// A transfer of leadership ends within this many election timeouts.
 const TRANSFERRED: u32 = 3;
 
 /// A leader and its term.
@@ -25,9 +25,11 @@ struct Leadership {
 }
 
 impl World {
-    /// Does harmless things, none of which may depose the leader. Before each of them all members follow a leader.
+    /// Causes several harmless events. The leader must keep its term. Before each event, all members follow
+    /// one leader.
     pub(super) fn check_stable_leadership(&mut self) -> Result<(), Violation> {
-        // Messages from before all was healed arrive first.
+        // On a link that keeps messages in order, a late message from before the repair delays all later
+        // messages. The checks therefore start only after all late messages have arrived.
         self.run_until(self.network.last_arrival(), |_| false)?;
         self.isolate_follower()?;
         self.pause_all()?;
@@ -35,8 +37,9 @@ impl World {
         self.hang_all_disks()
     }
 
-    /// A member that does not hear the leader for a while fails its pre-votes, because the others hear the leader. It deposes no
-    /// leader, neither then nor after its return. `[Ongaro §4.2.3, §9.6]`
+    /// A member does not hear the leader for a while. This member must not replace the leader, neither during
+    /// this time nor afterwards. Its pre-votes fail, because the other members hear the leader.
+    /// `[Ongaro §4.2.3, §9.6]`
     fn isolate_follower(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         let others = self.dispensable_members(before.leader);
@@ -56,8 +59,8 @@ impl World {
         self.must_keep(before, timeout * WATCHED, &cause)
     }
 
-    /// All processes pause, as on a machine that is suspended. When they continue, the leader has been silent for long, but it is
-    /// healthy.
+    /// All processes pause, as on a suspended machine. When they continue, no node has heard the leader for a
+    /// long time. The leader must still keep its term, because it is healthy.
     fn pause_all(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         let nodes = 0..self.cluster.node_count();
@@ -69,7 +72,8 @@ impl World {
         self.must_keep(before, timeout * WATCHED, "all processes paused for a while")
     }
 
-    /// The successor in a transfer pauses, and continues after the leader has given up the transfer.
+    /// The successor in a transfer pauses, and continues after the leader has given up the transfer. The
+    /// successor must not replace the leader then.
     fn delay_transfer(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         let leader = before.leader;
@@ -96,8 +100,8 @@ impl World {
         self.must_keep(before, timeout * WATCHED, "its successor received an old request to campaign")
     }
 
-    /// All disks hang while a write waits. The leader keeps its term, because other nodes could not write their votes, and it
-    /// serves reads.
+    /// All disks hang while a write is pending. The leader must keep its term, because the other nodes could
+    /// not make their votes durable. The leader must also serve reads.
     fn hang_all_disks(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         self.sites.iter_mut().for_each(|site| site.is_stuck = true);
@@ -111,7 +115,7 @@ impl World {
 
     fn lead_without_disks(&mut self, before: Leadership) -> Result<(), Violation> {
         let timeout = self.plan.election_timeout();
-        // Syncs that have started come to an end.
+        // Syncs that have already started still complete.
         self.run_until(self.now + timeout, |world| {
             !world.sites.iter().any(|site| site.busy[Job::Sync as usize])
         })?;
@@ -131,7 +135,7 @@ impl World {
 
     fn must_keep(&mut self, before: Leadership, duration: Duration, cause: &str) -> Result<(), Violation> {
         let is_lost = self.run_until(self.now + duration, |world| !world.is_kept(before))?;
-        // The leader may have crashed by a fault that was planned earlier.
+        // A fault that was planned earlier can have crashed the leader.
         if !is_lost || !self.cluster.node(before.leader).is_up() {
             return Ok(());
         }
@@ -150,7 +154,7 @@ impl World {
         members.is_some_and(|members| members.quorum().contains(node_id(node)))
     }
 
-    /// The node that an operator names becomes the leader. `[Ongaro §3.10]`
+    /// Checks that leadership moves to the node that an operator chooses. `[Ongaro §3.10]`
     pub(super) fn check_transfer(&mut self) -> Result<(), Violation> {
         let Some(Leadership { leader, .. }) = self.await_leader()? else { return Ok(()) };
         let is_able =
@@ -169,7 +173,8 @@ impl World {
         Err(self.not_recovered(start, &format!("node {} does not take over leadership", to + 1)))
     }
 
-    /// Waits until all sound members follow one leader. `None` if entries of its log are damaged, so that it can step down.
+    /// Waits until all undamaged members follow one leader. Returns `None` if the leader's log is damaged.
+    /// Such a leader may step down, so the checks cannot expect that it keeps its term.
     fn await_leader(&mut self) -> Result<Option<Leadership>, Violation> {
         let (start, bound) = (self.now, self.bound());
         if !self.run_until(start + bound, |world| world.leadership().is_some())? {
@@ -178,7 +183,7 @@ impl World {
         Ok(self.leadership().filter(|now| self.is_sound(now.leader)))
     }
 
-    /// The leader, if all sound members follow it and it is not transferring its leadership.
+    /// The leader, if all undamaged members follow it and it is not transferring its leadership.
     fn leadership(&self) -> Option<Leadership> {
         let leader = self.leader_from(0)?;
         let raft = self.cluster.node(leader).raft()?;
@@ -192,7 +197,7 @@ impl World {
         members.all(follows).then_some(Leadership { leader, term })
     }
 
-    /// Members without which the leader still has a quorum.
+    /// Each undamaged member, except the leader, without which the other undamaged nodes are still a quorum.
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {
@@ -202,7 +207,7 @@ impl World {
         members
     }
 
-    /// The violation of a cluster that has had no faults since `start`.
+    /// The violation of a cluster that has not recovered, although there were no faults since `start`.
     pub(super) fn not_recovered(&self, start: Time, what: &str) -> Violation {
         let healthy_for = self.now.saturating_since(start);
         let what = format!("after {healthy_for:?} without faults {what}; {}", self.describe_nodes());

@@ -1,4 +1,4 @@
-//! Faults.
+//! Injects the faults of a run.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ macro_rules! faults {
         }
 
         impl Fault {
-            /// All kinds, each with the election timeouts between two of them in the worst plans.
+            /// All kinds of faults, each with a number. The number is the maximum time between two faults of
+            /// this kind, in election timeouts, if a plan makes the kind as frequent as possible.
             pub(super) const ALL: &[(Self, u32)] = &[$((Self::$name, $timeouts),)*];
         }
     };
@@ -49,16 +50,16 @@ faults! {
     20 Calm: "No fault strikes for a while.",
 }
 
-/// How often a fault strikes.
+/// The frequency of a kind of fault.
 #[derive(Clone, Debug)]
 pub(super) struct FaultPlan {
     pub(super) fault: Fault,
-    /// Time between two of them.
+    /// The time between two faults.
     pub(super) every: Range,
 }
 
 impl World {
-    /// A fault strikes. The next one of its kind is scheduled.
+    /// Injects a fault of the plan, and schedules the next one of the same kind.
     pub(super) fn strike(&mut self, number: usize) -> Result<(), Violation> {
         let Some(plan) = self.plan.faults.get(number) else { return Ok(()) };
         let (fault, every) = (plan.fault, plan.every);
@@ -116,8 +117,9 @@ impl World {
         Ok(())
     }
 
-    /// One clock runs at another rate. With leases the rates differ at most by the drift that the options allow, and sometimes one
-    /// clock runs slow while all others run fast.
+    /// Changes the rates of clocks. With leases, the rates differ at most by the drift that the options
+    /// allow. In half of these cases the difference is as large as possible: one clock is slow, and all
+    /// others are fast.
     fn set_clocks(&mut self, node: usize) -> Result<(), Violation> {
         if self.plan.setup.options.lease.is_none() {
             let permille = self.dice.pick(&[500, 800, 950, 1000, 1000, 1050, 1250, 2000]);
@@ -133,7 +135,7 @@ impl World {
         })
     }
 
-    /// Half of the faults strike a leader, if there is one.
+    /// Chooses the node for a fault. In half of the cases, the node is a leader, if there is one.
     fn pick_victim(&mut self) -> usize {
         let count = self.cluster.node_count();
         let place = self.dice.place(count);
@@ -141,7 +143,8 @@ impl World {
         start.unwrap_or(place)
     }
 
-    /// The first leader from `place` on, in a circle. A deposed leader counts until it learns of the new term.
+    /// The first leader at or after `place`. After the last node, the search continues at the first node. The
+    /// result can be a deposed leader that does not know the new term yet.
     pub(super) fn leader_from(&self, place: usize) -> Option<usize> {
         let count = self.cluster.node_count();
         (0..count).map(|step| (place + step) % count).find(|&node| self.cluster.node(node).leads())
@@ -155,7 +158,7 @@ impl World {
         self.reconnect_in(lasts);
     }
 
-    /// The present partition ends after this time, unless another one replaces it first.
+    /// Ends the current partition after this time, unless another partition replaces it before.
     fn reconnect_in(&mut self, lasts: Duration) {
         self.partitions += 1;
         self.schedule_in(lasts, Event::Reconnect { partition: self.partitions });
@@ -178,7 +181,7 @@ impl World {
         Ok(())
     }
 
-    /// Some nodes, or all, see that the leader refuses connections.
+    /// Reports to some or all nodes that the leader refuses connections.
     fn refuse_connections(&mut self) -> Result<(), Violation> {
         let count = self.cluster.node_count();
         let place = self.dice.place(count);
@@ -225,8 +228,8 @@ impl World {
         self.act(node, Action::DiskFull(true))
     }
 
-    /// Damages a disk if a quorum of sound disks remains. Mostly an entry is damaged. Sometimes the end of the log is lost, and
-    /// rarely the log does not know its last entry.
+    /// Damages a disk, if a quorum of undamaged disks remains. Usually an entry becomes damaged. Sometimes
+    /// the end of the log is lost. In rare cases, the log then cannot determine which entry was its last one.
     fn damage(&mut self, node: usize) -> Result<(), Violation> {
         if !self.can_lose(node) || self.cluster.is_only_voter(node) {
             return Ok(());
@@ -251,14 +254,14 @@ impl World {
         self.act(node, Action::Wipe)
     }
 
-    /// Whether the node has its disks, and no entry on them is damaged.
+    /// Whether the node still has its disks, and no entry in its log is damaged.
     pub(super) fn is_sound(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
         !view.is_gone && view.first_damaged(LogIndex::ZERO).is_none()
     }
 
-    /// Whether the node can be part of a quorum that serves. Damage in entries that it has applied does not prevent that, because a
-    /// snapshot replaces them.
+    /// Whether the node can be part of a quorum that serves requests. A node with damage only in applied
+    /// entries can serve requests, because a snapshot replaces these entries.
     pub(super) fn can_serve(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
         let heals = || view.applied().is_some_and(|applied| view.first_damaged(applied).is_none());
@@ -271,7 +274,7 @@ impl World {
             && self.cluster.is_quorum(|other| other != node && self.is_sound(other))
     }
 
-    /// Draws what survives of `pending` writes.
+    /// Chooses at random which of `pending` writes survive.
     fn draw_loss(&mut self, pending: usize) -> Loss {
         let choice = self.dice.next_u64();
         Loss { log: Survivors::choose(pending, choice), snapshot: Dice::new(choice, 0).chance(500) }

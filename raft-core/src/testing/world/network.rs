@@ -1,4 +1,4 @@
-//! The network decides which messages arrive, and when.
+//! Determines which messages arrive, and when.
 
 use std::time::Duration;
 
@@ -10,23 +10,23 @@ pub(super) const MAX_NODES: usize = 16;
 
 const STREAM: u64 = 1 << 32;
 
-/// One direction between two nodes.
+/// The link from one node to another, in one direction.
 #[derive(Clone)]
 struct Link {
     dice: Dice,
     cut: bool,
     clogged_until: Time,
-    /// Arrival of the last message.
+    /// The arrival time of the last message, if the link keeps messages in order.
     last: Time,
 }
 
-/// See the module.
+/// The links between all nodes.
 pub(super) struct Network {
     links: Vec<Link>,
     nodes: usize,
 }
 
-/// What becomes of a message.
+/// The result of sending a message. A duplicate arrives at the time `again`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Lost { reported: bool },
@@ -48,7 +48,7 @@ impl Network {
         &mut self.links[from * self.nodes + to]
     }
 
-    /// What becomes of a message that is sent at `now`.
+    /// Determines the result of sending a message at `now`.
     pub(super) fn fate(&mut self, plan: &NetworkPlan, now: Time, from: usize, to: usize) -> Fate {
         let link = self.link(from, to);
         if link.cut || (plan.loss_permille > 0 && link.dice.chance(plan.loss_permille)) {
@@ -84,12 +84,13 @@ impl Network {
         }
     }
 
-    /// Arrival of the last message on a link that keeps messages in order.
+    /// The arrival time of the last message on all links that keep messages in order.
     pub(super) fn last_arrival(&self) -> Time {
         self.links.iter().map(|link| link.last).max().unwrap_or_default()
     }
 
-    /// Cuts `node` off from the first `count` nodes except the spared one.
+    /// Cuts all links between `node` and the first `count` nodes, except the links between `node` and
+    /// `spared`.
     pub(super) fn cut_off(&mut self, node: usize, count: usize, spared: Option<usize>) {
         self.heal();
         for peer in (0..count).filter(|peer| Some(*peer) != spared) {
@@ -98,7 +99,8 @@ impl Network {
         }
     }
 
-    /// Cuts links among the first `count` nodes, in one of many shapes. Some of them single out the node `middle`.
+    /// Cuts links among the first `count` nodes, in one of nine patterns. Some patterns treat the node
+    /// `middle` differently from the others.
     pub(super) fn partition(&mut self, dice: &mut Dice, count: usize, middle: usize) {
         self.heal();
         let shape = dice.below(9);
@@ -109,23 +111,23 @@ impl Network {
             for to in (0..count).filter(|to| *to != from) {
                 let apart = (side >> from) & 1 != (side >> to) & 1;
                 let cut = match shape {
-                    // One node alone.
+                    // The node `middle` is isolated.
                     0 => from == middle || to == middle,
-                    // Two sides.
+                    // The nodes form two groups.
                     1 => apart,
-                    // One node cannot send.
+                    // The node `middle` cannot send.
                     2 => from == middle,
-                    // One node cannot receive.
+                    // The node `middle` cannot receive.
                     3 => to == middle,
-                    // Two sides that share one node.
+                    // The nodes form two groups, and `middle` reaches both.
                     4 => apart && from != middle && to != middle,
-                    // Each node reaches its two neighbours.
+                    // Each node reaches only its two neighbours in a ring.
                     5 => !near(from, to) && from.abs_diff(to) != count - 1,
-                    // A ring with one gap.
+                    // Each node reaches only its neighbours in a line.
                     6 => !near(from, to),
-                    // Two nodes do not reach each other.
+                    // Two nodes cannot reach each other.
                     7 => [(middle, other), (other, middle)].contains(&(from, to)),
-                    // Random links.
+                    // Each link is cut at random.
                     _ => dice.chance(400),
                 };
                 self.set_cut(from, to, cut);
@@ -142,7 +144,7 @@ impl Link {
         self.dice.between(plan.delay.min, plan.delay.max)
     }
 
-    /// The delay of a duplicate. If any messages are late, half of the duplicates are.
+    /// The delay of a duplicate. If the plan has late messages, at least half of the duplicates are late.
     fn second_delay(&mut self, plan: &NetworkPlan) -> Duration {
         if plan.late_permille > 0 && self.dice.chance(500) {
             return self.dice.span(plan.late.min, plan.late.max);

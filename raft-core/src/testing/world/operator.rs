@@ -1,4 +1,4 @@
-//! An operator, who replaces lost nodes, changes the members and transfers leadership.
+//! Simulates an operator who replaces lost nodes, changes the members and transfers leadership.
 
 use super::World;
 use super::network::MAX_NODES;
@@ -28,7 +28,8 @@ impl World {
         self.act(node, Action::TransferLeadership(to))
     }
 
-    /// Without a leader the operator retries soon: the next leader may get the request before it has committed an entry.
+    /// Requests a change of the members from a leader. If there is no leader, the operator retries soon. The
+    /// next leader may then get the request before it has committed an entry.
     pub(super) fn change_members(&mut self) -> Result<(), Violation> {
         let place = self.dice.place(self.cluster.node_count());
         if let Some(leader) = self.leader_from(place) {
@@ -42,9 +43,11 @@ impl World {
         Ok(())
     }
 
-    /// Requests a few changes if the sound nodes can continue whether the changes are committed or not.
+    /// Requests a few changes at once. Does nothing unless undamaged nodes form a quorum during the change
+    /// and after it.
     fn change_members_at(&mut self, node: usize) -> Result<(), Violation> {
-        // A paused node would start the change later, when it can do harm.
+        // A paused node would handle the request later, when the undamaged nodes may not form a quorum any
+        // more.
         if !self.cluster.node(node).is_awake() {
             return Ok(());
         }
@@ -95,7 +98,7 @@ impl World {
 
     fn is_survivable(&self, members: &Configuration, changes: &[MemberChange]) -> bool {
         let Ok(next) = members.changed(changes) else { return true };
-        [&next, &next.left()]
+        [&next, &next.after_joint()]
             .into_iter()
             .all(|members| is_quorum(members.quorum(), |id| self.is_sound(place_of(id))))
     }

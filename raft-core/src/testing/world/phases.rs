@@ -1,4 +1,4 @@
-//! The phases of a run: faults, a healed quorum, all nodes healed.
+//! Executes the three phases of a run: faults, a repaired quorum, and all nodes repaired.
 
 use std::time::Duration;
 
@@ -8,21 +8,22 @@ use crate::testing::cluster::{Action, Loss, Violation};
 use crate::testing::sim_log::LogImage;
 use crate::time::Time;
 
-/// Election timeouts within which a healed quorum serves, and within which all nodes reach the same state.
+/// The time limit, in election timeouts, for a repaired quorum to serve requests and for all nodes to reach
+/// the same state.
 const BOUND: u32 = 20;
 
-/// The longest phase of faults, in election timeouts.
+/// The maximum length of the phase of faults, in election timeouts.
 const LONGEST: u32 = 5_000;
 
 impl World {
-    /// Runs all phases, up to the first violation.
+    /// Runs all phases. Stops at the first violation.
     pub(in crate::testing) fn run(&mut self) -> Result<Report, Violation> {
         self.run_faults()?;
         let core = self.heal_quorum()?;
         let mut recovered_in = None;
         if self.is_core(&core) {
             recovered_in = Some(self.await_service(&core)?);
-            // Sometimes the broken nodes fall far behind.
+            // Sometimes the other nodes are repaired only later, and then lack many entries.
             let longer = self.plan.election_timeout() * self.dice.pick(&[0, 0, 0, 2, 10]);
             self.run_until(self.now + longer, |_| false)?;
             self.heal_all()?;
@@ -37,7 +38,7 @@ impl World {
         Report { tally: self.cluster.tally(), simulated: self.now.saturating_since(Time::ZERO), recovered_in }
     }
 
-    /// Runs the first phase.
+    /// Runs the phase of faults.
     pub(super) fn run_faults(&mut self) -> Result<(), Violation> {
         let end = Time::ZERO + self.plan.election_timeout() * LONGEST;
         while self.cluster.tally().events < self.plan.events && self.now < end {
@@ -52,7 +53,7 @@ impl World {
         self.process_event(at, event)
     }
 
-    /// Runs until `is_done` or the time `end`. Returns whether it is done.
+    /// Runs until `is_done` returns `true`, or until the time `end`. Returns the last result of `is_done`.
     pub(super) fn run_until(
         &mut self,
         end: Time,
@@ -67,7 +68,7 @@ impl World {
         Ok(is_done(self))
     }
 
-    /// Runs for exactly this long.
+    /// Runs for exactly the given time.
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
         let end = self.now + time;
         while self.queue.next_at().is_some_and(|at| at <= end) {
@@ -77,7 +78,7 @@ impl World {
         Ok(())
     }
 
-    /// Heals a random quorum. All other nodes stay broken.
+    /// Repairs a random quorum, and returns it. Each other node gets a lasting fault.
     fn heal_quorum(&mut self) -> Result<Vec<usize>, Violation> {
         let core = self.draw_quorum();
         self.endpoints.clone_from(&core);
@@ -106,7 +107,7 @@ impl World {
         Ok(core)
     }
 
-    /// Draws a quorum, sometimes with a few more nodes.
+    /// Chooses a random quorum, and sometimes a few more nodes.
     fn draw_quorum(&mut self) -> Vec<usize> {
         let mut nodes: Vec<usize> = (0..self.cluster.node_count()).collect();
         for at in (1..nodes.len()).rev() {
@@ -115,7 +116,8 @@ impl World {
         }
         nodes.retain(|&node| self.can_serve(node));
         let promotable = self.cluster.promotable();
-        // A learner that is about to become a voter must be in. The founder must be in, because it can be the only member.
+        // Learners that are about to become voters must be included. If the cluster may not exist yet, its
+        // first node must be included too, because it can be the only member.
         nodes.sort_by_key(|node| !promotable.contains(node) && (self.plan.setup.founded || *node != 0));
         let least = (1..=nodes.len()).find(|&count| self.is_core(&nodes[..count])).unwrap_or(nodes.len());
         let more = if self.dice.chance(250) { self.dice.place(nodes.len() - least + 1) } else { 0 };
@@ -123,9 +125,12 @@ impl World {
         nodes
     }
 
-    /// Whether these nodes can serve without the others. In rare cases not even all sound nodes can: the disk of a voter is
-    /// damaged, a learner holds the only other copy of an entry, and an uncommitted change gives the learner a vote, which it refuses
-    /// to nodes with shorter logs. The cluster has lost its quorum then, and an operator has to recover it.
+    /// Whether `nodes` can serve requests without the other nodes.
+    ///
+    /// In rare cases, even all undamaged nodes together cannot serve requests. For example, the disk of a
+    /// voter is damaged, and only a learner has another copy of an entry. An uncommitted change makes the
+    /// learner a voter, and the learner refuses its vote to nodes with shorter logs. In this case no node can
+    /// win an election, and an operator must recover the cluster.
     fn is_core(&self, nodes: &[usize]) -> bool {
         let is_in = |node| nodes.contains(&node);
         let promotable = self.cluster.promotable();
@@ -137,7 +142,8 @@ impl World {
     fn heal_node(&mut self, node: usize) -> Result<(), Violation> {
         let site = &mut self.sites[node];
         (site.stalled_until, site.is_stuck, site.is_abandoned) = (self.now, false, false);
-        // Jobs that wait for a stalled disk are scheduled again.
+        // Forgets the jobs in progress, because some of them wait for a slow disk. The next action schedules
+        // them again.
         site.busy.fill(false);
         if self.cluster.node(node).is_gone {
             return Ok(());
@@ -150,7 +156,8 @@ impl World {
         self.restart(node)
     }
 
-    /// A node stays broken while a quorum is healed.
+    /// Gives a node a lasting fault: a crash, a pause, cut links to the nodes in `core`, a disk that hangs,
+    /// or a full disk.
     fn break_node(&mut self, node: usize, core: &[usize]) -> Result<(), Violation> {
         self.sites[node].is_abandoned = true;
         let (is_mute, is_deaf) = match self.dice.below(7) {
@@ -160,7 +167,7 @@ impl World {
             3 => (true, false),
             4 => (false, true),
             5 => {
-                // The log starts no sync, and does not report that.
+                // The disk hangs: no sync starts, and the log reports no error.
                 self.sites[node].is_stuck = true;
                 return Ok(());
             }
@@ -173,8 +180,8 @@ impl World {
         Ok(())
     }
 
-    /// The healed quorum commits a new entry and confirms reads within the bound. Returns the time in thousandths of an election
-    /// timeout.
+    /// Waits until the repaired quorum has committed a new entry and has served a read. Fails if this takes
+    /// longer than the time limit. Returns the time that this took, in thousandths of an election timeout.
     fn await_service(&mut self, core: &[usize]) -> Result<u64, Violation> {
         let (start, before) = (self.now, self.cluster.tally());
         let has_reads = self.plan.clients.read_permille > 0;
@@ -191,7 +198,8 @@ impl World {
         Ok(u64::try_from(thousandths).unwrap_or(u64::MAX))
     }
 
-    /// The bound, plus time to send every missing entry in a message of its own.
+    /// The time limit for recovery. The limit includes time to send every missing entry in a separate
+    /// message.
     pub(super) fn bound(&self) -> Duration {
         let nodes = (0..self.cluster.node_count()).map(|place| self.cluster.node(place));
         let last = nodes.clone().map(|node| node.with_disk(LogImage::last).index).max().unwrap_or_default();
@@ -207,7 +215,7 @@ impl World {
         (0..self.cluster.node_count()).try_for_each(|node| self.heal_node(node))
     }
 
-    /// All members reach the same state within the bound.
+    /// Checks that all members reach the same state within the time limit.
     fn await_convergence(&mut self) -> Result<(), Violation> {
         let start = self.now;
         if self.run_until(start + self.bound(), |world| world.unsettled().is_none())? {
@@ -216,7 +224,8 @@ impl World {
         Err(self.not_recovered(start, self.unsettled().unwrap_or_default()))
     }
 
-    /// What is missing until no request and no change is under way, and every member has applied all that a client can know of.
+    /// The first condition that the cluster does not meet yet. `None` if no request and no change is in
+    /// progress, and every member has applied all entries that a client can know of.
     fn unsettled(&self) -> Option<&'static str> {
         let (index, acknowledged) = self.cluster.last_applied();
         let has_applied_all = |place: usize| {
@@ -228,6 +237,7 @@ impl World {
             (self.clients.iter().any(|client| client.request.is_some()), "a client waits for an answer"),
             (index < acknowledged, "no member has applied all acknowledged entries"),
             (self.cluster.unanswered() > 0, "a node has not answered a request"),
+            (self.cluster.has_busy_service(), "an application still sends requests"),
             (self.cluster.is_joint(), "the configuration is still joint"),
             (!is_promoted, "a learner is not promoted"),
             (self.cluster.is_led_from_outside(), "the leader is not a voter"),

@@ -1,7 +1,7 @@
-//! The parameters of a run: the cluster, the network, the disks, the clients and the faults.
+//! Chooses the parameters of a run: the cluster, the network, the disks, the clients and the faults.
 //!
-//! Each seed leaves out some kinds of fault and weighs the others, so that no fault always hides another one. All durations derive
-//! from the election timeout.
+//! Each seed excludes some kinds of fault, and chooses how often the other kinds occur. Otherwise one fault
+//! could hide another in every run. All durations are proportional to the election timeout.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::options::{Lease, Options};
 use crate::testing::cluster::Setup;
 use crate::testing::draw::Dice;
 
-/// A range of durations, both ends inclusive.
+/// A range of durations. Both ends are inclusive.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Range {
     pub(super) min: Duration,
     pub(super) max: Duration,
 }
 
-/// Frequencies are in thousandths.
+/// The parameters of the network. Fields that end with `permille` are probabilities in thousandths.
 #[derive(Clone, Debug)]
 pub(super) struct NetworkPlan {
     /// The delay of most messages.
@@ -28,9 +28,9 @@ pub(super) struct NetworkPlan {
     pub(super) late: Range,
     pub(super) loss_permille: u64,
     pub(super) duplicate_permille: u64,
-    /// Whether the messages of a link stay in order, as on one connection.
+    /// Whether the messages of a link arrive in order, as on one connection.
     pub(super) ordered: bool,
-    /// Losses that the transport reports to the sender.
+    /// The part of the lost messages that the transport reports to the sender.
     pub(super) reported_permille: u64,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct DiskPlan {
     /// The duration of most syncs.
     pub(super) sync: Range,
     pub(super) late_permille: u64,
-    /// The longest sync.
+    /// The maximum duration of a late sync.
     pub(super) late: Duration,
     pub(super) snapshot_fails_permille: u64,
 }
@@ -47,24 +47,24 @@ pub(super) struct DiskPlan {
 #[derive(Clone, Debug)]
 pub(super) struct ClientsPlan {
     pub(super) count: u16,
-    /// Time between an answer and the next request.
+    /// The time between an answer and the next request.
     pub(super) think: Range,
-    /// How long a client waits for an answer.
+    /// The time that a client waits for an answer.
     pub(super) patience: Duration,
     pub(super) read_permille: u64,
-    /// Reads for which a lease is enough.
+    /// The part of the reads that use a lease.
     pub(super) lease_permille: u64,
-    /// Requests that are several commands at once.
+    /// The part of the commands that a client sends without a session, and sometimes several times at once.
     pub(super) burst_permille: u64,
     pub(super) max_padding: u64,
 }
 
-/// See the module.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The cluster.
     pub setup: Setup,
-    /// The phase of faults ends after this many inputs.
+    /// The phase of faults ends when the nodes have processed this many inputs in total.
     pub events: u64,
     pub(super) network: NetworkPlan,
     pub(super) disk: DiskPlan,
@@ -75,11 +75,12 @@ pub struct Plan {
 const STREAM: u64 = 1;
 const FOCUS_STREAM: u64 = 3;
 
-/// With leases, one clock runs at most this much faster than another.
+/// The maximum difference between the rates of two clocks, in thousandths. This limit applies only if the
+/// plan uses leases.
 pub(super) const DRIFT_PERMILLE: u32 = 100;
 
 impl Plan {
-    /// The plan of `seed`.
+    /// Chooses the plan of `seed`.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut dice = Dice::new(seed, STREAM);
@@ -98,7 +99,7 @@ impl Plan {
         plan
     }
 
-    /// The plan with fewer nodes and events, so that a failure is easier to understand.
+    /// Reduces the number of nodes and events, so that a violation is easier to understand.
     #[must_use]
     pub fn small(mut self) -> Self {
         self.setup.founded = true;
@@ -108,7 +109,8 @@ impl Plan {
         self
     }
 
-    /// A very short plan with many faults, so that a failing run has few irrelevant steps.
+    /// Reduces the plan to a very short run with many faults. If such a run fails, it has few irrelevant
+    /// steps.
     pub(in crate::testing) fn tiny(mut self, events: u64) -> Self {
         let timeout = self.election_timeout();
         self = self.small();
@@ -133,7 +135,7 @@ impl Plan {
         self.setup.options.election_timeout
     }
 
-    /// From now on no fault strikes, no message is lost, and everything is fast.
+    /// Ends all faults, and makes the network and the disks fast and reliable.
     pub(super) fn end_faults(&mut self) {
         self.faults.clear();
         let timeout = self.election_timeout();
@@ -165,7 +167,8 @@ fn draw_setup(dice: &mut Dice, timeout: Duration) -> Setup {
     }
 }
 
-/// Small limits fill windows, empty caches and compact logs all the time. Large ones make room for other problems.
+/// Chooses options that are often very small. Small limits fill the windows, empty the caches and compact the
+/// logs all the time. Large limits allow other problems to appear.
 fn draw_options(dice: &mut Dice, timeout: Duration) -> Options {
     Options {
         election_timeout: timeout,
@@ -222,7 +225,7 @@ fn draw_faults(dice: &mut Dice, timeout: Duration, leases: bool) -> Vec<FaultPla
     let mut plans = Vec::new();
     for &(fault, scale) in Fault::ALL {
         let (spared, often) = (dice.chance(450), dice.below(4));
-        // Leases rely on clocks that do not jump.
+        // Leases require clocks that do not jump.
         if spared || (leases && fault == Fault::ClockJump) {
             continue;
         }

@@ -1,11 +1,12 @@
-//! Future events, ordered by time.
+//! Orders future events by their time.
 
 use std::collections::BTreeMap;
 
 use crate::testing::cluster::Sent;
 use crate::time::Time;
 
-/// A future event. An event with an incarnation is void if the node has restarted since. The job of a disk covers this many writes.
+/// A future event. An event with an incarnation has no effect if the node has restarted since the event was
+/// scheduled. `writes` is the number of writes that a job of the disk covers.
 pub(super) enum Event {
     Deliver(Box<Sent>),
     Timer { node: usize, incarnation: u64 },
@@ -25,7 +26,7 @@ pub(super) enum Event {
     Reconnect { partition: u32 },
 }
 
-/// Work of a disk.
+/// A job of a node's disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Job {
     Sync,
@@ -34,7 +35,7 @@ pub(super) enum Job {
     Restore,
 }
 
-/// See the module. Events of the same time keep the order in which they were scheduled.
+/// The future events. Events with the same time occur in the order in which they were scheduled.
 #[derive(Default)]
 pub(super) struct Queue {
     events: BTreeMap<(Time, u64), Event>,
@@ -51,7 +52,7 @@ impl Queue {
         self.events.pop_first().map(|((at, _), event)| (at, event))
     }
 
-    /// Time of the next event.
+    /// The time of the next event.
     pub(super) fn next_at(&self) -> Option<Time> {
         self.events.first_key_value().map(|((at, _), _)| *at)
     }

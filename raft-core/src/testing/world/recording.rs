@@ -1,4 +1,4 @@
-//! Whole runs and their recordings.
+//! Runs a plan, and records the actions of the run.
 
 use std::fmt;
 
@@ -10,11 +10,11 @@ use crate::time::Time;
 /// An action, its time and its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// True time.
+    /// The simulated time.
     pub at: Time,
-    /// Place of the node.
+    /// The place of the node: its position in the cluster, counted from 0.
     pub node: usize,
-    /// What happens.
+    /// The action.
     pub action: Action,
 }
 
@@ -33,17 +33,17 @@ impl fmt::Display for Step {
     }
 }
 
-/// What happened in a run. There are as many trace hashes as steps.
+/// The actions of a run. There is one trace hash for each step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recording {
     /// The actions, in order.
     pub steps: Vec<Step>,
-    /// The trace hash after each of them.
+    /// The trace hash after each action.
     pub traces: Vec<u64>,
 }
 
 impl Recording {
-    /// The trace hash at the end, or zero if nothing happened.
+    /// The trace hash at the end of the run, or 0 if the run has no steps.
     #[must_use]
     pub fn trace_hash(&self) -> u64 {
         self.traces.last().copied().unwrap_or_default()
@@ -53,27 +53,27 @@ impl Recording {
 /// A recorded run.
 #[derive(Clone, Debug)]
 pub struct Recorded {
-    /// How the run ended.
+    /// The result of the run.
     pub outcome: Result<Report, Violation>,
-    /// What happened.
+    /// The actions of the run.
     pub recording: Recording,
 }
 
-/// Runs `plan` under `seed`.
+/// Runs `plan` with `seed`.
 ///
 /// # Errors
-/// The first broken rule.
+/// The first violation of a rule.
 pub fn run_seed(seed: u64, plan: &Plan) -> Result<Report, Violation> {
     guarded(|| World::new(seed, plan.clone())?.run())
 }
 
-/// As [`run_seed`], with a recording.
+/// The same as [`run_seed`], but also records the run.
 #[must_use]
 pub fn record_seed(seed: u64, plan: &Plan) -> Recorded {
     record(seed, plan, World::run)
 }
 
-/// As [`record_seed`], but the run ends with the faults.
+/// The same as [`record_seed`], but the run ends after the phase of faults.
 #[must_use]
 pub fn record_faults(seed: u64, plan: &Plan) -> Recorded {
     record(seed, plan, |world| world.run_faults().map(|()| world.report(None)))

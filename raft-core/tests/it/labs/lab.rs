@@ -1,4 +1,5 @@
-//! A network with random delays, losses and duplicates. It checks that all nodes apply the same entries.
+//! Runs a [`Network`] with random delays, losses and duplicates, and checks that all nodes apply the same
+//! entries.
 
 use std::collections::BTreeMap;
 
@@ -7,22 +8,22 @@ use raft_core::{EntryId, LogIndex, RoleName};
 
 use crate::support::Network;
 
-/// Turns within which a cluster with a quorum commits a command.
+/// The maximum number of turns in which a cluster with a quorum must commit a command.
 const PATIENCE: u64 = 40_000;
 
-/// Turns after which a client retries. Its command may be lost.
+/// The number of turns after which a client proposes its command again, because the first one may be lost.
 const ANSWER: u64 = 2_000;
 
 pub(super) struct Lab {
     pub(super) net: Network,
     pub(super) dice: Dice,
-    /// Lost messages, in thousandths. Half as many arrive twice.
+    /// The share of messages that are lost, in thousandths. Half as many messages are duplicated.
     pub(super) loss: u64,
     /// Number of entries between two snapshots of a node, or 0 for no snapshots.
     pub(super) snapshots_every: u64,
-    /// Messages that have arrived.
+    /// The number of delivered messages.
     pub(super) deliveries: u64,
-    /// Snapshots that were installed.
+    /// The number of snapshot transfers.
     pub(super) installed: u64,
     agreed: BTreeMap<LogIndex, EntryId>,
 }
@@ -40,12 +41,13 @@ impl Lab {
         }
     }
 
-    /// Takes this many turns.
+    /// Runs `count` turns.
     pub(super) fn turns(&mut self, count: u64) {
         (0..count).for_each(|_| self.turn());
     }
 
-    /// A message arrives or is lost. If none is in flight, the next timer fires.
+    /// Runs one turn: delivers or loses one message. If no message is in flight, sends snapshots and lets the
+    /// next timer fire.
     fn turn(&mut self) {
         let senders: Vec<u64> =
             self.up().into_iter().filter(|&from| self.net.node(from).has_sent()).collect();
@@ -64,7 +66,8 @@ impl Lab {
         self.net.numbers().filter(|&number| !self.net.is_down(number)).collect()
     }
 
-    /// Moves a message of node `from`: the oldest one, or a random one on a lossy network.
+    /// Delivers or loses one message of node `from`: the oldest one, or a random one if the network loses
+    /// messages.
     fn move_one(&mut self, from: u64) {
         let mut outbox = self.net.node(from).sent();
         let at = if self.loss > 0 { self.dice.place(outbox.len()) } else { 0 };
@@ -85,8 +88,7 @@ impl Lab {
             for to in self.net.node(from).wants_to_send_snapshots_to() {
                 let arrives = !self.net.is_cut(from, to) && !self.dice.chance(self.loss);
                 if arrives {
-                    self.installed += 1;
-                    self.net.transfer_snapshot(from, to);
+                    self.installed += u64::from(self.net.transfer_snapshot(from, to));
                 } else {
                     self.net
                         .node(from)
@@ -106,7 +108,7 @@ impl Lab {
         }
     }
 
-    /// All nodes apply the same entry at an index, and a term has at most one leader.
+    /// Checks that all nodes apply the same entry at each index, and that no term has two leaders.
     fn check(&mut self) {
         let mut leaders = BTreeMap::new();
         for number in self.up() {
@@ -129,7 +131,7 @@ impl Lab {
         self.leader_among(|_| true)
     }
 
-    /// Waits for such a leader among the wanted nodes.
+    /// Waits for a leader that a majority follows, among the nodes for which `wanted` is true.
     pub(super) fn leader_among(&mut self, wanted: impl Fn(u64) -> bool) -> u64 {
         for _ in 0..PATIENCE {
             for number in self.up().into_iter().filter(|&number| wanted(number)) {
@@ -148,7 +150,7 @@ impl Lab {
         panic!("no node leads");
     }
 
-    /// Proposes until a majority has applied a command. Returns its index.
+    /// Proposes commands until a majority has applied one. Returns the index of that command.
     pub(super) fn agree(&mut self) -> LogIndex {
         for _ in 0..PATIENCE {
             let leader = self.leader();
@@ -163,7 +165,7 @@ impl Lab {
         panic!("no agreement");
     }
 
-    /// Whether a majority applies this entry soon.
+    /// Whether a majority applies this entry within [`ANSWER`] turns.
     fn settles(&mut self, id: EntryId) -> bool {
         for _ in 0..ANSWER {
             let up = self.up();
@@ -188,7 +190,7 @@ impl Lab {
         panic!("not all nodes apply entry {index}");
     }
 
-    /// Restarts all nodes and repairs all links. No more messages are lost.
+    /// Restarts all nodes that are down, and repairs all links. From now on, no messages are lost.
     pub(super) fn recover(&mut self) {
         self.loss = 0;
         self.net.heal();
@@ -197,7 +199,7 @@ impl Lab {
         }
     }
 
-    /// Waits until all nodes have applied the same entries.
+    /// Waits until every node has applied all entries that any node has applied.
     pub(super) fn all_agree(&mut self) {
         let last = *self.agreed.keys().next_back().expect("something was agreed on");
         self.settle_through(last);

@@ -1,4 +1,4 @@
-//! Log stores with one deliberate bug.
+//! Log stores that each have one deliberate bug.
 
 use std::mem;
 use std::sync::Arc;
@@ -35,6 +35,7 @@ pub(super) enum Bug {
     HidesFullDisk,
     FailsOnFullDisk,
     ForgetsWaitingWrites,
+    IgnoresSnapshot,
 }
 
 /// A wrapper around [`SimLog`] that adds a bug.
@@ -57,7 +58,8 @@ impl LogStore for BrokenLog {
         self.filled.extend(write.fill.iter().map(Block::first_index));
         self.writes.push(write.clone());
         match self.bug {
-            // A write with new entries needs its truncation. Otherwise the simulated log would refuse the gap.
+            // A write that also appends entries keeps its truncation, because the simulated log accepts only
+            // contiguous entries.
             Bug::IgnoresTruncation if write.append.is_empty() => write.truncate_from = None,
             Bug::IgnoresReset if write.append.is_empty() => write.reset = None,
             Bug::IgnoresFills => write.fill.clear(),
@@ -140,6 +142,7 @@ impl LogHarness for BrokenHarness {
     type Store = BrokenLog;
 
     fn open(&mut self, floor: &SnapshotMeta) -> Result<(BrokenLog, Recovered), StoreError> {
+        let floor = if self.bug == Bug::IgnoresSnapshot { &SnapshotMeta::NONE } else { floor };
         let (log, recovered) = self.inner.open(floor)?;
         if self.bug == Bug::RefusesDamage && !recovered.damaged.is_empty() {
             return Err(Arc::new(std::io::Error::other("damaged")));
@@ -183,7 +186,8 @@ impl LogHarness for BrokenHarness {
             (Bug::WritesEntriesBeforeVote, _, [earlier @ .., last]) if !last.append.is_empty() => {
                 self.inner.image.hard_state = replay(&[completed, earlier]).hard_state;
             }
-            // The next write replaces the end of the log, so no entry is missing before it.
+            // Drops the first surviving write. This bug can be added only if the next write truncates the log
+            // before the gap, because the log must stay contiguous.
             (Bug::SkipsAWriteInCrash, _, [first, others @ ..])
                 if first.truncate_from.is_some()
                     && others

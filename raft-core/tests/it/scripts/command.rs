@@ -5,7 +5,7 @@ use raft_core::configuration::MemberRole::{self, Learner, Promotable, Voter};
 
 use crate::support::{id, member};
 
-/// One command of a script. [`Command::parse`] shows the text of each.
+/// One command of a script. [`Command::parse`] shows the text of each command.
 #[derive(Debug, PartialEq)]
 pub(super) enum Command {
     /// Creates the nodes. The voters have these logs, and there are `spare` new nodes without a log.
@@ -32,6 +32,9 @@ pub(super) enum Command {
     },
     Isolate(u64),
     Heal,
+    /// Saves the state of all nodes and messages. `Return` restores this state.
+    Remember,
+    Return,
     /// Delivers all messages and sends heartbeats from this leader, until no node changes any more.
     Settle(u64),
 }
@@ -41,7 +44,8 @@ pub(super) enum Command {
 pub(super) enum Route {
     /// All messages in transit, and all messages that they cause.
     Everything,
-    /// The messages in transit between these nodes. With `only_first`, only the oldest one of each connection.
+    /// The messages in transit between these nodes. With `only_first`, only the oldest message of each
+    /// connection.
     Links { from: Vec<u64>, to: Vec<u64>, only_first: bool },
 }
 
@@ -88,6 +92,8 @@ impl Command {
             ["cut", from, "→", to] => Self::Cut { from: from.parse().ok()?, to: to.parse().ok()? },
             ["isolate", number] => Self::Isolate(number.parse().ok()?),
             ["heal"] => Self::Heal,
+            ["remember", "this", "moment"] => Self::Remember,
+            ["return", "to", "that", "moment"] => Self::Return,
             ["settle", "under", number] => Self::Settle(number.parse().ok()?),
             _ => return None,
         })

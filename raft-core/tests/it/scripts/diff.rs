@@ -3,7 +3,8 @@
 /// The number of unchanged lines around each difference.
 const CONTEXT: usize = 3;
 
-/// Returns removed lines with the prefix `- `, new lines with `+ `, and unchanged lines near them with two spaces.
+/// Returns removed lines with the prefix `- `, new lines with `+ `, and unchanged lines near them with two
+/// spaces.
 pub(super) fn of(old: &str, new: &str) -> String {
     let (old, new): (Vec<_>, Vec<_>) = (old.lines().collect(), new.lines().collect());
     let common = common_after(&old, &new);
@@ -29,7 +30,8 @@ pub(super) fn of(old: &str, new: &str) -> String {
     shown.map(|(_, (mark, line))| format!("{mark} {line}\n")).collect()
 }
 
-/// The number of lines that the texts have in common, in order, after each pair of positions.
+/// For each pair of positions: the number of lines that the rests of both texts have in common, in the same
+/// order.
 fn common_after(old: &[&str], new: &[&str]) -> Vec<Vec<usize>> {
     let mut common = vec![vec![0; new.len() + 1]; old.len() + 1];
     for at in (0..old.len()).rev() {

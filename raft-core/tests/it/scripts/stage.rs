@@ -1,8 +1,9 @@
-//! The nodes of a script, and the state that was shown last.
+//! The nodes of a script, and the state of each node that the output has shown last.
 
 use raft_core::{Effect, Message, Options, RoleName};
 
 use super::command::{Command, Deed, Route};
+use super::picture::{Flight, Look, Picture};
 use super::show;
 use crate::support::{Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, options, voters};
 
@@ -11,10 +12,16 @@ const MOST_HEARTBEATS: usize = 50;
 
 pub(super) struct Stage {
     net: Network,
+    /// The saved state of the network, to which the script can return.
+    remembered: Option<Network>,
     /// The state and the members of each node as they were shown last.
     shown: Vec<(String, String)>,
     lines: Vec<String>,
     quiet: bool,
+    /// The picture of the script, or `None` before the first caption.
+    pub(super) picture: Option<Picture>,
+    /// The messages that the current command has delivered or lost.
+    flights: Vec<Flight>,
 }
 
 /// Runs one command. Returns the lines that it adds to the output.
@@ -43,11 +50,13 @@ impl Stage {
             net.node(number).step(raft_core::Input::Greeted(configuration.cluster_id()));
         }
         let shown = net.numbers().map(|_| Default::default()).collect();
-        Self { net, shown, lines: Vec::new(), quiet: false }
+        let (lines, flights) = (Vec::new(), Vec::new());
+        Self { net, remembered: None, shown, lines, quiet: false, picture: None, flights }
     }
 
     /// Returns a line for each node whose state has changed since it was shown last.
     pub(super) fn changes(&mut self) -> Vec<String> {
+        self.draw_nodes();
         let mut lines = Vec::new();
         for (number, shown) in self.net.numbers().zip(&mut self.shown) {
             let now = match self.net.is_down(number) {
@@ -61,6 +70,20 @@ impl Stage {
             }
         }
         lines
+    }
+
+    /// Adds a caption to the picture.
+    pub(super) fn caption(&mut self, caption: &str) {
+        self.picture.get_or_insert_with(|| Picture::new(self.shown.len())).caption(caption);
+    }
+
+    fn draw_nodes(&mut self) {
+        let Some(picture) = &mut self.picture else { return };
+        let looks = self.net.numbers().map(|number| match self.net.is_down(number) {
+            true => Look::down(),
+            false => Look::of(self.net.node(number)),
+        });
+        picture.nodes(looks.collect());
     }
 
     fn perform(&mut self, command: Command) -> Result<(), String> {
@@ -92,11 +115,14 @@ impl Stage {
                 links(&from, &to).try_for_each(|(from, to)| self.deliver(from, to, only_first))?;
             }
             Command::Lose(Route::Links { from, to, only_first }) => {
-                links(&from, &to).try_for_each(|(from, to)| self.take(from, to, only_first).map(drop))?;
+                links(&from, &to)
+                    .try_for_each(|(from, to)| self.take(from, to, only_first, false).map(drop))?;
             }
             Command::Cut { from, to } => self.net.cut(from, to),
             Command::Isolate(number) => self.net.isolate(number),
             Command::Heal => self.net.heal(),
+            Command::Remember => self.remembered = Some(self.net.clone()),
+            Command::Return => self.net = self.remembered.clone().ok_or("there is no moment to return to")?,
             Command::Settle(leader) => {
                 self.quiet = true;
                 let done = self.settle(leader);
@@ -105,6 +131,10 @@ impl Stage {
             }
         }
         self.watch();
+        if let Some(picture) = &mut self.picture {
+            picture.messages(&self.flights);
+        }
+        self.flights.clear();
         Ok(())
     }
 
@@ -155,7 +185,7 @@ impl Stage {
                 }
             }
             Deed::TakesSnapshot => node.takes_snapshot(),
-            Deed::SendsSnapshot(to) => self.net.transfer_snapshot(number, to),
+            Deed::SendsSnapshot(to) => drop(self.net.transfer_snapshot(number, to)),
             Deed::DiskStalls => node.disk_stalls(),
             Deed::DiskWrites => node.disk_completes_one(),
             Deed::DiskRecovers => node.disk_recovers(),
@@ -169,15 +199,15 @@ impl Stage {
 
     fn deliver(&mut self, from: u64, to: u64, only_first: bool) -> Result<(), String> {
         self.up(to)?;
-        for message in self.take(from, to, only_first)? {
+        for message in self.take(from, to, only_first, true)? {
             self.net.node(to).receives(from, message);
             self.watch();
         }
         Ok(())
     }
 
-    /// Removes the messages in transit from one node to another. It is an error if there are none.
-    fn take(&mut self, from: u64, to: u64, only_first: bool) -> Result<Vec<Message>, String> {
+    /// Removes the messages in transit from one node to another. Fails if there are no such messages.
+    fn take(&mut self, from: u64, to: u64, only_first: bool, arrives: bool) -> Result<Vec<Message>, String> {
         self.known(from)?;
         let mut messages = self.net.node(from).sent_to(to);
         if messages.is_empty() {
@@ -186,6 +216,12 @@ impl Stage {
         if only_first {
             let rest = messages.split_off(1);
             self.net.node(from).puts_back(rest.into_iter().map(|message| (to, message)).collect());
+        }
+        if !self.quiet {
+            if self.flights.is_empty() {
+                self.draw_nodes();
+            }
+            self.flights.push(Flight { from, to, messages: messages.clone(), arrives });
         }
         Ok(messages)
     }

@@ -1,4 +1,4 @@
-//! Snapshot stores with one deliberate bug.
+//! Snapshot stores that each have one deliberate bug.
 
 use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
@@ -128,7 +128,7 @@ impl SnapshotView for Bytes {
     }
 }
 
-/// Creates a file with the correct digest of these contents, even if they are damaged.
+/// Creates a snapshot file whose digest matches `state`, so that a store cannot detect damage in `state`.
 fn relabelled(meta: SnapshotMeta, state: Vec<u8>) -> SnapshotFile {
     let (mut scratch, _) = SimSnapshots::open(SnapshotImage::default(), Arc::new(|_| {}));
     scratch.create(meta, Box::new(Bytes(state)));

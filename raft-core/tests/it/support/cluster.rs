@@ -1,4 +1,4 @@
-//! Drivers on simulated stores, and the network between them.
+//! Runs several drivers on simulated stores, with a network between them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -15,7 +15,7 @@ use raft_core::{
 };
 
 use super::ledger::Ledger;
-use super::wire::{Switchboard, Wire};
+use super::wire::{Connections, Wire};
 use super::{Disk, ELECTION_TIMEOUT, HEARTBEAT, id, options, voters};
 
 type Events = Arc<Mutex<VecDeque<Event<Ledger>>>>;
@@ -30,7 +30,7 @@ pub(crate) struct Machine {
     now: Time,
     pub(crate) log_stalls: bool,
     pub(crate) snapshots_stall: bool,
-    /// Restore jobs wait in `job`.
+    /// Whether a [`StateJob`] waits in `job` until the test runs it.
     pub(crate) restoring_stalls: bool,
     pub(crate) job: Option<StateJob<Ledger>>,
     last_ticket: u64,
@@ -45,7 +45,7 @@ impl Machine {
         Self::try_start(number, settings, log, snapshots).expect("the options work and the snapshot loads")
     }
 
-    /// As [`start`](Self::start), if the start can fail.
+    /// Like [`start`](Self::start), but returns the error of a node that cannot start.
     pub(crate) fn try_start(
         number: u64,
         settings: &Settings,
@@ -96,33 +96,34 @@ impl Machine {
         Ticket(self.last_ticket)
     }
 
-    /// Proposes a command. The node processes it in its next turn.
+    /// Proposes a command. The node appends it to its log at the next flush.
     pub(crate) fn proposes(&mut self, command: &str) -> Ticket {
         let ticket = self.ticket();
         self.driver.propose(self.now, ticket, &[command.as_bytes()]);
         ticket
     }
 
-    /// Requests a read.
+    /// Requests a linearizable read.
     pub(crate) fn is_asked_to_read(&mut self) -> Ticket {
         let ticket = self.ticket();
         self.driver.read(self.now, ticket, ReadProof::Quorum);
         ticket
     }
 
-    /// Founds a cluster.
+    /// Creates a cluster.
     pub(crate) fn founds(&mut self, configuration: Configuration) -> Ticket {
         let ticket = self.ticket();
         self.driver.initialize(self.now, ticket, configuration);
         ticket
     }
 
-    /// Processes an event.
+    /// Passes an event to the driver.
     pub(crate) fn takes(&mut self, event: Event<Ledger>) {
         self.driver.handle(self.now, event);
     }
 
-    /// One turn of the loop: processes the events of the stores, flushes, and collects outcomes. Returns whether anything happened.
+    /// Runs the event loop once: passes the events of the stores to the driver, flushes it, and collects the
+    /// outcomes. Returns whether the node may have more to do.
     pub(crate) fn turns(&mut self) -> bool {
         let events = std::mem::take(&mut *self.events.lock().unwrap());
         let mut busy = !events.is_empty();
@@ -158,14 +159,14 @@ impl Machine {
         any
     }
 
-    /// Runs the waiting restore job. Returns whether there was one.
+    /// Runs the waiting [`StateJob`]. Returns false if no job was waiting.
     pub(crate) fn restores(&mut self) -> bool {
         let Some(job) = self.job.take() else { return false };
         self.takes(Event::StateJobDone(job.run()));
         true
     }
 
-    /// Turns until the node waits only for other nodes.
+    /// Runs the event loop and the stores until the node waits only for its timer or for other nodes.
     pub(crate) fn settles(&mut self) {
         for _ in 0..10_000 {
             let mut busy = self.turns();
@@ -183,11 +184,12 @@ impl Machine {
         panic!("turns without end");
     }
 
-    /// The timer fires at its deadline, or now if it is late.
+    /// Advances the clock to the driver's next deadline, unless that has passed, and lets the timer fire.
     pub(crate) fn timer_fires(&mut self) {
         self.now = self.now.max(self.driver.next_deadline());
         self.takes(Event::Tick);
-        // A late election timer fires again after a heartbeat interval.
+        // The election timer fires twice. The node campaigns only at the second time, one heartbeat interval
+        // after the first.
         if self.role() != RoleName::Leader && self.driver.next_deadline() <= self.now + HEARTBEAT {
             self.now = self.now.max(self.driver.next_deadline());
             self.takes(Event::Tick);
@@ -195,27 +197,28 @@ impl Machine {
         self.settles();
     }
 
-    /// Messages to these peers do not fit.
+    /// From now on, the transport refuses messages to these peers because their queues are full. The
+    /// transport accepts messages to all other peers.
     pub(crate) fn cannot_queue_for(&self, peers: impl IntoIterator<Item = u64>) {
         self.wire.cannot_queue_for(peers);
     }
 
-    /// The messages since the last call.
+    /// The messages that the node has sent since the last call.
     pub(crate) fn sent(&self) -> Vec<(u64, Message)> {
         self.wire.take_messages()
     }
 
-    /// The cluster and the configuration that the transport knows.
+    /// The cluster and the configuration that the driver has passed to the transport.
     pub(crate) fn told(&self) -> (Option<ClusterId>, Option<Arc<Configuration>>) {
         self.wire.told()
     }
 
-    /// The outcome of a proposal, if it has ended.
+    /// The outcome of a proposal, or `None` if the proposal still waits.
     pub(crate) fn outcome(&self, proposal: Ticket) -> Option<Result<usize, ProposeError>> {
         self.proposals.get(&proposal).map(|result| result.clone().map(|applied| applied.reply))
     }
 
-    /// The outcome of a read, if it has ended.
+    /// The outcome of a read, or `None` if the read still waits.
     pub(crate) fn read_outcome(&self, read: Ticket) -> Option<Result<LogIndex, ReadError>> {
         self.reads.get(&read).copied()
     }
@@ -228,12 +231,12 @@ impl Machine {
         self.driver.applied().index.0
     }
 
-    /// The commands applied.
+    /// The applied commands.
     pub(crate) fn commands(&self) -> Vec<String> {
         self.driver.state().expect("the state is here").commands.clone()
     }
 
-    /// The power fails. Returns what the disks hold.
+    /// Simulates a power failure. Returns the durable contents of both stores.
     pub(crate) fn crashes(&self) -> (LogImage, SnapshotImage) {
         (self.log.crash(Survivors::default()), self.snapshots.crash(false))
     }
@@ -248,21 +251,21 @@ pub(crate) struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        // No automatic snapshots.
+        // The nodes take no snapshots unless a test requests them.
         Self { options: options(), policy: SnapshotPolicy { every_bytes: usize::MAX, alignment: 1 } }
     }
 }
 
-/// See the module.
+/// Several nodes with their drivers and stores, and the network between them.
 pub(crate) struct Cluster {
     machines: Vec<Machine>,
     settings: Settings,
-    switchboard: Switchboard,
+    connections: Connections,
     isolated: BTreeSet<u64>,
 }
 
 impl Cluster {
-    /// Voters `1..=count`. Their logs contain only the configuration.
+    /// A cluster of voters `1..=count`. Their logs contain only the configuration.
     pub(crate) fn of(count: u64) -> Self {
         Self::with_settings(count, Settings::default())
     }
@@ -281,9 +284,9 @@ impl Cluster {
             Machine::start(number, &settings, disk.log, SnapshotImage::default())
         };
         let machines: Vec<Machine> = (1..=count).map(start).collect();
-        let mut switchboard = Switchboard::default();
-        (1..).zip(&machines).for_each(|(number, machine)| switchboard.join(number, &machine.wire));
-        let mut cluster = Self { machines, settings, switchboard, isolated: BTreeSet::new() };
+        let mut connections = Connections::default();
+        (1..).zip(&machines).for_each(|(number, machine)| connections.join(number, &machine.wire));
+        let mut cluster = Self { machines, settings, connections, isolated: BTreeSet::new() };
         cluster.time_passes(ELECTION_TIMEOUT);
         cluster
     }
@@ -293,7 +296,7 @@ impl Cluster {
         &mut self.machines[usize::try_from(number - 1).expect("a small number")]
     }
 
-    /// All clocks advance. No timer fires.
+    /// Advances all clocks. No timer fires.
     pub(crate) fn time_passes(&mut self, duration: Duration) {
         self.machines.iter_mut().for_each(|machine| machine.now = machine.now + duration);
     }
@@ -306,11 +309,11 @@ impl Cluster {
 
     fn set_links(&mut self, number: u64, whole: bool) {
         for other in 1..=self.machines.len() as u64 {
-            self.switchboard.set_link(number, other, whole);
+            self.connections.set_link(number, other, whole);
         }
     }
 
-    /// Repairs all links. The nodes learn that messages may be lost.
+    /// Repairs all links and reports the peers as unreachable, so that leaders send lost entries again.
     pub(crate) fn heal(&mut self) {
         for peer in std::mem::take(&mut self.isolated) {
             self.set_links(peer, true);
@@ -321,7 +324,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers all messages until no node sends any.
+    /// Delivers messages until no node sends any more.
     pub(crate) fn deliver(&mut self) {
         for _ in 0..10_000 {
             self.machines.iter_mut().for_each(Machine::settles);
@@ -333,7 +336,7 @@ impl Cluster {
     }
 
     fn carry(&mut self) -> bool {
-        let events = self.switchboard.carry();
+        let events = self.connections.carry();
         let carried = !events.is_empty();
         for (to, event) in events {
             self.node(to).takes(Event::Transport(event));
@@ -350,7 +353,7 @@ impl Cluster {
         assert_eq!(self.node(number).role(), RoleName::Leader, "node {number} is elected");
     }
 
-    /// The timer of node `leader` fires `times` times. All messages are delivered.
+    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each time.
     pub(crate) fn heartbeats(&mut self, leader: u64, times: usize) {
         for _ in 0..times {
             self.time_passes(HEARTBEAT);
@@ -359,7 +362,7 @@ impl Cluster {
         }
     }
 
-    /// The power of node `number` fails, and the node restarts.
+    /// Simulates a power failure of node `number`, and restarts the node.
     pub(crate) fn restart(&mut self, number: u64) {
         let (log, snapshots) = self.node(number).crashes();
         let now = self.node(number).now;
@@ -367,6 +370,6 @@ impl Cluster {
         *self.node(number) = Machine::start(number, &settings, log, snapshots);
         self.node(number).now = now;
         let wire = self.node(number).wire.clone();
-        self.switchboard.join(number, &wire);
+        self.connections.join(number, &wire);
     }
 }

@@ -7,7 +7,7 @@ use raft_core::{Block, Configuration, HardState};
 
 use super::{blocks, configuration_block, entry};
 
-/// What survives a crash.
+/// The contents of a node's stores that survive a crash.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) log: LogImage,
@@ -15,15 +15,15 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// The disk of a member of `configuration`. The log has entries with these terms, the configuration first. The current term is that
-    /// of the last entry.
+    /// The disk of a member of `configuration`. The first log entry sets the configuration, and `terms` has
+    /// the term of each entry. The current term is the term of the last entry.
     pub(crate) fn with_log(configuration: &Configuration, terms: &[u64]) -> Self {
         let mut append = vec![configuration_block(entry(terms[0], 1), configuration)];
         append.extend(blocks(2, &terms[1..]));
         Self::with_blocks(configuration, append)
     }
 
-    /// [`with_log`](Self::with_log) with entries of any kind.
+    /// Like [`with_log`](Self::with_log), with entries of any kind.
     pub(crate) fn with_blocks(founded_with: &Configuration, append: Vec<Block>) -> Self {
         let current_term = append.last().expect("a log is not empty").last_id().term;
         let cluster_id = Some(founded_with.cluster_id());

@@ -6,13 +6,13 @@ use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::{Block, EntryKind};
 
-/// A ledger fails to apply this command.
+/// `Ledger` fails to apply this command.
 pub(crate) const POISON: &str = "poison";
 
-/// A ledger gives no reply to this command, which violates its contract.
+/// `Ledger` returns no reply for this command, and so violates the contract of [`StateMachine`].
 pub(crate) const MUTE: &str = "mute";
 
-/// See the module. Its reply to an entry is the number of commands so far.
+/// Records all commands in order. The reply to an entry is the number of commands applied so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ledger {
     pub(crate) commands: Vec<String>,

@@ -1,4 +1,4 @@
-//! Several nodes, and the messages between them.
+//! A simulated network of several nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,10 +7,13 @@ use raft_core::{Input, Message, Options, RoleName};
 
 use super::{Disk, ELECTION_TIMEOUT, Peer, id, options, voters};
 
-/// More deliveries than any test needs.
+/// The maximum number of deliveries in one call. A test that exceeds it fails, because its nodes never stop
+/// sending.
 const MOST_DELIVERIES: usize = 10_000;
 
-/// See the module. A message stays at its sender until it is delivered or lost.
+/// Several nodes and the links between them. A message stays in the outbox of its sender until a test
+/// delivers or drops it.
+#[derive(Clone)]
 pub(crate) struct Network {
     peers: Vec<Peer>,
     cut: BTreeSet<(u64, u64)>,
@@ -19,24 +22,25 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Voters `1..=count` after an election timeout. Their logs contain only the configuration.
+    /// A cluster of voters `1..=count`, one election timeout after their start. Their logs contain only the
+    /// configuration.
     pub(crate) fn of(count: usize) -> Self {
         Self::with_logs(&vec![&[1][..]; count])
     }
 
-    /// One voter for each log.
+    /// Creates a cluster with one voter for each log.
     pub(crate) fn with_logs(logs: &[&[u64]]) -> Self {
         Self::with_options(&options(), logs)
     }
 
-    /// One voter for each log, all with these options.
+    /// Creates a cluster with one voter for each log. All voters have these options.
     pub(crate) fn with_options(options: &Options, logs: &[&[u64]]) -> Self {
         let configuration = voters(1..=logs.len() as u64);
         let disks = logs.iter().map(|terms| Disk::with_log(&configuration, terms));
         Self::with_disks(options, disks)
     }
 
-    /// One node for each disk.
+    /// Creates a network with one node for each disk.
     pub(crate) fn with_disks(options: &Options, disks: impl IntoIterator<Item = Disk>) -> Self {
         let numbered = (1..).zip(disks);
         let peers = numbered.map(|(number, disk)| Peer::start(number, options.clone(), disk)).collect();
@@ -45,8 +49,8 @@ impl Network {
         network
     }
 
-    /// Nodes `1..=founders` are a cluster, which node 1 leads. The others, up to `count`, belong to no cluster, but a member has greeted
-    /// them.
+    /// Creates a cluster of nodes `1..=founders`, which node 1 leads. The other nodes, up to `count`, have
+    /// empty logs. These other nodes know the id of the cluster, so that the leader can add them.
     pub(crate) fn founded(founders: u64, count: u64) -> Self {
         let configuration = voters(1..=founders);
         let disks = (1..=count).map(|number| match number <= founders {
@@ -70,12 +74,12 @@ impl Network {
         1..=self.peers.len() as u64
     }
 
-    /// All clocks advance. No timer fires.
+    /// Advances all clocks. No timer fires.
     pub(crate) fn time_passes(&mut self, duration: Duration) {
         self.peers.iter_mut().for_each(|peer| peer.time_passes(duration));
     }
 
-    /// Delivers all messages until no node sends any.
+    /// Delivers messages until no node sends any more.
     pub(crate) fn deliver(&mut self) {
         let mut deliveries = 0;
         while self.deliver_one() {
@@ -84,14 +88,15 @@ impl Network {
         }
     }
 
-    /// Delivers the oldest message of some node. Returns whether there was one.
+    /// Delivers one message: the oldest one of the first node that has sent any. Returns false if no message
+    /// can be delivered.
     pub(crate) fn deliver_one(&mut self) -> bool {
         let Some((from, to, message)) = self.next_message() else { return false };
         self.node(to).receives(from, message);
         true
     }
 
-    /// The oldest message of some node that can arrive. Messages on cut links are lost.
+    /// Removes the next message from the outbox of its sender. Drops messages on cut links.
     fn next_message(&mut self) -> Option<(u64, u64, Message)> {
         for from in self.numbers() {
             let mut outbox = self.node(from).sent().into_iter();
@@ -118,7 +123,8 @@ impl Network {
         }
     }
 
-    /// Delivers all messages between two nodes until they send no more. Returns the messages of `one`.
+    /// Delivers all messages between two nodes until they send no more. Returns the messages that node `one`
+    /// has sent.
     pub(crate) fn converse(&mut self, one: u64, other: u64) -> Vec<Message> {
         let mut said = Vec::new();
         loop {
@@ -138,7 +144,7 @@ impl Network {
         }
     }
 
-    /// Loses all messages in flight.
+    /// Drops all messages that are not delivered yet.
     pub(crate) fn lose_messages(&mut self) {
         self.peers.iter_mut().for_each(|peer| drop(peer.sent()));
     }
@@ -156,7 +162,7 @@ impl Network {
         }
     }
 
-    /// Repairs all links. The nodes learn that messages may be lost.
+    /// Repairs all links and reports the peers as unreachable, so that leaders send lost entries again.
     pub(crate) fn heal(&mut self) {
         for (from, to) in std::mem::take(&mut self.cut) {
             if from != to {
@@ -165,7 +171,8 @@ impl Network {
         }
     }
 
-    /// The power of node `number` fails. It loses what was not durable, and all messages until it restarts.
+    /// Simulates a power failure of node `number`. The node loses all state that was not durable. Until it
+    /// restarts, all messages to it are lost.
     pub(crate) fn crash(&mut self, number: u64) {
         self.node(number).restarts();
         self.down.insert(number);
@@ -175,7 +182,8 @@ impl Network {
         self.down.contains(&number)
     }
 
-    /// Restarts node `number`, after a crash if it is up. Its connections break.
+    /// Restarts node `number`. If the node is running, its power fails first. The other nodes learn that
+    /// messages to it may be lost.
     pub(crate) fn restart(&mut self, number: u64) {
         if !self.down.remove(&number) {
             self.node(number).restarts();
@@ -185,7 +193,8 @@ impl Network {
         }
     }
 
-    /// Node `number` campaigns after an election timeout, and wins. It needs a second attempt if it first has to learn a later term.
+    /// Makes node `number` the leader. The node campaigns after an election timeout. If other nodes are in a
+    /// later term, the node only learns that term in its first campaign, and then campaigns again.
     #[track_caller]
     pub(crate) fn elect(&mut self, number: u64) {
         for _ in 0..2 {
@@ -199,7 +208,7 @@ impl Network {
         panic!("node {number} is not elected");
     }
 
-    /// The timer of node `leader` fires `times` times. All messages are delivered.
+    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each time.
     #[track_caller]
     pub(crate) fn heartbeats(&mut self, leader: u64, times: usize) {
         for _ in 0..times {
@@ -209,7 +218,7 @@ impl Network {
         }
     }
 
-    /// Timers fire in order, and all messages are delivered, until a node leads. Returns that node.
+    /// Lets timers fire in order and delivers all messages until a node leads. Returns that node.
     pub(crate) fn run_until_a_leader_emerges(&mut self) -> u64 {
         for _ in 0..100 {
             self.next_timer_fires();
@@ -222,7 +231,7 @@ impl Network {
         panic!("no node leads after 100 timeouts");
     }
 
-    /// All clocks advance to the next deadline, and the timers that are due fire.
+    /// Advances all clocks to the next deadline, and lets all timers fire that are due then.
     pub(crate) fn next_timer_fires(&mut self) {
         let up: Vec<u64> = self.numbers().filter(|number| !self.is_down(*number)).collect();
         let Some(soonest) = up.iter().map(|&number| self.node(number).raft.next_deadline()).min() else {
@@ -237,15 +246,17 @@ impl Network {
         }
     }
 
-    /// Node `from` sends its newest snapshot to node `to`, which installs it.
+    /// Offers the newest snapshot of node `from` to node `to`. If node `to` accepts the offer, it installs
+    /// the snapshot.
     #[track_caller]
-    pub(crate) fn transfer_snapshot(&mut self, from: u64, to: u64) {
+    pub(crate) fn transfer_snapshot(&mut self, from: u64, to: u64) -> bool {
         let offer = self.node(from).offers();
         let complete = self.node(to).accepts(from, &offer);
         if complete {
             self.node(to).transfer_ends(&offer, true);
         }
         self.node(from).step(Input::SnapshotSent { to: id(to), complete });
+        complete
     }
 
     /// The commit index of each node.

@@ -1,4 +1,4 @@
-//! A node: a [`Raft`] with a disk, a clock and a state machine that a test controls.
+//! Runs one [`Raft`] with a disk, a clock and a state machine that the test controls.
 
 mod inputs;
 mod looks;
@@ -16,11 +16,12 @@ use raft_core::{
 
 use super::{Disk, ELECTION_TIMEOUT, id, options, voters};
 
-/// See the module.
+/// One node.
+#[derive(Clone)]
 pub(crate) struct Peer {
     pub(crate) raft: Raft,
     pub(crate) disk: Disk,
-    /// The time that its clock shows.
+    /// The current time of the node's clock.
     pub(crate) now: Time,
     number: u64,
     options: Options,
@@ -69,19 +70,19 @@ impl Peer {
         }
     }
 
-    /// Node 1 of three voters, after an election timeout. Its log has these terms.
+    /// Node 1 of three voters, one election timeout after its start. `terms` has the term of each log entry.
     pub(crate) fn with_log(terms: &[u64]) -> Self {
         Self::member_of(&voters(1..=3), terms)
     }
 
-    /// Node 1 of a cluster with this configuration, after an election timeout.
+    /// Node 1 of a cluster with this configuration, one election timeout after its start.
     pub(crate) fn member_of(configuration: &Configuration, terms: &[u64]) -> Self {
         let mut peer = Self::start(1, options(), Disk::with_log(configuration, terms));
         peer.time_passes(ELECTION_TIMEOUT);
         peer
     }
 
-    /// Restarts in this term without a vote.
+    /// Restarts the node in `term`. The node has not voted in this term.
     pub(crate) fn in_term(mut self, term: u64) -> Self {
         self.disk.log.hard_state.current_term = Term(term);
         self.disk.log.hard_state.voted_for = None;
@@ -90,7 +91,7 @@ impl Peer {
         self
     }
 
-    /// Restarts with a vote for node `number` in its term.
+    /// Restarts the node as if it had voted for node `number` in its current term.
     pub(crate) fn having_voted_for(mut self, number: u64) -> Self {
         self.disk.log.hard_state.voted_for = Some(id(number));
         self.restarts();
@@ -111,14 +112,14 @@ impl Peer {
         self.time_passes(ELECTION_TIMEOUT);
     }
 
-    /// Follows node 2 as the leader of `term`.
+    /// Receives a heartbeat from node 2, the leader of `term`.
     pub(crate) fn following_2_in(mut self, term: u64) -> Self {
         self.receives(2, super::heartbeat(term, 0));
         self.sent();
         self
     }
 
-    /// Wins a pre-vote and campaigns for the next term. Drops the messages that it has sent.
+    /// Wins a pre-vote and campaigns for the next term. Drops the messages that the node has sent.
     pub(crate) fn campaigning(mut self) -> Self {
         self.times_out();
         for voter in self.other_voters() {
@@ -132,7 +133,7 @@ impl Peer {
         self
     }
 
-    /// Wins an election. Drops the messages that it has sent.
+    /// Wins an election. Drops the messages that the node has sent.
     pub(crate) fn elected(mut self) -> Self {
         self = self.campaigning();
         for voter in self.other_voters() {
@@ -152,7 +153,7 @@ impl Peer {
         voters.into_iter().map(NodeId::get).filter(|&number| number != self.number).collect()
     }
 
-    /// Performs all effects of the inputs.
+    /// Carries out all effects until [`Raft`] returns no more.
     pub(crate) fn settles(&mut self) {
         for _ in 0..10_000 {
             let mut effects = Vec::new();
@@ -227,7 +228,7 @@ fn boot(number: u64, options: &Options, seed: u64, now: Time, disk: &Disk) -> Ra
         .expect("the options work")
 }
 
-/// A state machine starts from the newest snapshot.
+/// The applied entries of a node that has just started: the last entry of its newest snapshot, or none.
 fn applied_by(disk: &Disk) -> Vec<EntryId> {
     let last = disk.snapshot.last;
     if last == EntryId::ZERO { Vec::new() } else { vec![last] }

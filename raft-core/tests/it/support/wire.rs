@@ -1,4 +1,4 @@
-//! A transport in memory, and a switchboard that moves its messages.
+//! A transport in memory that queues everything until the test delivers it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,51 +10,54 @@ use raft_core::{Configuration, Message, NodeId};
 
 use super::id;
 
-/// Messages that fit in a queue. Each peer has one queue for entries and one for all others.
+/// The maximum number of messages in a queue. Each peer has one queue for AppendEntries and one for all other
+/// messages.
 const QUEUE: usize = 4096;
 
-/// The effects of a node on its transport.
+/// The messages, snapshots and settings that a node has passed to its transport.
 #[derive(Default)]
-struct Handed {
+struct Queued {
     messages: Vec<(u64, Message)>,
     snapshots: Vec<(u64, SnapshotOffer, Box<dyn ChunkSource>)>,
     accepted: Vec<(TransferId, Box<dyn ChunkSink>)>,
     refused: Vec<TransferId>,
     cluster: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
-    /// Peers that have connected, so that the node can answer them.
+    /// Peers that have connected to this node. The node can answer them even if they are no members of its
+    /// configuration.
     introduced: BTreeSet<u64>,
     /// Peers whose queues are full.
     unavailable: BTreeSet<u64>,
 }
 
-/// A transport that keeps everything until the switchboard moves it.
+/// A transport that queues everything until the test delivers it.
 #[derive(Clone, Default)]
-pub(crate) struct Wire(Arc<Mutex<Handed>>);
+pub(crate) struct Wire(Arc<Mutex<Queued>>);
 
 impl Wire {
-    fn handed(&self) -> MutexGuard<'_, Handed> {
+    fn queued(&self) -> MutexGuard<'_, Queued> {
         self.0.lock().unwrap()
     }
 
-    /// Messages to these peers do not fit.
+    /// From now on, refuses messages to these peers because their queues are full. Accepts messages to all
+    /// other peers.
     pub(crate) fn cannot_queue_for(&self, peers: impl IntoIterator<Item = u64>) {
-        self.handed().unavailable = peers.into_iter().collect();
+        self.queued().unavailable = peers.into_iter().collect();
     }
 
-    /// The messages since the last call.
+    /// The messages that the node has sent since the last call.
     pub(crate) fn take_messages(&self) -> Vec<(u64, Message)> {
-        std::mem::take(&mut self.handed().messages)
+        std::mem::take(&mut self.queued().messages)
     }
 
-    /// The cluster and the configuration that the transport knows.
+    /// The cluster and the configuration that the node has passed to the transport.
     pub(crate) fn told(&self) -> (Option<ClusterId>, Option<Arc<Configuration>>) {
-        let handed = self.handed();
-        (handed.cluster, handed.configuration.clone())
+        let queued = self.queued();
+        (queued.cluster, queued.configuration.clone())
     }
 }
 
-impl Handed {
+impl Queued {
     fn knows(&self, peer: u64) -> bool {
         let member = |members: &Arc<Configuration>| members.member(id(peer)).is_some();
         self.configuration.as_ref().is_some_and(member)
@@ -62,44 +65,44 @@ impl Handed {
     }
 }
 
-/// Only entries are bulk.
+/// Whether the message uses the queue for AppendEntries.
 const fn is_bulk(message: &Message) -> bool {
     matches!(message, Message::AppendEntries(_))
 }
 
 impl Transport for Wire {
     fn send(&mut self, to: NodeId, message: Message) -> Result<(), SendError> {
-        let mut handed = self.handed();
+        let mut queued = self.queued();
         let same =
             |(peer, queued): &&(u64, Message)| *peer == to.get() && is_bulk(queued) == is_bulk(&message);
-        if !handed.knows(to.get()) {
+        if !queued.knows(to.get()) {
             return Err(SendError::UnknownPeer { to });
         }
-        if handed.unavailable.contains(&to.get()) || handed.messages.iter().filter(same).count() >= QUEUE {
+        if queued.unavailable.contains(&to.get()) || queued.messages.iter().filter(same).count() >= QUEUE {
             return Err(SendError::Unavailable { to });
         }
-        handed.messages.push((to.get(), message));
+        queued.messages.push((to.get(), message));
         Ok(())
     }
 
     fn set_configuration(&mut self, configuration: &Arc<Configuration>) {
-        self.handed().configuration = Some(Arc::clone(configuration));
+        self.queued().configuration = Some(Arc::clone(configuration));
     }
 
     fn set_cluster(&mut self, cluster_id: ClusterId) {
-        self.handed().cluster = Some(cluster_id);
+        self.queued().cluster = Some(cluster_id);
     }
 
     fn send_snapshot(&mut self, to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource>) {
-        self.handed().snapshots.push((to.get(), offer, source));
+        self.queued().snapshots.push((to.get(), offer, source));
     }
 
     fn accept_snapshot(&mut self, transfer: TransferId, sink: Box<dyn ChunkSink>) {
-        self.handed().accepted.push((transfer, sink));
+        self.queued().accepted.push((transfer, sink));
     }
 
     fn refuse_snapshot(&mut self, transfer: TransferId) {
-        self.handed().refused.push(transfer);
+        self.queued().refused.push(transfer);
     }
 }
 
@@ -110,25 +113,25 @@ struct Transfer {
     source: Box<dyn ChunkSource>,
 }
 
-/// Connects the wires of nodes. Messages move only when it carries them.
+/// Connects the transports of the nodes. Only [`carry`](Self::carry) delivers messages.
 #[derive(Default)]
-pub(crate) struct Switchboard {
+pub(crate) struct Connections {
     wires: BTreeMap<u64, Wire>,
     cut: BTreeSet<(u64, u64)>,
-    /// Cut links whose senders know that a message was lost.
+    /// Cut links on which a message was lost. The sender got one `Unreachable` event for each of these links.
     reported: BTreeSet<(u64, u64)>,
     transfers: BTreeMap<TransferId, Transfer>,
     last_transfer: u64,
     events: Vec<(u64, TransportEvent)>,
 }
 
-impl Switchboard {
-    /// Connects node `number`, instead of an earlier process of it.
+impl Connections {
+    /// Connects node `number`. After a restart of the node, the new transport replaces the old one.
     pub(crate) fn join(&mut self, number: u64, wire: &Wire) {
         self.wires.insert(number, wire.clone());
     }
 
-    /// Cuts the link between two nodes, or repairs it if `whole`.
+    /// Cuts the link between two nodes, or repairs it if `whole` is true.
     pub(crate) fn set_link(&mut self, one: u64, other: u64, whole: bool) {
         for link in [(one, other), (other, one)] {
             if whole {
@@ -140,15 +143,16 @@ impl Switchboard {
         }
     }
 
-    /// Moves everything that the nodes have sent. Returns the events of all nodes, in order.
+    /// Delivers all messages and snapshots that the nodes have sent. Returns the resulting events, each with
+    /// the node that must process it.
     pub(crate) fn carry(&mut self) -> Vec<(u64, TransportEvent)> {
         for from in self.wires.keys().copied().collect::<Vec<_>>() {
-            let mut handed = self.wires[&from].handed();
-            let messages = std::mem::take(&mut handed.messages);
-            let snapshots = std::mem::take(&mut handed.snapshots);
-            let accepted = std::mem::take(&mut handed.accepted);
-            let refused = std::mem::take(&mut handed.refused);
-            drop(handed);
+            let mut queued = self.wires[&from].queued();
+            let messages = std::mem::take(&mut queued.messages);
+            let snapshots = std::mem::take(&mut queued.snapshots);
+            let accepted = std::mem::take(&mut queued.accepted);
+            let refused = std::mem::take(&mut queued.refused);
+            drop(queued);
             messages.into_iter().for_each(|(to, message)| self.deliver(from, to, message));
             snapshots.into_iter().for_each(|(to, offer, source)| self.offer(from, to, offer, source));
             accepted.into_iter().for_each(|(transfer, sink)| self.accept(transfer, sink));
@@ -167,7 +171,8 @@ impl Switchboard {
         self.events.push((to, TransportEvent::Message { from: id(from), message }));
     }
 
-    /// Whether node `from` reaches node `to`. If so, they can answer each other.
+    /// Connects node `from` to node `to`. Returns false if the link is cut or the nodes belong to different
+    /// clusters.
     fn meet(&mut self, from: u64, to: u64) -> bool {
         let (Some(sender), Some(receiver)) = (self.wires.get(&from), self.wires.get(&to)) else {
             return false;
@@ -175,8 +180,8 @@ impl Switchboard {
         if self.cut.contains(&(from, to)) {
             return false;
         }
-        let cluster = sender.handed().cluster;
-        let mut receiver = receiver.handed();
+        let cluster = sender.queued().cluster;
+        let mut receiver = receiver.queued();
         match (cluster, receiver.cluster) {
             (Some(cluster_id), None) => {
                 self.events.push((to, TransportEvent::Greeted { cluster_id }));
@@ -190,7 +195,7 @@ impl Switchboard {
 
     fn offer(&mut self, from: u64, to: u64, offer: SnapshotOffer, source: Box<dyn ChunkSource>) {
         let busy = self.transfers.values().any(|other| (other.from, other.to) == (from, to));
-        let known = self.wires[&from].handed().knows(to);
+        let known = self.wires[&from].queued().knows(to);
         if busy || !known || !self.meet(from, to) {
             return self.sent(from, to, offer.info, false);
         }

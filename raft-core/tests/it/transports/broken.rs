@@ -1,4 +1,4 @@
-//! Transports with one deliberate bug.
+//! Transports that each have one deliberate bug.
 
 use std::io;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) enum Bug {
 pub(super) struct BrokenTransport {
     wire: Wire,
     bug: Bug,
-    /// Whether a queue was full once.
+    /// Whether any queue has been full.
     full: bool,
     /// Whether a transfer is running.
     busy: bool,
@@ -85,7 +85,7 @@ impl Transport for BrokenTransport {
     }
 }
 
-/// A sink that hides the chunks that it already has.
+/// A sink that reports no existing chunks, so that the sender sends all chunks again.
 struct Forgetful(Box<dyn ChunkSink>);
 
 impl ChunkSink for Forgetful {
@@ -113,7 +113,7 @@ impl BrokenHarness {
         Self { inner: WireHarness::default(), bug, transports: Vec::new() }
     }
 
-    /// The events that the node receives instead of `event`.
+    /// The events that the node gets instead of `event`.
     fn distort(&self, event: TransportEvent) -> Vec<TransportEvent> {
         vec![match (self.bug, event) {
             (Bug::WrongSender, TransportEvent::Message { from, message }) => {

@@ -27,7 +27,7 @@ pub enum SnapshotMessage {
     },
     /// From the receiver: rejects the snapshot.
     Refuse,
-    /// From the sender: one chunk. Uses one credit.
+    /// From the sender: one chunk, which uses one credit.
     Chunk {
         /// Number of the chunk.
         number: u64,
@@ -41,16 +41,16 @@ pub enum SnapshotMessage {
     },
     /// From the sender: all chunks have been sent.
     Done,
-    /// From the receiver: the disk is still busy. Prevents the sender's stall timeout.
+    /// From the receiver: the disk is still busy. This message prevents a stall timeout of the sender.
     Working,
     /// From the receiver: the result. The transfer ends here.
     Finished {
-        /// Whether the receiver holds the complete file, verified and durable.
+        /// Whether the receiver has the complete file, verified and durable.
         complete: bool,
     },
 }
 
-/// The content of a head. The order of the variants is part of the protocol.
+/// The head of the frame of a snapshot message. The order of the variants is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
 enum Header {
     Offer(OfferHeader),
@@ -79,7 +79,7 @@ impl Encoder {
     /// Appends the frame of a snapshot message to `out`. Does not copy a chunk's bytes.
     ///
     /// # Errors
-    /// [`CodecError::TooLong`]: nothing was appended.
+    /// [`CodecError::TooLong`]: the message exceeds the frame limits of `out`, and nothing was appended.
     pub fn snapshot(&mut self, message: &SnapshotMessage, out: &mut WriteBuffer) -> Result<(), CodecError> {
         self.start(WHAT, &Header::of(message))?;
         let tail = match message {
@@ -91,10 +91,11 @@ impl Encoder {
 }
 
 impl SnapshotMessage {
-    /// Decodes the snapshot message in `frame`. A chunk shares the frame's memory. Verifies its checksum.
+    /// Decodes the snapshot message in `frame`. Verifies the checksum of a chunk. The chunk shares the
+    /// frame's memory.
     ///
     /// # Errors
-    /// [`CodecError`]: the sender has a bug or speaks another protocol. Close the connection.
+    /// [`CodecError`]: the sender has a bug or uses another protocol. Close the connection.
     pub fn decode(frame: Frame) -> Result<Self, CodecError> {
         let (header, rest) = split_header::<Header>(WHAT, &frame.head)?;
         nothing_left(WHAT, FramePart::Head, &rest)?;

@@ -46,7 +46,7 @@ fn response(outcome: AppendOutcome, hole: Option<LogIndex>) -> Message {
     Message::AppendEntriesResponse(AppendEntriesResponse { term, outcome, hole, read_seq, sent_at })
 }
 
-/// One message of each kind, or two if it has two shapes, with its bytes: head, then tail.
+/// At least one message of each kind, with its encoded bytes: first the head, then the tail.
 fn messages() -> Vec<(Message, &'static str)> {
     let last_entry = EntryId::new(Term(6), LogIndex(200));
     let (read_seq, sent_at) = (1, Time::from_nanos(2));
@@ -87,12 +87,13 @@ fn messages() -> Vec<(Message, &'static str)> {
                 term: Term(7),
                 read_seq,
                 sent_at,
+                answers: sent_at,
                 clock: Time::from_nanos(300),
                 can_lead: true,
                 disk_is_full: false,
                 votes_from: Some(EntryId::new(Term(7), LogIndex(9))),
             }),
-            "05 07 01 02 ac02 01 00 01 07 09 |",
+            "05 07 01 02 02 ac02 01 00 01 07 09 |",
         ),
         (Message::TimeoutNow(TimeoutNow { term: Term(300), lapses_at: Time::from_nanos(5) }), "06 ac02 05 |"),
         (

@@ -6,8 +6,8 @@ use raft_core::types::NodeId;
 use tokio::time::timeout;
 
 use super::{Answer, AnswerBody, HELLO_LIMITS, Hello, HelloBody, Opening, Refusal, Refused, decode_body};
+use crate::connector::{BoxStream, Connector};
 use crate::preamble::Preamble;
-use crate::transport::connector::{BoxStream, Connector};
 use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 
@@ -17,16 +17,16 @@ pub(crate) struct Dialed {
     pub stream: FramedStream,
     /// The peer's hello.
     pub answer: Hello,
-    /// On the greeting lane: why the peer would refuse this node on any other lane.
+    /// Only for greetings: why the peer would refuse Raft messages of this node.
     pub objection: Option<Refused>,
 }
 
 /// Time limits of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// For name resolution, connecting and the handshake together.
+    /// Time limit for name resolution, connecting and the handshake together.
     pub handshake: Duration,
-    /// For each read or write that makes no progress.
+    /// A read or write fails after this time without progress.
     pub stall: Duration,
 }
 
@@ -76,11 +76,11 @@ async fn introduce(mut stream: FramedStream, hello: &Hello) -> Result<Dialed, Co
 
 /// The decision of the receiver to accept a hello.
 pub(crate) struct Welcome<T> {
-    /// What `judge` returns for this connection.
+    /// The value that `judge` returns for this connection.
     pub admitted: T,
     /// The receiver's own hello.
     pub hello: HelloBody,
-    /// On the greeting lane: why the receiver would refuse the caller on any other lane.
+    /// Only for greetings: why the receiver would refuse Raft messages of the caller.
     pub objection: Option<Refusal>,
 }
 
@@ -90,13 +90,13 @@ pub(crate) struct Answered<T> {
     pub stream: FramedStream,
     /// The peer's hello.
     pub caller: Hello,
-    /// What `judge` returned for this connection.
+    /// The value that `judge` has returned for this connection.
     pub admitted: T,
-    /// On the greeting lane: why this node would refuse the caller on any other lane.
+    /// Only for greetings: why this node would refuse Raft messages of the caller.
     pub objection: Option<Refused>,
 }
 
-/// Waits for the caller's hello, and replies with the decision of `judge`. `own` is this node's opening.
+/// Waits for the caller's hello, and replies with the decision of `judge`. `own` is the opening of this node.
 pub(crate) async fn answer<T>(
     stream: BoxStream,
     own: Opening,
@@ -151,7 +151,8 @@ fn check_protocol(sender: &Opening, receiver: &Opening) -> Result<(), Refusal> {
     }
 }
 
-/// Checks the receiver's rules again on the caller's side, in case the receiver does not apply them.
+/// Checks that the expected node of the same cluster has answered. The receiver should have checked this
+/// already.
 fn check_answer(hello: &HelloBody, answering: NodeId, answer: &HelloBody) -> Result<(), Refusal> {
     let Some(meant) = hello.receiver else { return Ok(()) };
     if meant != answering {

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeLabel, ProtocolRange};
 
-/// What to do about a lost data folder. An older copy would be unsafe: the node would have lost a vote and could
-/// vote twice.
+/// What to do about a lost data folder. An older copy of the folder is unsafe: its newest vote is missing, so
+/// the node could vote twice in one term.
 const LOST_FOLDER: &str = "put back the folder in its latest state, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
 
@@ -14,7 +14,7 @@ const LOST_FOLDER: &str = "put back the folder in its latest state, never an old
 const NEW_MEMBER: &str = "To admit the node, change the members on the leader: add its id, and in the same change remove \
     the id that it replaces, if any";
 
-/// A refusal, with the two nodes that it concerns. Both nodes have the same value and log it.
+/// A refusal, and the two nodes that it concerns. Both nodes get this value and log it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{receiver} refuses {sender}: {refusal}")]
 pub struct Refused {
@@ -26,8 +26,8 @@ pub struct Refused {
     pub refusal: Refusal,
 }
 
-/// Why the receiver of a hello refuses its sender. It is part of the answer. The order of the variants is part of
-/// the protocol.
+/// Why the receiver of a hello refuses its sender. The answer contains this reason. The order of the variants
+/// is part of the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -47,12 +47,12 @@ pub enum Refusal {
         /// The group in the hello.
         found: u64,
     },
-    /// The node connected to itself.
+    /// The node has connected to itself.
     #[error(
         "the node connected to itself: correct the peer's address; or, if this data folder is a copy of another \
          node's, remove the copy and start with an empty folder"
     )]
-    Oneself,
+    SameNode,
     /// The two nodes belong to different clusters.
     #[error(
         "the sender belongs to cluster {sender}, the receiver to cluster {receiver}: correct the address, or the \
@@ -79,7 +79,7 @@ pub enum Refusal {
         "the sender is an unknown node: it belongs to no cluster, and cluster {cluster_id} does not list its id. {}",
         advice(*.holder)
     )]
-    Stranger {
+    UnknownSender {
         /// The receiver's cluster.
         cluster_id: ClusterId,
         /// The member that has the same name as the sender.

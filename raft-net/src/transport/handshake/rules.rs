@@ -1,9 +1,9 @@
-//! Decides which callers a node accepts. The decision depends only on what the receiver knows and on the caller's
-//! hello.
+//! Decides which callers a node accepts. The decision depends only on the receiver's own state and on the
+//! caller's hello.
 //!
-//! The receiver accepts a sender that knows its cluster and its id, even if its configuration does not list the
-//! sender. That configuration can be outdated, and the node must still be able to vote for a new member. The
-//! consensus core decides which votes and replies count.
+//! The receiver accepts every sender that names the receiver's cluster and id, even if the receiver's
+//! configuration does not list the sender. This configuration may be outdated, and the receiver must still be
+//! able to vote for a new member. The consensus core decides which votes and replies count.
 
 use raft_core::configuration::Configuration;
 use raft_core::types::{ClusterId, NodeId};
@@ -13,11 +13,11 @@ use super::{GROUP, Hello, Refusal};
 /// What the receiver of a hello knows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Receiver<'a> {
-    /// Its id.
+    /// The receiver's id.
     pub node_id: NodeId,
-    /// Its cluster, if any.
+    /// The receiver's cluster, if it has one.
     pub cluster_id: Option<ClusterId>,
-    /// Its configuration in force, if any.
+    /// The receiver's current configuration, if it has one.
     pub configuration: Option<&'a Configuration>,
 }
 
@@ -25,7 +25,7 @@ impl Receiver<'_> {
     /// Whether the receiver accepts messages from the sender.
     pub(crate) fn admit(self, hello: &Hello) -> Result<(), Refusal> {
         if hello.opening.node.id == self.node_id {
-            return Err(Refusal::Oneself);
+            return Err(Refusal::SameNode);
         }
         if let Some(objection) = self.objection(hello) {
             return Err(objection);
@@ -40,8 +40,8 @@ impl Receiver<'_> {
         }
     }
 
-    /// The reason to refuse the sender on any lane, if there is one. The receiver still answers a greeting, and
-    /// includes this reason.
+    /// The reason to refuse the sender on any lane, if there is one. The receiver still answers a greeting,
+    /// and includes this reason.
     pub(crate) fn objection(self, hello: &Hello) -> Option<Refusal> {
         let (sender, found) = (&hello.opening.node, hello.body.group);
         if found != GROUP {
@@ -56,7 +56,8 @@ impl Receiver<'_> {
             None => {
                 let listed = self.configuration.is_some_and(|members| members.member(sender.id).is_some());
                 let named = self.configuration.and_then(|members| members.member_named(&sender.name));
-                (!listed).then(|| Refusal::Stranger { cluster_id, holder: named.map(|member| member.id) })
+                (!listed)
+                    .then(|| Refusal::UnknownSender { cluster_id, holder: named.map(|member| member.id) })
             }
         }
     }

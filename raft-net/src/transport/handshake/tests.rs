@@ -38,7 +38,8 @@ fn configuration(members: &[(u64, &str)]) -> Configuration {
     Configuration::new(1, members.iter().map(member).collect()).unwrap()
 }
 
-/// The decision about `hello` of a node of `cluster_id` whose members are n1 (this node) and n2 (`second`).
+/// Returns how a node of `cluster_id` decides about `hello`. The members of the cluster are n1 (the node
+/// itself) and n2 (with the id `second`).
 fn judge(cluster_id: Option<ClusterId>, second: u64, hello: &Hello) -> Result<(), Refusal> {
     let configuration = configuration(&[(HERE, "n1"), (second, "n2")]);
     let configuration = cluster_id.map(|_| &configuration);
@@ -88,7 +89,7 @@ fn a_node_of_another_cluster_is_refused() {
 fn a_node_that_connects_to_itself_may_only_greet() {
     let here = Local { node_id: id(HERE), name: "n1".into(), ..caller() };
     let hello = here.hello(Lane::Control, Some(id(CALLER)));
-    assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Err(Refusal::Oneself));
+    assert_eq!(judge(Some(CLUSTER), CALLER, &hello), Err(Refusal::SameNode));
     let greeting = here.hello(Lane::Greeting, None);
     let receiver = Receiver { node_id: id(HERE), cluster_id: Some(CLUSTER), configuration: None };
     assert_eq!(receiver.objection(&greeting), None);
@@ -106,7 +107,7 @@ fn a_sender_that_expects_another_node_or_no_particular_one_is_refused() {
 #[test]
 fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_has_its_name() {
     let wiped = Local { cluster_id: None, ..caller() };
-    let refusal = Refusal::Stranger { cluster_id: CLUSTER, holder: Some(id(0xdead)) };
+    let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: Some(id(0xdead)) };
     let hello = wiped.hello(Lane::Control, Some(id(HERE)));
     assert_eq!(judge(Some(CLUSTER), 0xdead, &hello), Err(refusal.clone()));
     let text =
@@ -119,7 +120,7 @@ fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_
 
     let fresh = Local { name: "n3".into(), ..wiped };
     let hello = fresh.hello(Lane::Control, Some(id(HERE)));
-    let refusal = Refusal::Stranger { cluster_id: CLUSTER, holder: None };
+    let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: None };
     assert!(
         refusal
             .to_string()
@@ -131,7 +132,7 @@ fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_
 
 #[test]
 fn no_refusal_recommends_an_old_copy_or_a_program_of_another_crate() {
-    let stranger = |holder| Refusal::Stranger { cluster_id: CLUSTER, holder };
+    let stranger = |holder| Refusal::UnknownSender { cluster_id: CLUSTER, holder };
     for refusal in
         [Refusal::WrongReceiver { meant: Some(id(HERE)) }, stranger(Some(id(HERE))), stranger(None)]
     {
@@ -177,7 +178,7 @@ fn the_hello_and_the_answers_encode_to_their_golden_bytes() {
             [b"\0", &body[..], b"\0"].concat(),
         ),
         (AnswerBody::Refused(Refusal::UnknownGroup { found: 7 }), b"\x01\x01\x07".to_vec()),
-        (AnswerBody::Refused(Refusal::Oneself), b"\x01\x02".to_vec()),
+        (AnswerBody::Refused(Refusal::SameNode), b"\x01\x02".to_vec()),
         (AnswerBody::Refused(Refusal::WrongReceiver { meant: None }), b"\x01\x04\0".to_vec()),
         (AnswerBody::Refused(Refusal::NoCluster), b"\x01\x06".to_vec()),
     ];

@@ -17,11 +17,11 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::shared::Shared;
 
-/// The receiver sends `Working` this many times per stall timeout.
+/// The receiver sends `Working` this many times in each stall timeout.
 const WORKING_PER_STALL: u32 = 4;
 
-/// Receives an offer from `from`, asks the node, and receives the snapshot if the node accepts. An error means
-/// that the connection failed before the node accepted.
+/// Receives an offer from `from`, asks the node, and receives the snapshot if the node accepts. An error
+/// means that the connection failed before the node accepted.
 pub(crate) async fn receive_snapshot(
     shared: &Arc<Shared>,
     from: NodeId,
@@ -45,7 +45,7 @@ pub(crate) async fn receive_snapshot(
             receiving.wait_for_close().await;
             Ok(())
         }
-        // The node may have accepted at the same moment. Then it must get the final event.
+        // The node may have accepted the offer at the same moment. In this case, it must get the final event.
         Err(error) => {
             decided.close();
             match decided.try_recv() {
@@ -93,8 +93,8 @@ async fn report_end(
 /// A transfer that the node has accepted.
 struct Receiving<'a> {
     shared: &'a Shared,
-    /// Takes effect between two calls of the sink, never during one. Otherwise a sink that still writes could
-    /// overlap with the sink of the next transfer.
+    /// A cancellation takes effect only between two calls of the sink. Otherwise a sink that still writes
+    /// could overlap with the sink of the next transfer.
     cancel: &'a mut CancelToken,
     stream: FramedStream,
     /// `None` only while a background thread uses the sink, or after that thread has panicked.
@@ -123,8 +123,8 @@ impl Receiving<'_> {
         outcome
     }
 
-    /// Reads until the sender has closed the connection. To close it while bytes still arrive could discard the
-    /// result that was sent.
+    /// Reads until the sender has closed the connection. If this node closed the connection while bytes still
+    /// arrive, the sender might never receive the result.
     async fn wait_for_close(mut self) {
         if !self.is_result_sent {
             return;
@@ -146,7 +146,7 @@ impl Receiving<'_> {
             match SnapshotMessage::decode(frame)? {
                 SnapshotMessage::Chunk { number, bytes } => {
                     received += bytes.len() as u64;
-                    self.shared.statistics.bytes_received.add(bytes.len());
+                    self.shared.statistics.bytes_received.add(bytes.len() as u64);
                     self.on_sink("write", move |sink| sink.write_chunk(number, &bytes)).await?;
                     send_message(&mut self.stream, &SnapshotMessage::Credit { chunks: 1 }).await?;
                 }
@@ -158,7 +158,7 @@ impl Receiving<'_> {
         Ok(received)
     }
 
-    /// Calls the sink on a background thread. Sends `Working` to the sender at regular intervals meanwhile.
+    /// Calls the sink on a background thread. Meanwhile, sends `Working` to the sender at regular intervals.
     async fn on_sink<T: Send + 'static>(
         &mut self,
         doing: &'static str,

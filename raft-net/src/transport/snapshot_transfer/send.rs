@@ -45,7 +45,7 @@ pub(crate) async fn send_snapshot(
     }
 }
 
-/// Performs the transfer. Returns the number of bytes sent.
+/// Offers the snapshot and sends the missing chunks on `stream`. Returns the number of bytes sent.
 async fn transfer(
     shared: &Shared,
     stream: &mut FramedStream,
@@ -73,7 +73,7 @@ async fn transfer(
         let bytes = chunk.map_err(failed)?;
         let length = bytes.len();
         send_message(stream, &SnapshotMessage::Chunk { number, bytes }).await?;
-        shared.statistics.bytes_sent.add(length);
+        shared.statistics.bytes_sent.add(length as u64);
         sent += length as u64;
         credit -= 1;
     }
@@ -87,7 +87,7 @@ async fn transfer(
     }
 }
 
-/// Waits for the receiver's next message. Skips `Working`.
+/// Waits for the receiver's next message, and ignores `Working`.
 async fn next_message(stream: &mut FramedStream) -> Result<SnapshotMessage, TransferError> {
     loop {
         match SnapshotMessage::decode(stream.expect_frame().await?)? {

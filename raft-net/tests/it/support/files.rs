@@ -15,7 +15,7 @@ pub(crate) fn offer(length: u64) -> SnapshotOffer {
     SnapshotOffer { term: Term(2), info }
 }
 
-/// The content of the file.
+/// The bytes of the snapshot file that `offer` describes.
 pub(crate) fn content(offer: &SnapshotOffer) -> Vec<u8> {
     (0..offer.info.length).map(|at| (at * 31 % 251) as u8).collect()
 }
@@ -25,7 +25,7 @@ pub(crate) fn chunk(offer: &SnapshotOffer, number: u64) -> Bytes {
     Bytes::from(content(offer)).slice(offset as usize..offset as usize + length)
 }
 
-/// A file to send. Reading chunk `broken` fails.
+/// A snapshot file to send. An attempt to read the chunk `broken` fails.
 pub(crate) struct Source {
     pub offer: SnapshotOffer,
     pub broken: Option<u64>,
@@ -53,7 +53,7 @@ pub(crate) struct Received {
     pub dropped: bool,
 }
 
-/// The call of a sink that fails.
+/// The call of a [`Sink`] that returns an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     Have,
@@ -61,7 +61,7 @@ pub(crate) enum Fault {
     Finish,
 }
 
-/// A file to receive into.
+/// A snapshot file that a node receives.
 pub(crate) struct Sink {
     pub offer: SnapshotOffer,
     pub have: ChunkSet,

@@ -46,8 +46,8 @@ impl Raw {
 
     /// Accepts a connection and waits for the caller's hello.
     pub(crate) async fn accept(listener: &mut dyn Listener) -> (Self, Hello) {
-        let (stream, _) = timeout(PATIENCE, listener.accept()).await.expect("a caller in time").unwrap();
-        let mut raw = Self::new(stream);
+        let accepted = timeout(PATIENCE, listener.accept()).await.expect("a caller in time").unwrap();
+        let mut raw = Self::new(accepted.stream);
         raw.read_preamble().await;
         let frame = raw.frame().await.expect("a hello");
         let (opening, body) = Opening::decode(&frame.head).unwrap();
@@ -129,7 +129,7 @@ impl Raw {
         assert_eq!(self.inbox.split_to(4)[..], Preamble::Peer.bytes());
     }
 
-    /// Returns zero at the end of the stream, and if it was reset.
+    /// Reads some bytes. Returns 0 if the stream has ended or was reset.
     async fn read_some(&mut self) -> usize {
         let read = timeout(PATIENCE, self.stream.read_buf(&mut self.inbox)).await;
         read.expect("bytes or the end in time").unwrap_or(0)

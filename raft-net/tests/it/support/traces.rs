@@ -12,8 +12,8 @@ pub(crate) struct Traces(());
 impl Traces {
     /// Starts a new recording.
     pub(crate) fn record() -> Self {
-        // One subscriber serves the whole process and separates lines by thread. Scoped subscribers race when two
-        // tests start at the same time.
+        // One subscriber serves the whole process and separates the lines by thread. With a subscriber for
+        // each test, two tests that start at the same time could affect each other.
         static SUBSCRIBER: Once = Once::new();
         SUBSCRIBER.call_once(|| tracing_subscriber::fmt().with_ansi(false).with_writer(|| OwnText).init());
         TEXT.with_borrow_mut(Vec::clear);

@@ -15,7 +15,7 @@ enum Wire {
     Cut,
 }
 
-/// An in-memory network. A test can cut, freeze or refuse connections by the address that they were opened to.
+/// An in-memory network. A test can cut or freeze all connections to an address.
 #[derive(Clone, Default)]
 pub(crate) struct Wires {
     pub network: MemoryNetwork,
@@ -28,7 +28,8 @@ impl Wires {
         self.set(address, Wire::Cut);
     }
 
-    /// Freezes the connections to `address`, and new ones: they stay open and transfer no more bytes.
+    /// Freezes all connections to `address`, including later ones. A frozen connection stays open, but
+    /// transfers no more bytes.
     pub(crate) fn freeze(&self, address: &str) {
         self.set(address, Wire::Frozen);
     }
@@ -60,8 +61,8 @@ impl Connector for Wires {
                     () = becomes(wire.clone(), Wire::Frozen) => {}
                 }
             }
-            // Bytes in flight are lost. So a frozen connection never transfers data again, but both ends stay
-            // open.
+            // The bytes in flight are lost. So a frozen connection never transfers data again, but both ends
+            // stay open.
             becomes(wire, Wire::Cut).await;
             drop((middle, far));
         });

@@ -20,7 +20,7 @@ pub(crate) struct AddArgs {
     /// Address at which other members reach the node
     #[arg(long, value_name = "HOST:PORT")]
     peer: String,
-    /// Address at which clients reach the node; kvctl asks for its id there
+    /// Address at which clients reach the node; kvctl requests the id of the node from this address
     #[arg(long, value_name = "HOST:PORT")]
     client: String,
     /// Id of the node; needed only if it does not run yet
@@ -61,7 +61,7 @@ pub(crate) struct ReplaceArgs {
     patience: Patience,
 }
 
-/// Why a node cannot be added.
+/// The reason why a node cannot be added.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Misfit {
     #[error(
@@ -144,7 +144,7 @@ pub(crate) async fn replace(client: &Client, global: &Global, args: ReplaceArgs)
     tell(global, &name, &id, if role == WishedRole::Learner { "learner" } else { "voter" }, index)
 }
 
-/// A member that has replaced another one.
+/// A member that has replaced another member.
 struct Newcomer {
     name: String,
     id: String,
@@ -154,14 +154,14 @@ struct Newcomer {
 }
 
 impl Newcomer {
-    /// A member that an earlier attempt has already added.
+    /// Creates the value for a member that an earlier attempt has already added.
     fn found(member: &MemberStatus) -> Self {
         let (name, id) = (member.name.clone(), member.node_id.clone());
         Self { name, id, role: counts_for(member.role), index: None }
     }
 }
 
-/// Replaces the member, unless an earlier attempt has already done so.
+/// Replaces the member, unless an earlier attempt has already replaced it.
 async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Result<Newcomer> {
     let old = match roster.member(&args.old) {
         Ok(old) => old,
@@ -204,7 +204,7 @@ async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Re
     Ok(Newcomer { name, id, role, index })
 }
 
-/// The role to request so that a new node replaces a member with this role.
+/// Returns the role that a new node must request to replace a member with this role.
 const fn counts_for(role: MemberRole) -> WishedRole {
     match role {
         MemberRole::Learner | MemberRole::Demoting | MemberRole::Leaving => WishedRole::Learner,
@@ -215,7 +215,7 @@ const fn counts_for(role: MemberRole) -> WishedRole {
     }
 }
 
-/// A node to be added, as the command line describes it.
+/// The description of a new node on the command line.
 struct Candidate {
     name: String,
     peer: String,
@@ -226,8 +226,9 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Requests the node's status and compares it with the command line. If the node does not answer, but the
-    /// command line contains its id, the description is used as it is.
+    /// Requests the node's status and compares it with the command line. If the node does not
+    /// answer, but the command line contains the node's id, uses the values from the command line
+    /// without a check.
     async fn wished(self, client: &Client, roster: &Roster, role: WishedRole) -> Result<WishedMember> {
         let (id, newest_version) = match (self.asked(client).await, &self.id) {
             (Ok(status), _) => {
@@ -250,7 +251,8 @@ impl Candidate {
         Ok(WishedMember { id, name, peer_address, client_address, newest_version, role })
     }
 
-    /// Requests the node's status. Repeats this for a short time if the node has just been started.
+    /// Requests the node's status. If the client cannot connect and the command line contains no
+    /// id, repeats the request for [`STARTING`].
     async fn asked(&self, client: &Client) -> Result<NodeStatus, NodeError> {
         let give_up = Instant::now() + STARTING;
         loop {

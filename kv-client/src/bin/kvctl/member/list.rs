@@ -1,11 +1,10 @@
 //! The command `member list`.
 
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 use anyhow::Result;
 use kv_client::Client;
-use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus, Role};
+use kv_client::protocol::{MemberStatus, NodeStatus, Role};
 use serde_json::{Value, json};
 
 use crate::advice;
@@ -16,9 +15,11 @@ use crate::status;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];
 
-/// Lists the members as the leader knows them. Without a leader, uses the node with the latest term.
-pub(crate) async fn list(client: &Client, global: &Global) -> Result<ExitCode> {
+/// Lists the members as the leader knows them. If no node leads, uses the list of the node with the
+/// latest term.
+pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     let asked = status::ask_all(client, &global.endpoints).await;
+    status::check_login(&asked)?;
     let advice = advice::of(&asked);
     let statuses = asked.into_iter().filter_map(|node| node.status.ok());
     let best = statuses
@@ -53,7 +54,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<ExitCode> {
         );
     }
     if best.role == Role::Leader {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(0);
     }
     eprintln!("error: no leader: the list of {} may be outdated\nhint: {advice}", best.name);
     Ok(Kind::Unavailable.into())
@@ -74,11 +75,12 @@ fn document(best: &NodeStatus) -> Value {
 fn cells(best: &NodeStatus, member: &MemberStatus) -> [String; 9] {
     let leads = best.leader_id.as_ref() == Some(&member.node_id);
     let told = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
-    let heard = member.silent_ms.map_or_else(|| "-".to_owned(), |silent| format!("{silent} ms ago"));
+    let heard = member.silent_ms.filter(|_| member.has_answered);
+    let heard = heard.map_or_else(|| "-".to_owned(), |silent| format!("{silent} ms ago"));
     [
         member.name.clone(),
         member.node_id.clone(),
-        role(member.role, leads).to_owned(),
+        if leads { "LEADER".to_owned() } else { member.role.to_string() },
         member.client_address.clone(),
         member.peer_address.clone(),
         told(member.match_index),
@@ -86,18 +88,4 @@ fn cells(best: &NodeStatus, member: &MemberStatus) -> [String; 9] {
         heard,
         member.newest_version.to_string(),
     ]
-}
-
-const fn role(role: MemberRole, leads: bool) -> &'static str {
-    match role {
-        _ if leads => "LEADER",
-        MemberRole::Voter => "voter",
-        MemberRole::Learner => "learner",
-        MemberRole::Promotable => "learner, to be voter",
-        MemberRole::Incoming => "joining voter",
-        MemberRole::Outgoing => "leaving voter",
-        MemberRole::Demoting => "voter, to be learner",
-        MemberRole::Leaving => "leaving learner",
-        MemberRole::Unknown => "unknown",
-    }
 }

@@ -41,11 +41,13 @@ pub(crate) struct NoSuchMember {
 pub(crate) struct NotAnId(String);
 
 impl Roster {
-    /// Requests the status of all nodes until one of them leads.
+    /// Requests the status of all nodes repeatedly until one of the nodes leads.
     pub(crate) async fn of(client: &Client, global: &Global) -> Result<Self> {
         let end = Instant::now() + global.timeout;
         loop {
-            if let Some(leader) = leader(client, global).await {
+            let asked = status::ask_all(client, &global.endpoints).await;
+            status::check_login(&asked)?;
+            if let Some(leader) = leader(asked) {
                 return Ok(Self { leader });
             }
             if Instant::now() + PAUSE >= end {
@@ -71,7 +73,8 @@ impl Roster {
         self.leader.members.iter().find(|member| member.node_id == id)
     }
 
-    /// The member with this name. If two members have it during a replacement, returns the one that stays.
+    /// Returns the member with this name. During a replacement, two members can have the same name.
+    /// The method then returns the member that stays.
     pub(crate) fn named(&self, name: &str) -> Option<&MemberStatus> {
         let namesakes = self.leader.members.iter().filter(|member| member.name == name);
         namesakes.min_by_key(|member| is_about_to_go(member))
@@ -83,14 +86,13 @@ pub(crate) const fn is_about_to_go(member: &MemberStatus) -> bool {
     matches!(member.role, MemberRole::Outgoing | MemberRole::Leaving)
 }
 
-/// The status of the leader with the latest term.
-async fn leader(client: &Client, global: &Global) -> Option<NodeStatus> {
-    let asked = status::ask_all(client, &global.endpoints).await;
+/// Returns the status of the leader with the latest term.
+fn leader(asked: Vec<status::Asked>) -> Option<NodeStatus> {
     let statuses = asked.into_iter().filter_map(|node| node.status.ok());
     statuses.filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
 }
 
-/// Describes a member with a new role.
+/// Creates the request for the same member with a new role.
 pub(crate) fn as_wished(member: &MemberStatus, role: WishedRole) -> Result<WishedMember, NotAnId> {
     Ok(WishedMember {
         id: parse_id(&member.node_id)?,

@@ -16,7 +16,7 @@ use crate::progress;
 /// The interval between two requests to the leader.
 const POLL: Duration = Duration::from_millis(200);
 
-/// The change was made, but the member has not caught up within the time limit.
+/// The cluster has made the change, but the member has not caught up within the time limit.
 #[derive(Debug, thiserror::Error)]
 #[error("not finished within {within:?}; the cluster continues without kvctl: {stands}")]
 pub(crate) struct NotFinished {
@@ -57,7 +57,7 @@ async fn until(
     let bar = progress::entries();
     let mut stands = "no node has led since".to_owned();
     loop {
-        // The wait continues with the next leader if the leader changes.
+        // If the leader changes, the loop continues with the status of the next leader.
         if let Ok(roster) = Roster::of(client, global).await {
             let member = roster.member(id)?;
             if is_done(&roster.leader, member) {
@@ -97,10 +97,8 @@ impl fmt::Display for Stands<'_> {
         let (has, last) = (member.match_index.unwrap_or(0), leader.log.last_index);
         write!(f, "{} is a {role} and has entries through {has} of {last}", member.name)?;
         match member.silent_ms {
+            Some(_) if !member.has_answered => write!(f, "; {} has not heard from it yet", leader.name),
             Some(silent @ 1000..) => write!(f, "; {} has not heard from it for {silent} ms", leader.name),
-            None if member.node_id != leader.node_id => {
-                write!(f, "; {} has not heard from it yet", leader.name)
-            }
             _ => Ok(()),
         }
     }

@@ -5,7 +5,7 @@ use crate::fingerprint::{Mixer, Moment};
 
 impl Campaign {
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
-        // Term and last entry are the node's own.
+        // The term and the last entry of the request follow from other parts of the node's state.
         let Self { request, answers, ask_again_at } = self;
         mixer.flag(request.forced);
         mixer.set(answers, |mixer, (voter, granted)| {

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from the cache.
+//! The part of a node's fingerprint that comes from the cache of entries.
 
 use super::Cache;
 use crate::fingerprint::Mixer;

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from the damage of a log.
+//! The part of a node's fingerprint that comes from damage to its log.
 
 use super::Damage;
 use crate::fingerprint::Mixer;

@@ -2,7 +2,7 @@ use super::*;
 use crate::block::{BlockBuilder, BlockHeader, EntryKind};
 use crate::rng::Rng;
 
-/// A log of one entry per given term, after `base`.
+/// A log with one entry for each given term, after `base`.
 fn naive(base: EntryId, terms: &[u64]) -> LogTerms {
     let mut log = LogTerms::new(base, &[], base.index);
     for &term in terms {

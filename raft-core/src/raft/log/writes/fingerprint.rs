@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from writes on their way to the disk.
+//! The part of a node's fingerprint that comes from pending writes.
 
 use super::{Pending, Writes};
 use crate::fingerprint::{Mixer, Moment};
@@ -6,7 +6,7 @@ use crate::storage::Write;
 use crate::types::WriteId;
 
 impl Writes {
-    /// How many writes ago `id` was: 0 is the one that is open, or would be.
+    /// The number of writes from `id` to the open write. The result is 0 for the open write itself.
     pub(crate) const fn age(&self, id: WriteId) -> u64 {
         self.open_id().0.saturating_sub(id.0)
     }
@@ -33,10 +33,10 @@ impl Writes {
             mixer.option(*last, Mixer::index);
         });
         mixer.add(self.age(*completed));
-        // It counts only for how long the disk has been at work on what is pending now.
+        // This time matters only for the question whether the disk hangs.
         mixer.option(self.stalled_since(), |mixer, since| mixer.flag(moment.is_recent(since)));
         mixer.hard_state(*hard_state);
-        // Once it is durable, when it was does not matter.
+        // All durable writes contribute the same value, because their age does not matter.
         mixer.add(if self.is_durable(*hard_state_write) { u64::MAX } else { self.age(*hard_state_write) });
         mixer.index(*durable_last);
     }

@@ -9,7 +9,7 @@ fn block(first: u64, count: u64, term: u64) -> Block {
     builder.finish(LogIndex(first), Term(term)).unwrap()
 }
 
-/// A disk that carries out writes one by one, and the log in memory: both as plain lists of terms.
+/// A simulated disk: the term of each entry, and the stored current term.
 #[derive(Clone, Default)]
 struct Disk(Vec<u64>, u64);
 
@@ -32,7 +32,7 @@ impl Disk {
 }
 
 #[test]
-fn what_is_called_durable_is_on_disk_as_in_memory_and_all_of_it_once_nothing_is_pending() {
+fn the_disk_has_the_same_entries_as_the_memory_through_the_last_durable_one() {
     for seed in 0..2_000 {
         let mut rng = Rng::new(seed);
         let mut writes = Writes::new(HardState::default(), LogIndex(0));
@@ -95,7 +95,7 @@ fn a_late_completion_of_an_overwritten_append_marks_nothing_newer_durable() {
 }
 
 #[test]
-fn one_write_takes_in_a_whole_batch_and_completions_are_cumulative() {
+fn one_write_contains_a_whole_batch_and_a_completion_includes_all_earlier_writes() {
     let mut writes = Writes::new(HardState::default(), LogIndex(0));
     let voted_for = NodeId::new(9);
     writes.set_hard_state(HardState { voted_for, ..HardState::default() });

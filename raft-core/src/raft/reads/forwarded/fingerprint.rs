@@ -7,7 +7,7 @@ impl Forwarded {
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
         let Self { gathered, proof, sent, sent_reads: _ } = self;
         mixer.list(gathered, |mixer, ticket| mixer.add(ticket.0));
-        // Without reads to send it is what is left of the ones before.
+        // If no read is gathered, `proof` belongs to an earlier batch and does not matter.
         mixer.add(if gathered.is_empty() { 0 } else { *proof as u64 });
         mixer.list(sent, |mixer, sent| {
             let Sent { request, at, tickets } = sent;

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from where applying stands.
+//! The part of a node's fingerprint that comes from the entries that are being applied.
 
 use super::Applying;
 use crate::fingerprint::Mixer;

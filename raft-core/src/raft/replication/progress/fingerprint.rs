@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from a leader's view of a peer.
+//! The part of a node's fingerprint that comes from a leader's state of replication to a peer.
 
 use super::{CatchUp, Inflight, Inflights, Progress, ProgressState};
 use crate::fingerprint::{Mixer, Moment};
@@ -13,6 +13,7 @@ impl Progress {
             heard_at,
             read_seq,
             answered_at,
+            round_trip: _,
             catch_up,
             lost_acknowledged,
             has_hole,
@@ -68,7 +69,7 @@ impl ProgressState {
                 mixer.add(2);
                 mixer.index(*last);
                 mixer.flag(moment.is_past(*retry_at));
-                // A transfer is under way, and its end will set the time.
+                // `Time::MAX` means that a transfer is under way.
                 mixer.flag(*retry_at == Time::MAX);
             }
         }

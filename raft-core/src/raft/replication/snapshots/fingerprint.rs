@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from a snapshot on its way in.
+//! The part of a node's fingerprint that comes from a snapshot that the node receives.
 
 use super::Installing;
 use crate::fingerprint::Mixer;

@@ -1,4 +1,4 @@
-//! Answers to clients.
+//! Checks the answers to clients.
 
 use super::Checker;
 use crate::driver::Applied;
@@ -12,7 +12,7 @@ impl Checker {
         self.reads.insert(ticket, self.commit_index());
     }
 
-    /// Checks the answer to a read. `applied`: the last entry that the node has applied.
+    /// Checks the answer to a read. `applied` is the last entry that the node has applied.
     pub(in crate::testing::cluster) fn read_ended(
         &mut self,
         node: NodeId,
@@ -67,7 +67,7 @@ impl Checker {
     }
 }
 
-/// A node has given a wrong answer.
+/// The violation of a node that has given a wrong answer.
 pub(in crate::testing::cluster) fn untrue(
     node: NodeId,
     ticket: Ticket,

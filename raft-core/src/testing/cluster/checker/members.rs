@@ -1,4 +1,5 @@
-//! `[Raft §6]` Changes of the members: one at a time, and each new quorum overlaps every quorum of the configuration before.
+//! Checks changes of the members. Only one change can happen at a time, and each new quorum must overlap each
+//! quorum of the previous configuration. `[Raft §6]`
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use crate::testing::rules::quorum::overlap;
 use crate::testing::rules::{Rule, Violation, name};
 use crate::types::{LogIndex, NodeId};
 
-/// The configurations that a node starts with, ascending by index.
+/// The configurations that a node has when it starts, ascending by index.
 pub(super) fn recovered(
     snapshot: &SnapshotMeta,
     in_log: impl IntoIterator<Item = (LogIndex, Arc<Configuration>)>,
@@ -22,7 +23,8 @@ pub(super) fn recovered(
 }
 
 impl Checker {
-    /// A node has written a configuration. `committed`: the node leads, and has committed through this index.
+    /// Checks a configuration that a node has written. `committed` is the commit index of the node if it
+    /// leads, and `None` if it does not.
     pub(super) fn check_configuration(
         &mut self,
         place: usize,
@@ -61,9 +63,12 @@ impl Checker {
         Err(Violation::new(Rule::QuorumsOverlap, what))
     }
 
-    /// Another node that could be elected, and its configuration, which has a quorum without overlap with `next`. The leader at
-    /// `place` has committed through `committed` and appends `next`. A deposed leader that lacks committed entries finds no quorum
-    /// for `next`, so it has no rival.
+    /// Finds another node that could win an election with a quorum that does not overlap a quorum of `next`.
+    /// Returns its place and its configuration. The leader at `place` has committed the entries through
+    /// `committed`, and appends `next`.
+    ///
+    /// Returns `None` if the leader is deposed and lacks committed entries, because such a leader cannot
+    /// commit `next`.
     fn rival(
         &self,
         place: usize,
@@ -82,14 +87,17 @@ impl Checker {
         in_force.find(|(_, members)| !overlap(members.quorum(), next.quorum()))
     }
 
-    /// The configuration under which a leader committed through `index`, if it has appended another one in the same step.
+    /// The previous configuration of the leader at `place`, if the leader has appended a new configuration
+    /// after the entry at `index` in this step. The leader can have committed the entry with a quorum of the
+    /// previous configuration.
     pub(super) fn replaced(&self, place: usize, index: LogIndex) -> Option<Arc<Configuration>> {
         let view = &self.views[place];
         let is_later = view.configurations.last().is_some_and(|(set_at, _)| *set_at > index);
         view.replaced.clone().filter(|_| is_later)
     }
 
-    /// The log of a node is committed through `index`.
+    /// Updates the newest committed configuration, after the node at `place` has committed the entries
+    /// through `index`.
     pub(super) fn agree(&mut self, place: usize, index: LogIndex) {
         let in_log = &self.views[place].configurations;
         let newest = in_log.iter().rev().find(|(set_at, _)| *set_at <= index);
@@ -99,13 +107,13 @@ impl Checker {
         }
     }
 
-    /// Whether the node is the only voter of a configuration in its log.
+    /// Whether a configuration in the node's log has this node as its only voter.
     pub(in crate::testing::cluster) fn is_only_voter(&self, place: usize) -> bool {
         let id = node_id(place);
         self.configurations_of(place).any(|members| members.quorum().voters() == [id])
     }
 
-    /// The configurations in the log of a node, ascending.
+    /// The configurations in the log of a node, ascending by index.
     pub(in crate::testing::cluster) fn configurations_of(
         &self,
         place: usize,
@@ -118,7 +126,8 @@ impl Checker {
         self.agreed.as_ref().map(|(_, members)| members)
     }
 
-    /// The newest committed configuration, and every later one in any log, which can still be committed.
+    /// The newest committed configuration, and all later configurations in any log, which can still be
+    /// committed.
     pub(in crate::testing::cluster) fn in_play(&self) -> impl Iterator<Item = &Arc<Configuration>> {
         let committed = self.commit_index();
         let all = self.views.iter().flat_map(|view| &view.configurations);

@@ -1,4 +1,4 @@
-//! Messages, compared with the disks of their sender and receiver.
+//! Compares messages with the disks of their senders, and match indexes with the disks of the peers.
 
 use super::{Checker, place_of};
 use crate::raft::Raft;
@@ -9,7 +9,7 @@ use crate::testing::rules::{Rule, Violation, name};
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 impl Checker {
-    /// Checks a message that the node at `sender` sends to node `to`.
+    /// Checks a message that the node at place `sender` sends to node `to`.
     pub(in crate::testing::cluster) fn check_sent(
         &mut self,
         nodes: &[SimNode],
@@ -37,8 +37,9 @@ impl Checker {
         Ok(())
     }
 
-    /// Reads by lease rely on it: voters grant a forced vote although they hear a leader. Only the leader of the term before can
-    /// ask for that. `[Ongaro §3.10, §6.4.1]`
+    /// Checks that a node requests forced votes only if the leader of the previous term has ordered it to
+    /// campaign. Voters grant forced votes although they hear a leader, so a forced request without this
+    /// order could break a lease. `[Ongaro §3.10, §6.4.1]`
     fn check_forced_vote(&self, node: NodeId, request: &RequestVote) -> Result<(), Violation> {
         if !request.forced || self.orders.contains(&(node, Term(request.term.0 - 1))) {
             return Ok(());
@@ -61,8 +62,8 @@ impl Checker {
     }
 }
 
-/// A leader's match index for a peer in the same term covers only entries that the peer has on disk. Only the leader itself could
-/// have made the peer remove them.
+/// Checks that a leader's match index for a peer covers only entries on the peer's disk. The check covers
+/// only peers in the leader's term, because the leader of a later term can make a peer remove entries.
 pub(super) fn check_match_indexes(leader: &Raft, nodes: &[SimNode]) -> Result<(), Violation> {
     for (id, index) in leader.match_indexes() {
         let Some(entry) = leader.term_at(index).map(|term| EntryId::new(term, index)) else { continue };
@@ -92,7 +93,7 @@ impl Sender for SimNode {
 
     fn has_on_disk(&self, index: LogIndex) -> bool {
         let Some(running) = self.running() else { return false };
-        // A node acknowledges no entry after a damaged one, as soon as it can know of the damage.
+        // A node that can know of a damaged entry must not acknowledge this entry or later ones.
         if !self.latent_damage
             && self.first_damaged(self.snapshot_on_disk()).is_some_and(|hole| hole <= index)
         {

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use super::*;
 use crate::rng::Rng;
 
-/// Everything that can happen, losses included.
+/// The states after all possible actions, including lost messages.
 fn successors(model: &mut Model, state: &State) -> Vec<State> {
     let mut actions = Vec::new();
     model.actions(state, &mut actions);
@@ -13,7 +13,8 @@ fn successors(model: &mut Model, state: &State) -> Vec<State> {
     actions.into_iter().filter_map(|action| model.apply(state, action).unwrap()).collect()
 }
 
-/// All states. Those with equal `print` count as one.
+/// All states that the cluster can reach. If several states have the same `print`, the result contains only
+/// one of them.
 fn reach(model: &mut Model, print: impl Fn(&Model, &State) -> u128) -> Vec<State> {
     let initial = model.initial().unwrap();
     let (mut seen, mut states) = (HashSet::from([print(model, &initial)]), vec![initial]);
@@ -29,7 +30,8 @@ fn reach(model: &mut Model, print: impl Fn(&Model, &State) -> u128) -> Vec<State
     states
 }
 
-/// Takes random walks from the first state. They find more states of single nodes than a search does.
+/// Takes random walks from the first state. The walks reach states of single nodes that are too deep for a
+/// breadth-first search.
 fn wander(model: &mut Model, walks: u64, steps: u64) {
     for walk in 0..walks {
         let mut rng = Rng::new(walk);
@@ -57,7 +59,8 @@ fn check_that_nodes_of_equal_fingerprints_do_the_same(bounds: Bounds) -> usize {
     };
     let mut compared = 0;
     for ((before, event), reaction) in &model.reactions {
-        // Clocks and ids of writes can differ from those of the node that the model kept.
+        // Of all nodes whose states have the same fingerprint, the model stores only one. The clock and the
+        // write ids of `twin` can differ from those of the stored node.
         let (twin, _) = react(model.nodes.get(*before), *event);
         let kept = model.nodes.get(reaction.node);
         for (event, expected) in reactions.get(&reaction.node).into_iter().flatten() {
@@ -74,7 +77,7 @@ fn check_that_nodes_of_equal_fingerprints_do_the_same(bounds: Bounds) -> usize {
 }
 
 #[test]
-fn nodes_of_equal_fingerprints_do_the_same() {
+fn nodes_with_equal_fingerprints_react_in_the_same_way() {
     let apart = vec![vec![1, 2, 2], vec![1], vec![1, 3]];
     let wide =
         Bounds { terms: 6, entries: 3, messages: 6, crashes: 3, reads: 3, repeats: 3, ..Bounds::default() };
@@ -89,7 +92,8 @@ fn nodes_of_equal_fingerprints_do_the_same() {
     assert!(compared.iter().all(|compared| *compared > 10_000), "{compared:?} reactions compared");
 }
 
-/// A refused request with a higher term causes a write, and does not reset the timer.
+/// With `late_timers`, a node can campaign while a write is pending. For example, a vote request with a
+/// higher term causes a write. If the node refuses its vote, the timer continues.
 #[test]
 fn a_late_timer_starts_a_campaign_although_a_write_has_just_begun() {
     let campaigns = |late_timers| {
@@ -110,7 +114,7 @@ fn asks_or_campaigns(raft: &crate::Raft) -> bool {
 }
 
 #[test]
-fn of_states_that_differ_in_the_order_of_nodes_one_is_explored() {
+fn only_one_of_the_states_that_differ_in_the_ids_of_their_nodes_is_explored() {
     let bounds = Bounds { messages: 2, entries: 0, crashes: 1, heartbeats: false, ..Bounds::default() };
     let mut model = Model::new(bounds.clone());
     let all = reach(&mut model, |model, state| model.fingerprint_under(state, 0));

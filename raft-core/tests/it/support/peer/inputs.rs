@@ -1,4 +1,4 @@
-//! Inputs of a peer: messages, timers and requests.
+//! The inputs of a [`Peer`]: messages, timers and requests.
 
 use std::time::Duration;
 
@@ -12,36 +12,38 @@ use super::Peer;
 use crate::support::{HEARTBEAT, id};
 
 impl Peer {
-    /// Processes an input, but not its effects.
+    /// Passes an input to `Raft`, but does not carry out the effects.
     pub(crate) fn takes(&mut self, input: Input) {
         self.raft.step(self.now, input);
     }
 
-    /// Processes an input and its effects.
+    /// Passes an input to `Raft` and carries out the effects.
     pub(crate) fn step(&mut self, input: Input) {
         self.takes(input);
         self.settles();
     }
 
-    /// Receives `message` from node `from`.
+    /// Delivers `message` from node `from` to this node.
     pub(crate) fn receives(&mut self, from: u64, message: Message) {
         self.step(Input::Message { from: id(from), message });
     }
 
-    /// Its clock advances. No timer fires.
+    /// Advances the clock of this node. No timer fires.
     pub(crate) fn time_passes(&mut self, duration: Duration) {
         self.now = self.now + duration;
     }
 
-    /// Its election timer fires at its deadline, or now if it is late.
+    /// Lets the election timer fire, so that the node campaigns. Advances the clock if necessary.
     #[track_caller]
     pub(crate) fn times_out(&mut self) {
         assert_ne!(self.role(), RoleName::Leader, "a leader has no election timer");
         let (sent, seen) = (self.outbox.len(), self.effects.len());
         self.election_timer_rings();
-        // A late election timer fires again after a heartbeat interval.
+        // The election timer rings twice. The node campaigns only at the second ring, one heartbeat interval
+        // after the first.
         if self.role() != RoleName::Leader && self.raft.election_timer_rings_at() <= self.now + HEARTBEAT {
-            // Drops the messages that an earlier campaign has repeated.
+            // At the first ring, a candidate repeats the requests of its last campaign. Tests do not need
+            // these messages.
             self.outbox.truncate(sent);
             let news = self.effects.split_off(seen);
             self.effects.extend(news.into_iter().filter(|effect| !matches!(effect, Effect::Send { .. })));
@@ -54,20 +56,20 @@ impl Peer {
         self.step(Input::Tick);
     }
 
-    /// Its heartbeat timer fires at its deadline, or now if it is late.
+    /// Lets the leader's heartbeat timer fire. Advances the clock to the deadline if necessary.
     #[track_caller]
     pub(crate) fn heartbeats(&mut self) {
         assert_eq!(self.role(), RoleName::Leader, "only a leader sends heartbeats");
         self.timer_fires();
     }
 
-    /// Its timer fires at its deadline, or now if it is late.
+    /// Lets the next timer of this node fire. Advances the clock to the deadline if necessary.
     pub(crate) fn timer_fires(&mut self) {
         self.now = self.now.max(self.raft.next_deadline());
         self.step(Input::Tick);
     }
 
-    /// Checks its timers.
+    /// Lets all timers fire that are due now.
     pub(crate) fn timer_looks(&mut self) {
         self.step(Input::Tick);
     }
@@ -77,7 +79,7 @@ impl Peer {
         self.proposes_all(&[command])
     }
 
-    /// A client proposes several commands at once. Returns the first entry.
+    /// A client proposes several commands at once. Returns the id of the first entry.
     pub(crate) fn proposes_all(&mut self, commands: &[&str]) -> Result<EntryId, ProposeError> {
         let mut entries = BlockBuilder::new();
         for command in commands {
@@ -86,19 +88,20 @@ impl Peer {
         self.proposes_entries(entries)
     }
 
-    /// A client proposes these entries. Returns the first one.
+    /// A client proposes these entries. Returns the id of the first entry.
     pub(crate) fn proposes_entries(&mut self, entries: BlockBuilder) -> Result<EntryId, ProposeError> {
         let outcome = self.raft.propose(self.now, entries);
         self.settles();
         outcome
     }
 
-    /// A client requests a read. [`outcome`](Self::outcome) gives the result.
+    /// A client requests a read. [`outcome`](Self::outcome) returns the result.
     pub(crate) fn is_asked_to_read(&mut self) -> Ticket {
         self.is_asked_to_read_by(ReadProof::Quorum)
     }
 
-    /// A client requests a read with this proof.
+    /// Like [`is_asked_to_read`](Self::is_asked_to_read). `proof` is the way in which the leader must prove
+    /// that it still leads.
     pub(crate) fn is_asked_to_read_by(&mut self, proof: ReadProof) -> Ticket {
         let ticket = self.next_ticket();
         self.step(Input::Read { ticket, proof });
@@ -112,7 +115,7 @@ impl Peer {
         outcome
     }
 
-    /// An operator transfers leadership, to node `to` if it is given.
+    /// An operator transfers leadership to node `to`, or to any voter if `to` is `None`.
     pub(crate) fn hands_over_to(&mut self, to: Option<u64>) -> Result<NodeId, TransferError> {
         let outcome = self.raft.transfer_leadership(self.now, to.map(id));
         self.settles();
@@ -124,7 +127,7 @@ impl Peer {
         Ticket(self.last_ticket)
     }
 
-    /// Founds a cluster.
+    /// An operator creates a cluster with this configuration.
     pub(crate) fn founds(&mut self, configuration: Configuration) -> Result<EntryId, ProposeError> {
         let outcome = self.raft.initialize(self.now, configuration);
         self.settles();

@@ -1,4 +1,4 @@
-//! The state of a peer, and what it has sent.
+//! Returns the state of a [`Peer`], and the messages that it has sent.
 
 use std::sync::Arc;
 
@@ -12,12 +12,13 @@ use super::Peer;
 use crate::support::id;
 
 impl Peer {
-    /// The messages since the last call, with their receivers.
+    /// The messages that the node has sent since the last call, with their receivers.
     pub(crate) fn sent(&mut self) -> Vec<(u64, Message)> {
         std::mem::take(&mut self.outbox)
     }
 
-    /// The messages since the last call, without the clock and the vote in answers to heartbeats.
+    /// Like [`sent`](Self::sent), but with fixed clocks and last entries in answers to heartbeats, so that a
+    /// test can compare the messages.
     pub(crate) fn said(&mut self) -> Vec<(u64, Message)> {
         let mut sent = self.sent();
         for (_, message) in &mut sent {
@@ -29,17 +30,17 @@ impl Peer {
         sent
     }
 
-    /// Whether messages wait to be taken.
+    /// Whether [`sent`](Self::sent) would return any message.
     pub(crate) fn has_sent(&self) -> bool {
         !self.outbox.is_empty()
     }
 
-    /// Returns messages that were taken.
+    /// Returns messages to the front of the outbox, from which [`sent`](Self::sent) has taken them.
     pub(crate) fn puts_back(&mut self, messages: Vec<(u64, Message)>) {
         self.outbox.splice(0..0, messages);
     }
 
-    /// The messages to node `to` since the last call.
+    /// The messages that the node has sent to node `to` since the last call.
     pub(crate) fn sent_to(&mut self, to: u64) -> Vec<Message> {
         let (taken, left): (Vec<_>, Vec<_>) =
             self.sent().into_iter().partition(|(receiver, _)| *receiver == to);
@@ -47,7 +48,8 @@ impl Peer {
         taken.into_iter().map(|(_, message)| message).collect()
     }
 
-    /// The AppendEntries to node `to` since the last call. Drops its other messages.
+    /// The AppendEntries that the node has sent to node `to` since the last call. Drops its other messages to
+    /// node `to`.
     pub(crate) fn appends_to(&mut self, to: u64) -> Vec<AppendEntries> {
         let appends = self.sent_to(to).into_iter().filter_map(|message| match message {
             Message::AppendEntries(append) => Some(append),
@@ -56,7 +58,7 @@ impl Peer {
         appends.collect()
     }
 
-    /// The effects since the last call.
+    /// The effects that `Raft` has returned since the last call.
     pub(crate) fn effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
@@ -81,12 +83,12 @@ impl Peer {
         self.raft.commit_index().0
     }
 
-    /// Last entry in memory.
+    /// The last log entry in memory.
     pub(crate) fn last(&self) -> EntryId {
         self.raft.last_entry()
     }
 
-    /// Terms of the log in memory after its base.
+    /// The terms of all log entries in memory.
     pub(crate) fn log(&self) -> Vec<u64> {
         let from = self.raft.status().base.index.next();
         (from.0..=self.last().index.0)
@@ -94,18 +96,19 @@ impl Peer {
             .collect()
     }
 
-    /// Terms of the log on disk after its base.
+    /// The terms of all log entries on disk.
     pub(crate) fn log_on_disk(&self) -> Vec<u64> {
         let entries = self.disk.log.blocks().flat_map(Block::entries);
         entries.map(|entry| entry.id.term.0).collect()
     }
 
-    /// The entries on disk.
+    /// The ids of all log entries on disk.
     pub(crate) fn disk_ids(&self) -> Vec<EntryId> {
         self.disk.log.blocks().flat_map(Block::entries).map(|entry| entry.id).collect()
     }
 
-    /// The applied entries. After a snapshot was loaded: its last entry and all later ones.
+    /// The applied entries. After the node has loaded a snapshot, the list starts with the last entry of the
+    /// snapshot.
     pub(crate) fn applied(&self) -> &[EntryId] {
         &self.applied
     }
@@ -114,19 +117,19 @@ impl Peer {
         self.applied.last().map_or(LogIndex::ZERO, |id| id.index)
     }
 
-    /// The outcome of a read, if it has ended.
+    /// The outcome of a read, or `None` if the read still waits.
     pub(crate) fn outcome(&self, read: Ticket) -> Option<Result<LogIndex, ReadError>> {
         self.read.get(&read).copied()
     }
 
-    /// The progress of node `number` as this leader knows it.
+    /// The progress of node `number`, as this leader knows it.
     #[track_caller]
     pub(crate) fn progress(&self, number: u64) -> PeerStatus {
         let peers = self.raft.status().peers;
         peers.into_iter().find(|peer| peer.id == id(number)).expect("a leader, and one of its peers")
     }
 
-    /// Why the node has halted, if it has.
+    /// The reason why the node has halted, or `None` if it has not halted.
     pub(crate) fn halt(&self) -> Option<&Halt> {
         self.halt.as_ref()
     }
@@ -138,7 +141,8 @@ impl Peer {
         voters.into_iter().map(NodeId::get).collect()
     }
 
-    /// A snapshot of another node that ends with `last`, with the configuration of this node.
+    /// Describes a snapshot that ends with `last` and contains the configuration of this node. Another node
+    /// can offer this snapshot.
     pub(crate) fn snapshot_of(&self, last: EntryId) -> SnapshotMeta {
         let configuration = self.raft.configuration().map(Arc::clone);
         SnapshotMeta { last, configuration_index: LogIndex(1), configuration }

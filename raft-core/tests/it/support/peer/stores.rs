@@ -1,4 +1,4 @@
-//! The disk and the snapshots of a peer.
+//! The disk and the snapshots of a [`Peer`].
 
 use raft_core::snapshot::SnapshotOffer;
 use raft_core::storage::{ReadRequest, Recovered, Write};
@@ -9,7 +9,7 @@ use super::{Peer, boot};
 use crate::support::{ELECTION_TIMEOUT, id, offer};
 
 impl Peer {
-    /// From now on, writes stay pending.
+    /// From now on, the disk hangs: writes stay pending.
     pub(crate) fn disk_stalls(&mut self) {
         self.disk_stalls = true;
     }
@@ -21,7 +21,7 @@ impl Peer {
         self.step(Input::Durable(write.id));
     }
 
-    /// All pending writes become durable, and later ones at once.
+    /// The disk completes all pending writes. Later writes become durable at once.
     pub(crate) fn disk_recovers(&mut self) {
         self.disk_stalls = false;
         if let Some(newest) = self.carry_out_writes() {
@@ -58,21 +58,23 @@ impl Peer {
         self.step(Input::LogRead { id: request.id, answer });
     }
 
-    /// From now on, entries stay unapplied.
+    /// From now on, the state machine does not report which entries it has applied.
     pub(crate) fn applying_stalls(&mut self) {
         self.applying_stalls = true;
     }
 
-    /// All entries are applied, and later ones at once.
+    /// The state machine reports all entries as applied. Later entries are reported at once.
     pub(crate) fn applying_recovers(&mut self) {
         self.applying_stalls = false;
         self.step(Input::Applied(self.last_applied()));
     }
 
-    /// The power fails, and the node restarts. It loses what was not durable, and its messages.
+    /// Simulates a power failure, and restarts the node. The node loses writes that were not durable, and
+    /// messages that were not delivered.
     pub(crate) fn restarts(&mut self) {
         let floor = self.disk.snapshot.last;
-        // A log store does the same when it opens: a log that ends before the snapshot is replaced by an empty one after it.
+        // If the log lacks the last entry of the snapshot, a log store replaces it by an empty log when it
+        // opens. The new log starts after that entry.
         if self.disk.log.base().index < floor.index && self.disk.log.term_at(floor.index) != Some(floor.term)
         {
             self.disk.log.apply(&Write { reset: Some(floor), ..Write::default() });
@@ -85,7 +87,7 @@ impl Peer {
         self.raft = boot(self.number, &self.options, seed, now, &self.disk);
     }
 
-    /// Restarts with these contents of the log store.
+    /// Restarts the node with these contents of its log store.
     pub(crate) fn boots_from(&mut self, recovered: Recovered) {
         let snapshot = self.disk.snapshot.clone();
         self.raft =
@@ -102,12 +104,12 @@ impl Peer {
         self.step(Input::SnapshotCreated(meta));
     }
 
-    /// The offer of its newest snapshot.
+    /// The offer with which this node sends its newest snapshot.
     pub(crate) fn offers(&self) -> SnapshotOffer {
         offer(self.term(), self.disk.snapshot.clone())
     }
 
-    /// Receives an offer from node `from`. Returns whether it accepts.
+    /// Receives a snapshot offer from node `from`. Returns whether this node accepts it.
     pub(crate) fn accepts(&mut self, from: u64, offer: &SnapshotOffer) -> bool {
         let transfer = TransferId(self.next_ticket().0);
         let from = id(from);
@@ -123,7 +125,7 @@ impl Peer {
         answers[0].1
     }
 
-    /// An accepted transfer ends.
+    /// Ends an accepted transfer. `complete` tells whether the whole snapshot has arrived.
     pub(crate) fn transfer_ends(&mut self, offer: &SnapshotOffer, complete: bool) {
         self.step(Input::SnapshotReceived { offer: offer.clone(), complete });
     }
@@ -135,7 +137,8 @@ impl Peer {
         self.transfer_ends(offer, true);
     }
 
-    /// From now on, publishing waits for [`publishing_ends`](Self::publishing_ends).
+    /// From now on, a received snapshot is published only when the test calls
+    /// [`publishing_ends`](Self::publishing_ends).
     pub(crate) fn publishing_stalls(&mut self) {
         self.publishing_stalls = true;
     }
@@ -145,7 +148,7 @@ impl Peer {
         self.publishing.is_some()
     }
 
-    /// The received snapshot is published, or publishing fails.
+    /// Publishes the received snapshot. If `well` is false, publishing fails instead.
     pub(crate) fn publishing_ends(&mut self, well: bool) {
         let info = self.publishing.take().expect("a snapshot is being published");
         if well {
@@ -154,7 +157,7 @@ impl Peer {
         self.step(Input::SnapshotPublished(well.then_some(info)));
     }
 
-    /// Peers that need its snapshot, since the last call.
+    /// The peers to which this node has started to send a snapshot since the last call.
     pub(crate) fn wants_to_send_snapshots_to(&mut self) -> Vec<u64> {
         let wants = self.effects().into_iter().filter_map(|effect| match effect {
             Effect::SendSnapshot { to, .. } => Some(to.get()),

@@ -1,0 +1,31 @@
+# Builds an image with kvd and kvctl. Run this command in the top folder of the repository:
+#
+#   docker build -t kvd:0.1.0 -f docs/deploy/Dockerfile .
+FROM rust:1.95-slim-trixie AS build
+WORKDIR /source
+COPY . .
+RUN cargo build --locked --release -p kv-service --bin kvd -p kv-client --bin kvctl --features kv-client/cli
+# The image contains only the programs and the system libraries that they load.
+RUN set -e; \
+    mkdir -p /image/usr/bin /image/etc /data; \
+    echo 'hosts: files dns' > /image/etc/nsswitch.conf; \
+    for program in kvd kvctl; do \
+        strip --strip-debug -o /image/usr/bin/$program target/release/$program; \
+        ldd target/release/$program | grep -o '/[^ ]*' | xargs cp --dereference --parents --target-directory=/image; \
+    done
+
+FROM scratch
+COPY --from=build /image /
+COPY --from=build --chown=10001:10001 /data /var/lib/kvd
+USER 10001:10001
+ENV KV_DIR=/var/lib/kvd KV_CLIENT=0.0.0.0:7101 KV_PEER=0.0.0.0:7201
+VOLUME /var/lib/kvd
+EXPOSE 7101 7201
+# This read needs no leader, so a lost majority does not make the surviving nodes unhealthy. If the cluster
+# has users, set KV_USER and KV_PASSWORD_FILE to a user that may read the prefix "health".
+# kvctl does not see the flags of kvd, so set TLS with the variables KV_TLS_CA, KV_TLS_CERT and
+# KV_TLS_KEY.
+HEALTHCHECK --interval=10s --timeout=6s --start-period=15m \
+    CMD ["kvctl", "--endpoints-only", "get", "--consistency", "serializable", "--prefix", "health"]
+ENTRYPOINT ["kvd"]
+CMD ["run"]

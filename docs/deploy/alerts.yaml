@@ -1,0 +1,149 @@
+# Alerts for Prometheus. The rules expect that the scrape job of the nodes is called kvd.
+# docs/operations.md lists the alerts, and shows how Prometheus finds the nodes.
+groups:
+  - name: kvd
+    rules:
+      - alert: KvdNodeDown
+        expr: up{job="kvd"} == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} does not answer.
+          remedy: >-
+            Start the node, and read its log. If its data folder is lost, run kvctl member replace.
+
+      # This alert also fires if no node answers. The number is the majority of three nodes. For five
+      # nodes, use 3.
+      - alert: KvdMajorityDown
+        expr: (count(up{job="kvd"} == 1) or vector(0)) < 2
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The number of nodes that answer is {{ $value }}, which is less than a majority.
+          remedy: >-
+            Start the nodes. Use kvd recover only if a majority is lost permanently.
+
+      - alert: KvdNoLeader
+        expr: kv_raft_has_leader == 0 and kv_node_is_member == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.instance }} has no leader, so it serves no linearizable requests.
+          remedy: >-
+            Run kvctl status. If a majority of the nodes is down, start these nodes. Otherwise, check the network
+            between the peer ports. Use kvd recover only if a majority is lost permanently.
+
+      - alert: KvdManyElections
+        expr: increase(kv_raft_leader_changes_total[15m]) > 5
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} has seen {{ $value | printf "%.0f" }} new leaders in 15 minutes.
+          remedy: >-
+            Check the network, and whether the processor or the memory of a node is exhausted. If messages between the
+            nodes need more than 100 ms, use a longer election-timeout on all nodes.
+
+      - alert: KvdMemberSilent
+        expr: kv_peer_silent_seconds > 30
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Member {{ $labels.peer }} does not answer the leader.
+          remedy: >-
+            Start the member, or check the network between it and the leader. If the member is lost permanently, replace
+            or remove it.
+
+      - alert: KvdMemberBehind
+        expr: kv_peer_lag_entries > 10000
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Member {{ $labels.peer }} is {{ $value | printf "%.0f" }} entries behind the leader.
+          remedy: >-
+            Compare the disk, the processor and the network of the member with those of the other members.
+
+      - alert: KvdSlowDisk
+        expr: histogram_quantile(0.99, rate(kv_log_sync_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of {{ $labels.instance }} needs more than 100 ms to sync the log.
+          remedy: >-
+            Move the data folder to a faster disk, or to a disk that no other program uses.
+
+      - alert: KvdSlowWrites
+        expr: histogram_quantile(0.99, rate(kv_request_seconds_bucket{kind="write"}[5m])) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Writes on {{ $labels.instance }} take more than 1 s.
+          remedy: >-
+            Find the slow stage of the writes in the dashboard. The stage disk depends on the disk of the leader, and the
+            stage quorum on the network and the other disks. The other stages depend on the processor of the leader.
+
+      - alert: KvdStoreAlmostFull
+        expr: kv_store_quota_used_bytes / kv_store_quota_bytes > 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The store on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota.
+          remedy: >-
+            Delete keys. If the nodes have enough memory and disk space, use a larger quota on all nodes.
+
+      - alert: KvdNoRoom
+        expr: kv_store_lacks_room == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: The cluster refuses writes, because the store or the disks are full.
+          remedy: >-
+            Delete keys, add disk space, or use a larger quota on all nodes. The cluster then accepts writes again without
+            a restart.
+
+      - alert: KvdDiskAlmostFull
+        expr: kv_disk_free_bytes < 2 * (kv_store_bytes + kv_store_history_bytes) or kv_disk_free_bytes < 0.1 * kv_disk_size_bytes
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B of free space.
+          remedy: >-
+            Add disk space, or remove the files of other programs. Without space for the next snapshot, the node cannot
+            shorten its log.
+
+      - alert: KvdDamagedLog
+        expr: increase(kv_log_damaged_reads_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The disk of {{ $labels.instance }} has damaged entries of the log.
+          remedy: >-
+            The node fetches the entries from the other members. Replace the disk if this alert returns.
+
+      - alert: KvdDataDiverged
+        expr: kv_state_diverged == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: Node {{ $labels.instance }} and another member have different data after the same log entry.
+          remedy: >-
+            Run kvctl status, which names the nodes with each state. Then replace the member whose state differs from that
+            of the others.
+
+      - alert: KvdCertificateExpires
+        expr: kv_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
+          remedy: >-
+            Create a new certificate with kvctl cert, and replace the files of the node. The node needs no restart.

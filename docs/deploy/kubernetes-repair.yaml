@@ -1,0 +1,47 @@
+# A pod with the volume of a stopped node. docs/operations.md uses it to restore a backup, and to recover
+# a node after the loss of a majority.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: kvd-repair
+spec:
+  restartPolicy: Never
+  terminationGracePeriodSeconds: 1
+  automountServiceAccountToken: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile:
+      type: RuntimeDefault
+  volumes:
+    - name: data
+      persistentVolumeClaim:
+        # The volume of the node kvd-0.
+        claimName: data-kvd-0
+    - name: backup
+      emptyDir: {}
+  containers:
+    - name: kvd
+      # The same image as in kubernetes.yaml.
+      image: kvd:0.1.0
+      # This command waits for input, so the container keeps running.
+      command: [kvctl, shell]
+      stdin: true
+      securityContext: &restricted
+        allowPrivilegeEscalation: false
+        capabilities:
+          drop: [ALL]
+      volumeMounts: &mounts
+        - name: data
+          mountPath: /var/lib/kvd
+        - name: backup
+          mountPath: /backup
+    # The image of kvd contains no tools for files.
+    - name: files
+      image: busybox:1.37
+      command: [sleep, infinity]
+      securityContext: *restricted
+      volumeMounts: *mounts

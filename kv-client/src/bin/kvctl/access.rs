@@ -1,0 +1,248 @@
+//! The commands `user`, `role` and `auth`, which control who may use the store.
+
+use std::io::{self, Write};
+
+use anyhow::Result;
+use clap::{Args, Subcommand, ValueEnum};
+use kv_client::Client;
+use kv_client::command::{AccessChange, AccessList, Permission, prefix_end};
+use serde_json::json;
+
+use crate::format::{self, Format};
+use crate::password;
+use crate::value::Key;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuthCommand {
+    /// Require a user and a password from every client. The user root must exist, with the role root
+    Enable,
+    /// Allow every client to do everything
+    Disable,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// Add a user. The command asks for the password, or reads it from standard input
+    Add {
+        /// Name of the user
+        #[arg(value_parser = new_name)]
+        name: String,
+        /// Roles of the user, separated by commas. The role root permits everything
+        #[arg(long = "role", value_delimiter = ',', value_name = "ROLE,..")]
+        roles: Vec<String>,
+    },
+    /// Change the password of a user, which ends all of its logins
+    Passwd {
+        /// Name of the user
+        name: String,
+    },
+    /// Remove a user
+    Del {
+        /// Name of the user
+        name: String,
+    },
+    /// Give a role to a user
+    Grant {
+        /// Name of the user
+        name: String,
+        /// Name of the role
+        role: String,
+    },
+    /// Take a role from a user
+    Revoke {
+        /// Name of the user
+        name: String,
+        /// Name of the role
+        role: String,
+    },
+    /// List the users with their roles
+    List,
+}
+
+/// Parses the name of a new user.
+fn new_name(text: &str) -> Result<String, &'static str> {
+    match text.contains(':') {
+        // HTTP separates the name and the password with a colon. `[RFC 7617 §2]`
+        true => Err("a name cannot contain a colon"),
+        false => Ok(text.to_owned()),
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RoleCommand {
+    /// Add a role without permissions
+    Add {
+        /// Name of the role
+        name: String,
+    },
+    /// Remove a role, also from its users
+    Del {
+        /// Name of the role
+        name: String,
+    },
+    /// Permit the users with a role to use keys
+    Allow {
+        /// Name of the role
+        name: String,
+        /// How the users may use the keys
+        #[arg(value_enum)]
+        rights: Rights,
+        #[command(flatten)]
+        keys: KeysArgs,
+    },
+    /// Remove a permission. The keys must be the same as those of allow
+    Forbid {
+        /// Name of the role
+        name: String,
+        #[command(flatten)]
+        keys: KeysArgs,
+    },
+    /// List the roles with their permissions
+    List,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Rights {
+    Read,
+    Write,
+    ReadWrite,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct KeysArgs {
+    /// The key
+    key: Key,
+    /// Use all keys that start with KEY
+    #[arg(long)]
+    prefix: bool,
+}
+
+impl KeysArgs {
+    /// Returns the start and the end of the range.
+    fn range(self) -> (Vec<u8>, Vec<u8>) {
+        let Key(start) = self.key;
+        let end = if self.prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
+        (start, end)
+    }
+}
+
+pub(crate) async fn auth(client: &Client, command: AuthCommand) -> Result<()> {
+    let change = match command {
+        AuthCommand::Enable => AccessChange::Enable,
+        AuthCommand::Disable => AccessChange::Disable,
+    };
+    Ok(client.change_access(change).await?)
+}
+
+pub(crate) async fn user(client: &Client, output: Option<Format>, command: UserCommand) -> Result<()> {
+    let change = match command {
+        UserCommand::Add { name, roles } => {
+            let password = Some(password::new(&name).await?);
+            client.change_access(AccessChange::AddUser { name: name.clone(), password }).await?;
+            for role in roles {
+                client.change_access(AccessChange::GrantRole { user: name.clone(), role }).await?;
+            }
+            return Ok(());
+        }
+        UserCommand::Passwd { name } => {
+            let password = password::new(&name).await?;
+            AccessChange::SetPassword { name, password }
+        }
+        UserCommand::Del { name } => AccessChange::RemoveUser { name },
+        UserCommand::Grant { name, role } => AccessChange::GrantRole { user: name, role },
+        UserCommand::Revoke { name, role } => AccessChange::RevokeRole { user: name, role },
+        UserCommand::List => return list_users(&client.access().await?, output),
+    };
+    Ok(client.change_access(change).await?)
+}
+
+pub(crate) async fn role(client: &Client, output: Option<Format>, command: RoleCommand) -> Result<()> {
+    let change = match command {
+        RoleCommand::Add { name } => AccessChange::AddRole { name },
+        RoleCommand::Del { name } => AccessChange::RemoveRole { name },
+        RoleCommand::Allow { name, rights, keys } => {
+            let (start, end) = keys.range();
+            let read = matches!(rights, Rights::Read | Rights::ReadWrite);
+            let write = matches!(rights, Rights::Write | Rights::ReadWrite);
+            AccessChange::Permit { role: name, permission: Permission { start, end, read, write } }
+        }
+        RoleCommand::Forbid { name, keys } => {
+            let (start, end) = keys.range();
+            AccessChange::Forbid { role: name, start, end }
+        }
+        RoleCommand::List => return list_roles(&client.access().await?, output),
+    };
+    Ok(client.change_access(change).await?)
+}
+
+fn list_users(list: &AccessList, output: Option<Format>) -> Result<()> {
+    let mut out = io::stdout();
+    if Format::or_default(output) == Format::Json {
+        for (name, roles) in &list.users {
+            format::json(&mut out, &json!({ "name": name, "roles": roles }))?;
+        }
+        return Ok(());
+    }
+    let rows = list.users.iter().map(|(name, roles)| [name.clone(), roles.join(", ")]);
+    writeln!(out, "{}", format::table(["USER", "ROLES"], rows))?;
+    if !list.enabled {
+        eprintln!("Access control is off: every client may do everything. kvctl auth enable turns it on.");
+    }
+    Ok(())
+}
+
+fn list_roles(list: &AccessList, output: Option<Format>) -> Result<()> {
+    let mut out = io::stdout();
+    if Format::or_default(output) == Format::Json {
+        for (name, permissions) in &list.roles {
+            let permission = |permission: &Permission| {
+                let Permission { start, end, read, write } = permission;
+                json!({ "start": format::text(start), "end": format::text(end), "read": read, "write": write })
+            };
+            let permissions: Vec<_> = permissions.iter().map(permission).collect();
+            format::json(&mut out, &json!({ "name": name, "permissions": permissions }))?;
+        }
+        return Ok(());
+    }
+    let rows = list.roles.iter().flat_map(|(name, permissions)| {
+        let row = |permission: &Permission| [name.clone(), rights(permission).to_owned(), keys(permission)];
+        let nothing = permissions.is_empty().then(|| [name.clone(), "nothing".to_owned(), String::new()]);
+        permissions.iter().map(row).chain(nothing).collect::<Vec<_>>()
+    });
+    Ok(writeln!(out, "{}", format::table(["ROLE", "MAY", "KEYS"], rows))?)
+}
+
+const fn rights(permission: &Permission) -> &'static str {
+    match (permission.read, permission.write) {
+        (true, true) => "read, write",
+        (false, true) => "write",
+        _ => "read",
+    }
+}
+
+/// Describes the keys of a permission with the arguments of the command `role allow`.
+fn keys(Permission { start, end, .. }: &Permission) -> String {
+    let first = format::cell(start);
+    match end.strip_suffix(&[0]) {
+        _ if prefix_end(start) == *end => format!("\"{first}\" --prefix"),
+        Some(key) if key == start => format!("\"{first}\""),
+        _ if end.is_empty() => format!("from \"{first}\""),
+        _ => format!("from \"{first}\" to before \"{}\"", format::cell(end)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_a_permission_are_shown_as_arguments() {
+        let shown = |key: &str, prefix| {
+            let (start, end) = KeysArgs { key: Key(key.into()), prefix }.range();
+            keys(&Permission { start, end, ..Permission::default() })
+        };
+        assert_eq!(shown("a", false), "\"a\"");
+        assert_eq!(shown("a/", true), "\"a/\" --prefix");
+        assert_eq!(shown("", true), "\"\" --prefix");
+    }
+}

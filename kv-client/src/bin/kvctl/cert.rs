@@ -1,0 +1,138 @@
+//! The command `cert`, which creates certificates for TLS. One folder contains the authority and everything that it has
+//! signed.
+
+use std::fs::OpenOptions;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+use kv_client::tls::NODE_NAME;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+
+/// The name of the authority in its certificate, and of its files.
+const AUTHORITY: &str = "kvd authority";
+const AUTHORITY_FILE: &str = "ca";
+
+/// The validity of the authority's certificate.
+const AUTHORITY_DAYS: u32 = 3650;
+
+/// The start of the validity is this much earlier, because the clocks of other machines can be slow.
+const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CertCommand {
+    /// Create the certificate of a node
+    ///
+    /// Start the node with --tls-ca DIR/ca.pem --tls-cert DIR/NAME.pem --tls-key DIR/NAME-key.pem.
+    Node {
+        #[command(flatten)]
+        common: Common,
+        /// Host names and IP addresses of the node, for clients that check them. kvctl needs none
+        #[arg(long = "host", value_name = "HOST,..", value_delimiter = ',')]
+        hosts: Vec<String>,
+    },
+    /// Create the certificate of a client
+    ///
+    /// Use it with kvctl --tls-ca DIR/ca.pem --tls-cert DIR/NAME.pem --tls-key DIR/NAME-key.pem.
+    Client {
+        #[command(flatten)]
+        common: Common,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Common {
+    /// Name of the node or the client
+    name: String,
+    /// Folder for the files. The authority is created there if it does not exist. Keep its key, ca-key.pem, secret
+    #[arg(long, value_name = "DIR", default_value = "certs")]
+    dir: PathBuf,
+    /// Validity of the certificate in days
+    #[arg(long, value_name = "DAYS", default_value_t = 825)]
+    days: u32,
+}
+
+pub(crate) fn cert(command: CertCommand) -> Result<()> {
+    let (common, names, usages) = match command {
+        CertCommand::Node { common, mut hosts } => {
+            hosts.push(NODE_NAME.to_owned());
+            // A node is also a client of the other nodes.
+            (common, hosts, vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth])
+        }
+        CertCommand::Client { common } => (common, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]),
+    };
+    let Common { name, dir, days } = common;
+    std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+    for path in files(&dir, &name) {
+        ensure!(
+            !path.exists(),
+            "{} already exists. To renew a certificate, first move its two files to another folder",
+            path.display()
+        );
+    }
+    let issuer = authority(&dir)?;
+    let mut params = params(&name, names, days)?;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = usages;
+    let key = KeyPair::generate()?;
+    save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
+}
+
+/// Reads the key of the authority, or creates the authority.
+fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
+    let mut params = params(AUTHORITY, Vec::new(), AUTHORITY_DAYS)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let [certificate, path] = files(dir, AUTHORITY_FILE);
+    let key = match std::fs::read_to_string(&path) {
+        Ok(pem) => KeyPair::from_pem(&pem).with_context(|| path.display().to_string())?,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            ensure!(
+                !certificate.exists(),
+                "{} is missing. It is the key of the authority, which signs all certificates of the cluster",
+                path.display()
+            );
+            let key = KeyPair::generate()?;
+            save(dir, AUTHORITY_FILE, &params.self_signed(&key)?.pem(), &key)?;
+            key
+        }
+        Err(error) => return Err(error).with_context(|| path.display().to_string()),
+    };
+    Ok(Issuer::new(params, key))
+}
+
+fn params(name: &str, names: Vec<String>, days: u32) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(names)?;
+    let now = SystemTime::now();
+    params.distinguished_name.remove(DnType::CommonName);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_before = (now - CLOCK_DIFFERENCE).into();
+    params.not_after = (now + DAY * days).into();
+    Ok(params)
+}
+
+/// Returns the paths of a certificate and its key.
+fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
+    [dir.join(format!("{name}.pem")), dir.join(format!("{name}-key.pem"))]
+}
+
+/// Writes a certificate and its key. Existing files are never replaced.
+fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> {
+    let contents = [(certificate, 0o644), (&*key.serialize_pem(), 0o600)];
+    // The key of an authority shows that its certificate exists, so it is written last.
+    for (path, (text, mode)) in files(dir, name).into_iter().zip(contents) {
+        let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
+        let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
+        written.with_context(|| path.display().to_string())?;
+        println!("created {}", path.display());
+    }
+    Ok(())
+}

@@ -1,0 +1,325 @@
+//! The command `doctor`, which measures all nodes for a few seconds, and names each problem with
+//! its remedy.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::Result;
+use clap::Args;
+use kv_client::Client;
+use kv_client::protocol::{Durations, MemberStatus, NodeStatus, Role, times};
+use tokio::time::{Instant, sleep};
+
+use crate::advice;
+use crate::cli::Global;
+use crate::exit::Kind;
+use crate::status::{Asked, ask_all, check_login};
+
+/// A sync of a healthy disk takes less time.
+const SLOW_SYNC: Duration = Duration::from_millis(20);
+
+/// The task of a healthy node runs within this time after its timer.
+const SLOW_TASK: Duration = Duration::from_millis(20);
+
+/// A connection between members is slow if an answer takes longer than this part of the election
+/// timeout, and also longer than [`SLOW_TASK`].
+const SLOW_CONNECTION_PART: u32 = 10;
+
+/// The election timeout if a node does not report it.
+const USUAL_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The clocks of healthy machines differ by less time.
+const CLOCK_DIFFERENCE: u64 = 1000;
+
+/// The minimum number of measured durations. If there are fewer, the durations since the start of
+/// the node count.
+const ENOUGH: u64 = 10;
+
+/// The pause between two test writes.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The key that the test writes delete. It does not exist, so the store does not change.
+const PROBE: &str = "kvctl doctor";
+
+#[derive(Debug, Args)]
+pub(crate) struct DoctorArgs {
+    /// Duration of the measurement. Meanwhile, kvctl deletes a key that does not exist, about 50 times a second
+    #[arg(long, value_name = "SECONDS", default_value_t = 3)]
+    seconds: u64,
+}
+
+/// A problem of the cluster.
+#[derive(Debug, PartialEq, Eq)]
+struct Finding {
+    /// The name of the node, or `None` if the problem concerns the whole cluster.
+    node: Option<String>,
+    problem: String,
+    remedy: &'static str,
+}
+
+/// The status of a node at the start and at the end of the measurement.
+struct Measured {
+    before: NodeStatus,
+    after: NodeStatus,
+    /// The time of this machine's clock at the end, in milliseconds since 1970.
+    own_clock_ms: u64,
+}
+
+/// Prints the problems of the cluster. The exit code is 1 if there are any.
+pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -> Result<u8> {
+    let before = ask_all(client, &global.endpoints).await;
+    check_login(&before)?;
+    let until = Instant::now() + Duration::from_secs(args.seconds);
+    while Instant::now() < until {
+        // The status of the nodes shows why a write fails.
+        drop(client.delete(PROBE).await);
+        sleep(PAUSE).await;
+    }
+    let after = ask_all(client, &global.endpoints).await;
+    let own_clock_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let advice = advice::of(&after);
+    let mut findings = unreachable(&after);
+    let nodes = pairs(before, after, own_clock_ms);
+    if !nodes.iter().any(|node| node.after.role == Role::Leader) {
+        println!("The cluster has no leader: {advice}\n");
+    }
+    findings.extend(examine(&nodes));
+    for finding in &findings {
+        println!("{finding}\n");
+    }
+    if findings.is_empty() && nodes.iter().any(|node| node.after.role == Role::Leader) {
+        println!("No problem found on {} nodes.", nodes.len());
+        return Ok(0);
+    }
+    Ok(Kind::Other.into())
+}
+
+fn unreachable(asked: &[Asked]) -> Vec<Finding> {
+    let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
+    let finding = |(address, error): (&String, &kv_client::NodeError)| Finding {
+        node: Some(address.clone()),
+        problem: format!("does not answer: {}", error.problem),
+        remedy: "Start the node. The end of its log shows why it has stopped.",
+    };
+    failed.map(finding).collect()
+}
+
+/// Combines the two statuses of each node that has answered twice.
+fn pairs(before: Vec<Asked>, after: Vec<Asked>, own_clock_ms: u64) -> Vec<Measured> {
+    let mut seen = BTreeSet::new();
+    let mut before: Vec<_> = before.into_iter().filter_map(|node| node.status.ok()).collect();
+    let after = after.into_iter().filter_map(|node| node.status.ok());
+    let pair = |after: NodeStatus| {
+        let at = before.iter().position(|before| before.node_id == after.node_id)?;
+        Some(Measured { before: before.swap_remove(at), after, own_clock_ms })
+    };
+    after.filter(|status| seen.insert(status.node_id.clone())).filter_map(pair).collect()
+}
+
+impl Measured {
+    /// Returns a quantile of the durations that were measured during this command, or since the
+    /// start of the node if there are few of them.
+    fn quantile(&self, name: &str, quantile: f64) -> Duration {
+        let none = Durations::default();
+        let of = |status: &NodeStatus| status.durations.get(name).unwrap_or(&none).clone();
+        let all = of(&self.after);
+        let recent = all.since(&of(&self.before));
+        let chosen = if recent.count() < ENOUGH { all } else { recent };
+        chosen.quantile(quantile).unwrap_or_default()
+    }
+
+    /// Whether the process gets too little CPU time.
+    fn is_starved(&self) -> bool {
+        self.quantile(times::DELAY, 0.9) > SLOW_TASK
+    }
+
+    fn finding(&self, problem: String, remedy: &'static str) -> Finding {
+        Finding { node: Some(self.after.name.clone()), problem, remedy }
+    }
+}
+
+/// Returns the problems of all nodes that have answered.
+fn examine(nodes: &[Measured]) -> Vec<Finding> {
+    let mut findings: Vec<_> = nodes.iter().flat_map(of_one).collect();
+    findings.extend(differences(nodes));
+    if let Some(leader) = nodes.iter().find(|node| node.after.role == Role::Leader) {
+        findings.extend(leader.after.members.iter().filter_map(|member| connection(leader, member, nodes)));
+    }
+    findings
+}
+
+/// Returns the problems of one node that its own status shows.
+fn of_one(node: &Measured) -> Vec<Finding> {
+    let NodeStatus { note, disk, store, clock_ms, .. } = &node.after;
+    let mut findings = Vec::new();
+    let mut find = |is_wrong, problem: String, remedy| {
+        if is_wrong {
+            findings.push(node.finding(problem, remedy));
+        }
+    };
+    find(note.is_some(), note.clone().unwrap_or_default(), "See above.");
+    let sync = node.quantile(times::SYNC, 0.5);
+    let problem = format!("the disk is slow: half of the syncs take {sync:.0?} or more");
+    find(
+        sync > SLOW_SYNC && !node.is_starved(),
+        problem,
+        "Use a faster disk, or keep other programs away from it.",
+    );
+    let delay = node.quantile(times::DELAY, 0.9);
+    let problem = format!("the process gets too little CPU time: its task often runs {delay:.0?} late");
+    find(node.is_starved(), problem, "Give the node more CPU time, or move other programs away.");
+    let needed = (2 * store.bytes).max(disk.size_bytes / 20);
+    let problem = format!("the disk has only {} MB free", disk.free_bytes >> 20);
+    find(disk.size_bytes > 0 && disk.free_bytes < needed, problem, "Add disk space, or delete keys.");
+    let problem = "the cluster refuses writes: disks are full, or the store has reached its quota".to_owned();
+    find(store.lacks_room, problem, "Delete keys, add disk space, or start all nodes with a larger --quota.");
+    let problem = format!("the store uses {} of {} MB", store.quota_used >> 20, store.quota >> 20);
+    find(
+        store.quota_used > store.quota / 10 * 8,
+        problem,
+        "Delete keys, or start all nodes with a larger --quota.",
+    );
+    let problem =
+        format!("its clock differs from that of this machine by {} ms", clock_ms.abs_diff(node.own_clock_ms));
+    let is_wrong = *clock_ms > 0 && clock_ms.abs_diff(node.own_clock_ms) > CLOCK_DIFFERENCE;
+    find(is_wrong, problem, "Synchronise the clocks, for example with chrony.");
+    findings
+}
+
+/// Returns the settings and versions that differ between the nodes.
+fn differences(nodes: &[Measured]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let names: BTreeSet<_> = nodes.iter().flat_map(|node| node.after.shared_settings.keys()).collect();
+    for name in names {
+        let value = |status: &NodeStatus| status.shared_settings.get(name).cloned();
+        if let Some(values) = different(nodes, value) {
+            let problem = format!("--{name} differs: {values}");
+            let remedy = "Restart the nodes one after the other with the same value.";
+            findings.push(Finding { node: None, problem, remedy });
+        }
+    }
+    if let Some(versions) = different(nodes, |status| Some(status.program_version.clone())) {
+        let problem = format!("the nodes run different versions: {versions}");
+        let remedy = "Complete the upgrade.";
+        findings.push(Finding { node: None, problem, remedy });
+    }
+    findings
+}
+
+/// Lists the values of all nodes, if they are not equal.
+fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) -> Option<String> {
+    let values = nodes.iter().filter_map(|node| Some((&node.after.name, value(&node.after)?)));
+    let values: Vec<_> = values.collect();
+    let is_equal = values.windows(2).all(|pair| pair[0].1 == pair[1].1);
+    let list = values.iter().map(|(name, value)| format!("{value} on {name}"));
+    (!is_equal).then(|| list.collect::<Vec<_>>().join(", "))
+}
+
+/// Examines the connection from the leader to a member. A node without CPU time also answers late,
+/// but its connection is not the cause.
+fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
+    if member.lost_acknowledged {
+        let problem = "the node has lost acknowledged entries, because its disk or its folder was replaced";
+        let remedy = "Replace the member: kvctl member replace.";
+        return Some(Finding { node: Some(member.name.clone()), problem: problem.to_owned(), remedy });
+    }
+    let other = nodes.iter().find(|node| node.after.node_id == member.node_id);
+    if leader.is_starved() || other.is_some_and(Measured::is_starved) {
+        return None;
+    }
+    let setting = leader.after.shared_settings.get("election-timeout");
+    let election =
+        setting.and_then(|time| humantime::parse_duration(time).ok()).unwrap_or(USUAL_ELECTION_TIMEOUT);
+    let round_trip = Duration::from_micros(member.round_trip_micros?);
+    (round_trip > (election / SLOW_CONNECTION_PART).max(SLOW_TASK)).then(|| Finding {
+        node: Some(member.name.clone()),
+        problem: format!(
+            "the network between {} and {} is slow: an answer takes {round_trip:.0?}",
+            leader.after.name, member.name
+        ),
+        remedy: "Check the network. If the distance is long, use a longer --election-timeout on all nodes.",
+    })
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(node) = &self.node {
+            write!(f, "{node}: ")?;
+        }
+        write!(f, "{}\n  {}", self.problem, self.remedy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A healthy node that has measured 100 durations of each kind since the start.
+    fn node(name: &str) -> Measured {
+        let names = [times::SYNC, times::DELAY];
+        let durations = Durations { counts: [vec![0, 100], vec![0; 20]].concat() };
+        let after = NodeStatus {
+            name: name.to_owned(),
+            node_id: name.to_owned(),
+            durations: names.map(|name| (name.to_owned(), durations.clone())).into(),
+            ..NodeStatus::default()
+        };
+        Measured { before: NodeStatus::default(), after, own_clock_ms: 0 }
+    }
+
+    /// Makes the durations with this name longer than 30 ms.
+    fn slow(node: &mut Measured, name: &str) {
+        node.after.durations.get_mut(name).unwrap().counts[11] = 900;
+    }
+
+    fn cluster() -> [Measured; 3] {
+        let mut nodes = ["n1", "n2", "n3"].map(node);
+        let member = |name: &str| MemberStatus {
+            name: name.to_owned(),
+            node_id: name.to_owned(),
+            round_trip_micros: Some(200),
+            ..MemberStatus::default()
+        };
+        nodes[0].after.role = Role::Leader;
+        nodes[0].after.members = vec![member("n2"), member("n3")];
+        nodes
+    }
+
+    fn problems(nodes: &[Measured]) -> Vec<String> {
+        examine(nodes).into_iter().map(|finding| finding.to_string()).collect()
+    }
+
+    #[test]
+    fn the_cause_of_slow_writes_is_named() {
+        assert_eq!(problems(&cluster()), Vec::<String>::new());
+        let mut disk = cluster();
+        slow(&mut disk[1], times::SYNC);
+        let found = problems(&disk);
+        assert!(found.len() == 1 && found[0].starts_with("n2: the disk is slow"), "{found:?}");
+
+        let mut network = cluster();
+        network[0].after.members[1].round_trip_micros = Some(90_000);
+        let found = problems(&network);
+        assert!(found.len() == 1 && found[0].contains("the network between n1 and n3 is slow"), "{found:?}");
+
+        // Without CPU time, syncs and answers are slow as well.
+        let mut starved = cluster();
+        starved[0].after.members[1].round_trip_micros = Some(90_000);
+        slow(&mut starved[2], times::SYNC);
+        slow(&mut starved[2], times::DELAY);
+        let found = problems(&starved);
+        assert!(found.len() == 1 && found[0].contains("n3: the process gets too little CPU"), "{found:?}");
+    }
+
+    #[test]
+    fn different_settings_are_named_with_their_values() {
+        let mut nodes = cluster();
+        for (node, value) in nodes.iter_mut().zip(["500ms", "500ms", "1s"]) {
+            node.after.shared_settings.insert("election-timeout".to_owned(), value.to_owned());
+        }
+        let found = problems(&nodes);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].starts_with("--election-timeout differs: 500ms on n1, 500ms on n2, 1s on n3"));
+    }
+}

@@ -1,0 +1,244 @@
+//! Copies the keys of a running etcd, and follows their changes until the operator switches to the
+//! new cluster.
+//!
+//! Leases keep their ids, so the clients can renew them at the new cluster after the switch. Until
+//! then, `leases` renews each lease that exists in etcd.
+//!
+//! The new cluster starts with a revision far after that of etcd. So a client that continues a watch
+//! of etcd learns that its revision was compacted, and reads the keys again.
+
+mod leases;
+mod source;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use kv_client::command::{Delete, Keys, Operation, Put, Transaction};
+use kv_client::etcd::mvccpb::event::EventType;
+use kv_client::etcd::mvccpb::{Event, KeyValue};
+use kv_client::{Client, Error, Rejection};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::progress;
+use crate::signals::Signals;
+use leases::Leases;
+use source::Source;
+
+/// The maximum number of changes in one transaction, and the approximate maximum of their bytes.
+const CHANGES_AT_ONCE: usize = 100;
+const BYTES_AT_ONCE: usize = 1 << 20;
+
+/// The pause between two checks which leases have ended in etcd.
+const LEASE_CHECK: Duration = Duration::from_secs(1);
+
+/// The number of revisions between those of etcd and those of the new cluster. etcd must not make
+/// more changes while this command runs.
+const SKIPPED: u64 = 1_000_000_000;
+
+/// The number of attempts to write changes whose lease has ended in the new cluster.
+const ATTEMPTS: usize = 3;
+
+#[derive(Debug, Args)]
+pub(crate) struct EtcdArgs {
+    /// Copy all keys of a running etcd, and follow their changes until you press Ctrl-C
+    ///
+    /// The new cluster must be empty. Stop the clients of etcd, press Ctrl-C, and start the clients with the
+    /// addresses of the new cluster. Values and leases are the same; revisions and versions are new.
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
+    from_etcd: Vec<String>,
+    /// Certificate of etcd's authority, as a PEM file, if etcd uses TLS
+    #[arg(long, value_name = "FILE", requires = "from_etcd")]
+    from_ca: Option<PathBuf>,
+    /// Certificate of a client of etcd, as a PEM file
+    #[arg(long, value_name = "FILE", requires = "from_ca")]
+    from_cert: Option<PathBuf>,
+    /// Private key of this certificate, as a PEM file
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+    /// User of etcd. The environment variable KV_ETCD_PASSWORD contains the password
+    #[arg(long, value_name = "NAME", requires = "from_etcd")]
+    from_user: Option<String>,
+}
+
+impl EtcdArgs {
+    pub(crate) const fn is_used(&self) -> bool {
+        !self.from_etcd.is_empty()
+    }
+}
+
+/// Copies all keys, and follows the changes until a signal arrives. Returns the exit code.
+pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
+    let first = client.prefix("").next_page().await?;
+    let is_empty = first.is_none_or(|page| page.records.is_empty());
+    ensure!(is_empty, "the cluster already contains keys: delete them first, with kvctl del --prefix \"\"");
+    let mut signals = Signals::new().context("cannot watch for signals")?;
+    let mut mirror =
+        Mirror { source: Source::connect(args).await?, client, leases: Leases::renewed_by(client), keys: 0 };
+    let revision = mirror.copy().await?;
+    eprintln!(
+        "copied {} keys of revision {revision}; following the changes\n\
+         Stop the clients of etcd, and then press Ctrl-C",
+        mirror.keys
+    );
+    let mut position = mirror.source.watch(revision)?;
+    let mut leases = interval(LEASE_CHECK);
+    leases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut is_over = false;
+    // After the signal, the loop continues until all changes have arrived.
+    while !(is_over && position.is_complete()) {
+        tokio::select! {
+            changes = mirror.source.next(&mut position) => mirror.apply(changes?).await?,
+            _ = leases.tick() => {
+                mirror.leases.end_others(&mirror.source.leases().await?).await;
+                if is_over {
+                    // etcd ignores a request for progress while it still sends earlier changes.
+                    position.request_progress();
+                }
+            }
+            _ = signals.next(), if !is_over => {
+                is_over = true;
+                mirror.source.finish(&mut position).await?;
+            }
+        }
+    }
+    let keys = mirror.compare(position.last()).await?;
+    println!("both clusters have the same {keys} keys; start the clients with the addresses of the new one");
+    Ok(0)
+}
+
+struct Mirror<'a> {
+    source: Source,
+    client: &'a Client,
+    leases: Leases,
+    /// The number of copied keys.
+    keys: u64,
+}
+
+impl Mirror<'_> {
+    /// Copies all keys at one revision, and returns this revision.
+    async fn copy(&mut self) -> Result<i64> {
+        let (bar, mut after, mut revision) = (progress::keys(None), Vec::new(), 0);
+        loop {
+            let page = self.source.page(&after, revision).await?;
+            let header = page.header.context("etcd sends no revision")?;
+            if revision == 0 {
+                revision = header.revision;
+                self.client.skip_revisions(revision.cast_unsigned() + SKIPPED).await?;
+                bar.set_length(page.count.cast_unsigned());
+            }
+            let Some(last) = page.kvs.last() else { break };
+            after = last.key.to_vec();
+            let put = |pair| Event { r#type: EventType::Put.into(), kv: Some(pair), prev_kv: None };
+            let count = page.kvs.len() as u64;
+            self.apply(page.kvs.into_iter().map(put).collect()).await?;
+            self.keys += count;
+            bar.inc(count);
+            if !page.more {
+                break;
+            }
+        }
+        bar.finish_and_clear();
+        Ok(revision)
+    }
+
+    /// Applies changes in their order. Each transaction changes a key at most once.
+    async fn apply(&mut self, events: Vec<Event>) -> Result<()> {
+        let pairs =
+            events.iter().filter_map(|event| Some((event.r#type() == EventType::Put, event.kv.as_ref()?)));
+        let (mut changes, mut keys, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+        for (is_put, pair) in pairs {
+            if changes.len() == CHANGES_AT_ONCE || bytes > BYTES_AT_ONCE || !keys.insert(&pair.key) {
+                self.commit(std::mem::take(&mut changes)).await?;
+                keys = BTreeSet::from([&pair.key]);
+                bytes = 0;
+            }
+            if is_put && pair.lease != 0 {
+                self.adopt(pair.lease).await?;
+            }
+            bytes += pair.key.len() + pair.value.len();
+            changes.push((is_put, pair));
+        }
+        self.commit(changes).await
+    }
+
+    async fn commit(&mut self, changes: Vec<(bool, &KeyValue)>) -> Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let mut attempts = 0;
+        loop {
+            let then = changes.iter().map(|(is_put, pair)| operation(*is_put, pair)).collect();
+            let done = self.client.transaction(Transaction { then, ..Transaction::default() }).await;
+            attempts += 1;
+            match done {
+                // The lease has ended in the new cluster, for example during an election.
+                Err(Error::Rejected(Rejection::LeaseUnknown { lease })) if attempts < ATTEMPTS => {
+                    self.leases.forget(lease.cast_signed());
+                    self.adopt(lease.cast_signed()).await?;
+                }
+                done => return Ok(done.map(drop)?),
+            }
+        }
+    }
+
+    /// Compares all keys and values of both clusters. Returns the number of keys.
+    async fn compare(&mut self, revision: i64) -> Result<u64> {
+        let (mut own, mut after, mut count) = (self.client.prefix(""), Vec::new(), 0);
+        let mut records = Vec::new().into_iter();
+        loop {
+            let page = self.source.page(&after, revision).await?;
+            for pair in &page.kvs {
+                let mut record = records.next();
+                if record.is_none() {
+                    records = own.next_page().await?.map(|page| page.records).unwrap_or_default().into_iter();
+                    record = records.next();
+                }
+                let is_equal = record.is_some_and(|record| {
+                    let (found, lease) = (record.meta.lease.cast_signed(), pair.lease);
+                    (&record.key, &record.value, found) == (&pair.key, &pair.value, lease)
+                });
+                ensure!(is_equal, "the clusters differ from the key \"{}\" on", pair.key.escape_ascii());
+                count += 1;
+            }
+            match page.kvs.last() {
+                Some(last) if page.more => after = last.key.to_vec(),
+                _ => break,
+            }
+        }
+        let is_over =
+            records.next().is_none() && own.next_page().await?.is_none_or(|page| page.records.is_empty());
+        ensure!(
+            is_over,
+            "the new cluster has keys that etcd does not have: does another program write to it?"
+        );
+        Ok(count)
+    }
+
+    /// Creates a lease with the id that it has in etcd, unless it was already copied.
+    async fn adopt(&mut self, id: i64) -> Result<()> {
+        if self.leases.contains(id) {
+            return Ok(());
+        }
+        // If the lease has just ended, etcd reports the deletion of its keys later.
+        let ttl = self.source.granted_ttl(id).await?.unwrap_or(LEASE_CHECK);
+        match self.client.grant_lease(id.cast_unsigned(), ttl).await {
+            // An earlier attempt to import has created the lease.
+            Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => {}
+            Err(error) => return Err(error.into()),
+        }
+        self.leases.add(id, ttl);
+        Ok(())
+    }
+}
+
+/// Returns the operation that repeats a change of etcd.
+fn operation(is_put: bool, pair: &KeyValue) -> Operation<'_> {
+    if !is_put {
+        return Operation::Delete(Delete { keys: Keys::One(&pair.key), previous: false });
+    }
+    let (value, lease) = (Some(&*pair.value), Some(pair.lease.cast_unsigned()));
+    Operation::Put(Put { key: &pair.key, value, lease, previous: false })
+}

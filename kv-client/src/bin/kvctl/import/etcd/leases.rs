@@ -1,0 +1,100 @@
+//! Renews the copied leases in the new cluster, while the clients still renew them in etcd.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use kv_client::{Client, Error, Rejection};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::sleep;
+
+/// The pause between two checks which leases are due.
+const CHECK: Duration = Duration::from_millis(200);
+
+/// The maximum number of leases that are renewed at the same time.
+const AT_ONCE: usize = 100;
+
+type Known = Arc<Mutex<BTreeMap<i64, Lease>>>;
+
+struct Lease {
+    ttl: Duration,
+    renewed: Instant,
+}
+
+/// The copied leases. Their renewal ends when this value is dropped.
+pub(super) struct Leases {
+    client: Client,
+    known: Known,
+    renewing: JoinHandle<()>,
+}
+
+impl Leases {
+    /// Renews leases with this client, in the background.
+    pub(super) fn renewed_by(client: &Client) -> Self {
+        let known = Known::default();
+        let renewing = tokio::spawn(renew(client.clone(), Arc::clone(&known)));
+        Self { client: client.clone(), known, renewing }
+    }
+
+    pub(super) fn contains(&self, id: i64) -> bool {
+        lock(&self.known).contains_key(&id)
+    }
+
+    pub(super) fn add(&self, id: i64, ttl: Duration) {
+        lock(&self.known).insert(id, Lease { ttl, renewed: Instant::now() });
+    }
+
+    pub(super) fn forget(&self, id: i64) {
+        lock(&self.known).remove(&id);
+    }
+
+    /// Ends all leases that do not exist in etcd any more.
+    pub(super) async fn end_others(&self, existing: &BTreeSet<i64>) {
+        let ended: Vec<_> = lock(&self.known).keys().filter(|id| !existing.contains(id)).copied().collect();
+        for id in ended {
+            self.forget(id);
+            // The lease may have ended by itself.
+            drop(self.client.revoke_lease(id.cast_unsigned()).await);
+        }
+    }
+}
+
+impl Drop for Leases {
+    fn drop(&mut self) {
+        self.renewing.abort();
+    }
+}
+
+fn lock(known: &Known) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
+    // A panic never leaves the map invalid, so a poisoned lock is safe to use.
+    known.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn renew(client: Client, known: Known) {
+    loop {
+        let is_due = |(_, lease): &(&i64, &Lease)| lease.renewed.elapsed() >= lease.ttl / 3;
+        let due: Vec<_> = lock(&known).iter().filter(is_due).map(|(id, _)| *id).take(AT_ONCE).collect();
+        let is_idle = due.len() < AT_ONCE;
+        let renewed = due.into_iter().map(|id| {
+            let client = client.clone();
+            async move { (id, client.renew_lease(id.cast_unsigned()).await) }
+        });
+        let mut renewed: JoinSet<_> = renewed.collect();
+        while let Some(Ok((id, renewed))) = renewed.join_next().await {
+            match renewed {
+                // The next write with this lease creates it again.
+                Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => drop(lock(&known).remove(&id)),
+                // The next check tries again.
+                Err(_) => {}
+                Ok(_) => {
+                    if let Some(lease) = lock(&known).get_mut(&id) {
+                        lease.renewed = Instant::now();
+                    }
+                }
+            }
+        }
+        if is_idle {
+            sleep(CHECK).await;
+        }
+    }
+}

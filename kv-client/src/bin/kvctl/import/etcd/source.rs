@@ -1,0 +1,238 @@
+//! Reads the keys, changes and leases of etcd. If a server fails, continues with the next one.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
+use kv_client::etcd::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, LeaseLeasesRequest, LeaseLeasesResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, WatchCreateRequest,
+    WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use kv_client::etcd::mvccpb::Event;
+use kv_client::grpc::{Call, Grpc, GrpcError};
+use kv_client::tls::{Tls, TlsConnector, TlsFiles};
+use kv_client::{Connector, TcpConnector};
+use prost::Message;
+use tokio::time::error::Elapsed;
+use tokio::time::{sleep, timeout};
+
+use super::EtcdArgs;
+use crate::exit::Usage;
+
+/// The environment variable with the password of the user.
+const PASSWORD: &str = "KV_ETCD_PASSWORD";
+
+/// The time limit for a connection and for each answer.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// The pause before the next attempt to connect.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The number of attempts to connect to each server.
+const ATTEMPTS: usize = 20;
+
+/// The number of keys that one call reads, if the network is fast enough.
+const PAGE_KEYS: i64 = 1000;
+
+/// The key before all others, and the end of a range without an end.
+const OPEN: &[u8] = b"\0";
+
+pub(super) struct Source {
+    args: EtcdArgs,
+    connector: Arc<dyn Connector>,
+    grpc: Grpc,
+    /// The number of keys that one call reads.
+    page_keys: i64,
+}
+
+/// A watch of all keys, and the position of the last change that it has received.
+pub(super) struct Position {
+    watch: Call<WatchRequest, WatchResponse>,
+    last: i64,
+    /// The revision at which the watch is complete.
+    until: Option<i64>,
+}
+
+impl Position {
+    pub(super) const fn last(&self) -> i64 {
+        self.last
+    }
+
+    /// Whether all changes before the call of [`Source::finish`] have arrived.
+    pub(super) fn is_complete(&self) -> bool {
+        self.until.is_some_and(|until| self.last >= until)
+    }
+
+    /// Asks etcd for its current revision, after all changes before it.
+    pub(super) fn request_progress(&self) {
+        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
+        self.watch.send(&WatchRequest { request_union: Some(request) });
+    }
+}
+
+impl Source {
+    pub(super) async fn connect(args: EtcdArgs) -> Result<Self> {
+        let is_encrypted = args.from_etcd.iter().any(|address| address.starts_with("https://"));
+        if is_encrypted && args.from_ca.is_none() {
+            return Err(Usage("etcd uses TLS: add --from-ca with the certificate of its authority").into());
+        }
+        let connector: Arc<dyn Connector> = match &args.from_ca {
+            None => Arc::new(TcpConnector),
+            Some(authority) => {
+                let identity = args.from_cert.clone().zip(args.from_key.clone());
+                let tls = Tls::load(TlsFiles { authority: authority.clone(), identity })?;
+                Arc::new(TlsConnector::for_http2(TcpConnector, Arc::new(tls)))
+            }
+        };
+        let grpc = any_server(&args, &*connector).await?;
+        Ok(Self { args, connector, grpc, page_keys: PAGE_KEYS })
+    }
+
+    /// Makes a call. If the server cannot answer now, connects to another one and repeats the call.
+    async fn call<Q: Message, A: Message + Default>(&mut self, path: &str, request: &Q) -> Result<A> {
+        loop {
+            let answered = timeout(PATIENCE, self.grpc.call(path, request)).await;
+            if let Some(answer) = self.settle(answered).await? {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// Returns the answer to a call, or connects again and returns `None` if the caller has to repeat
+    /// the call.
+    async fn settle<A>(&mut self, answered: Result<Result<A, GrpcError>, Elapsed>) -> Result<Option<A>> {
+        match answered {
+            Ok(Ok(answer)) => return Ok(Some(answer)),
+            Ok(Err(error)) if !is_temporary(&error) => return Err(error).context("etcd"),
+            Ok(Err(_)) => sleep(PAUSE).await,
+            // A long page needs more time on a slow network.
+            Err(_elapsed) => self.page_keys = (self.page_keys / 2).max(1),
+        }
+        self.grpc = any_server(&self.args, &*self.connector).await?;
+        Ok(None)
+    }
+
+    /// Returns the ids of all leases.
+    pub(super) async fn leases(&mut self) -> Result<BTreeSet<i64>> {
+        let found: LeaseLeasesResponse =
+            self.call("etcdserverpb.Lease/LeaseLeases", &LeaseLeasesRequest {}).await?;
+        Ok(found.leases.into_iter().map(|lease| lease.id).collect())
+    }
+
+    /// Returns the next keys after `after`. The revision 0 means the newest one.
+    pub(super) async fn page(&mut self, after: &[u8], revision: i64) -> Result<RangeResponse> {
+        let key = if after.is_empty() { OPEN.to_vec() } else { [after, OPEN].concat() };
+        loop {
+            let (key, range_end, limit) = (key.clone().into(), OPEN.into(), self.page_keys);
+            let request = RangeRequest { key, range_end, limit, revision, ..RangeRequest::default() };
+            let answered = timeout(PATIENCE, self.grpc.call("etcdserverpb.KV/Range", &request)).await;
+            if let Some(page) = self.settle(answered).await? {
+                return Ok(page);
+            }
+        }
+    }
+
+    /// Returns the time to live that a lease was granted, or `None` if the lease does not exist.
+    pub(super) async fn granted_ttl(&mut self, id: i64) -> Result<Option<Duration>> {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let found: LeaseTimeToLiveResponse =
+            self.call("etcdserverpb.Lease/LeaseTimeToLive", &request).await?;
+        let seconds = u64::try_from(found.granted_ttl).unwrap_or(0);
+        Ok((found.ttl >= 0).then(|| Duration::from_secs(seconds.max(1))))
+    }
+
+    /// Starts a watch of all keys, for the changes after this revision.
+    pub(super) fn watch(&self, last: i64) -> Result<Position> {
+        let watch = self.grpc.open("etcdserverpb.Watch/Watch")?;
+        let request = WatchCreateRequest {
+            key: OPEN.into(),
+            range_end: OPEN.into(),
+            start_revision: last + 1,
+            ..WatchCreateRequest::default()
+        };
+        watch.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+        Ok(Position { watch, last, until: None })
+    }
+
+    /// Waits for the next changes. The result can be empty. If the caller drops the future, no change
+    /// is lost.
+    pub(super) async fn next(&mut self, position: &mut Position) -> Result<Vec<Event>> {
+        match position.watch.next().await {
+            Ok(Some(response)) => {
+                if response.canceled {
+                    bail!(
+                        "etcd has removed changes that were not copied yet, or has ended the watch: {}; delete all keys of \
+                         the new cluster, and start again",
+                        response.cancel_reason
+                    );
+                }
+                let newest =
+                    response.events.last().and_then(|event| event.kv.as_ref()).map(|pair| pair.mod_revision);
+                // A progress report refers to all changes before it.
+                let reported = response.header.filter(|_| !response.created).map(|header| header.revision);
+                position.last = position.last.max(newest.or(reported).unwrap_or(0));
+                Ok(response.events)
+            }
+            Ok(None) | Err(_) => {
+                self.grpc = any_server(&self.args, &*self.connector).await?;
+                let until = position.until;
+                *position = Position { until, ..self.watch(position.last)? };
+                if until.is_some() {
+                    position.request_progress();
+                }
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    /// Determines the revision at which the watch is complete.
+    pub(super) async fn finish(&mut self, position: &mut Position) -> Result<()> {
+        let newest = self.page(&[], 0).await?.header.context("etcd sends no revision")?;
+        position.until = Some(newest.revision);
+        position.request_progress();
+        Ok(())
+    }
+}
+
+/// Whether another attempt can succeed: the connection has failed, the server has no leader, or the
+/// login has expired.
+const fn is_temporary(error: &GrpcError) -> bool {
+    const DEADLINE_EXCEEDED: u16 = 4;
+    const UNAVAILABLE: u16 = 14;
+    const UNAUTHENTICATED: u16 = 16;
+    match error {
+        GrpcError::Status { code, .. } => matches!(*code, DEADLINE_EXCEEDED | UNAVAILABLE | UNAUTHENTICATED),
+        _ => true,
+    }
+}
+
+/// Connects to the first server that answers.
+async fn any_server(args: &EtcdArgs, connector: &dyn Connector) -> Result<Grpc> {
+    let mut last_error = None;
+    for _ in 0..ATTEMPTS {
+        for address in &args.from_etcd {
+            match timeout(PATIENCE, log_in(args, connector, address)).await {
+                Ok(Ok(grpc)) => return Ok(grpc),
+                Ok(Err(error)) if !is_temporary(&error) => return Err(error).context(address.clone()),
+                Ok(Err(error)) => last_error = Some(anyhow::Error::new(error).context(address.clone())),
+                Err(_elapsed) => last_error = Some(anyhow::anyhow!("{address} does not answer")),
+            }
+        }
+        sleep(PAUSE).await;
+    }
+    Err(last_error.context("there is no address")?)
+}
+
+/// Connects to a server, and gets a token if there is a user.
+async fn log_in(args: &EtcdArgs, connector: &dyn Connector, address: &str) -> Result<Grpc, GrpcError> {
+    let address = address.trim_start_matches("http://").trim_start_matches("https://");
+    let grpc = Grpc::connect(connector, address).await?;
+    let Some(name) = args.from_user.clone() else { return Ok(grpc) };
+    let request = AuthenticateRequest { name, password: env::var(PASSWORD).unwrap_or_default() };
+    let answer: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", &request).await?;
+    Ok(grpc.with_header("token", answer.token))
+}

@@ -1,0 +1,52 @@
+//! Files that get their name only when they are complete.
+
+use std::fs::{File, Permissions};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+
+/// The permissions of a new file. Only its owner can read it, because it contains the values of the store.
+const FILE_MODE: u32 = 0o600;
+
+/// A temporary file in the folder of the new one. If it is dropped, it is removed.
+pub(crate) struct NewFile {
+    out: BufWriter<NamedTempFile>,
+    path: PathBuf,
+}
+
+impl NewFile {
+    /// Creates the temporary file.
+    pub(crate) fn create(path: &Path) -> io::Result<Self> {
+        let mode = Permissions::from_mode(FILE_MODE);
+        let file = tempfile::Builder::new().permissions(mode).tempfile_in(folder(path))?;
+        Ok(Self { out: BufWriter::new(file), path: path.to_owned() })
+    }
+
+    /// Makes the file durable and gives it its name. Replaces an existing file.
+    pub(crate) fn finish(self) -> io::Result<()> {
+        let file = self.out.into_inner().map_err(|error| error.into_error())?;
+        file.as_file().sync_all()?;
+        file.persist(&self.path)?;
+        // The sync of the folder makes the new name durable.
+        File::open(folder(&self.path))?.sync_all()
+    }
+}
+
+impl Write for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}
+
+fn folder(path: &Path) -> &Path {
+    match path.parent() {
+        Some(folder) if !folder.as_os_str().is_empty() => folder,
+        _ => Path::new("."),
+    }
+}

@@ -1,0 +1,93 @@
+//! Runs a command, which comes from the command line or from a line of the shell.
+
+use anyhow::{Context, Result};
+use kv_client::Client;
+
+use crate::cli::{Command, Global};
+use crate::lease::LeaseCommand;
+use crate::signals::Signals;
+use crate::{
+    access, advice, bench, cert, clients, doctor, exit, export, import, leader, lease, lock, member, read,
+    snapshot, status, txn, watch, write,
+};
+
+/// Runs a command until it ends or a signal arrives. Prints the error of the command, and returns
+/// its exit code.
+pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u8 {
+    // The clients of a benchmark, whose sessions must be closed even after a signal.
+    let mut opened = Vec::new();
+    let done = match command {
+        // A signal ends this command successfully.
+        Command::Import(args) if args.etcd.is_used() => import::follow(client, args.etcd).await,
+        command => {
+            let is_normal = ends_with_signal(&command);
+            until_signal(is_normal, perform(client, &mut opened, global, command)).await
+        }
+    };
+    let code = match done {
+        Ok(code) => code,
+        Err(error) if exit::is_unserved(&error) => {
+            exit::report(&error, Some(&advice::ask(client, global).await))
+        }
+        Err(error) => exit::report(&error, None),
+    };
+    clients::close(global, opened).await;
+    code
+}
+
+/// Whether a signal is a normal end of the command. After a signal, the outcome of a write is unknown.
+const fn ends_with_signal(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Get(_)
+            | Command::Watch(_)
+            | Command::Lock(_)
+            | Command::Elect(_)
+            | Command::Lease(LeaseCommand::Renew { .. })
+            | Command::Status
+            | Command::Export(_)
+    )
+}
+
+/// Waits for the end of a command, or for a signal.
+async fn until_signal(is_normal: bool, work: impl Future<Output = Result<u8>>) -> Result<u8> {
+    let mut signals = Signals::new().context("cannot watch for signals")?;
+    tokio::select! {
+        done = work => done,
+        signal = signals.next() => match is_normal {
+            true => Ok(exit::Kind::from(signal).into()),
+            false => Err(signal.into()),
+        },
+    }
+}
+
+/// Runs a command and returns its exit code. Adds the clients that it opens to `opened`.
+async fn perform(client: &Client, opened: &mut Vec<Client>, global: &Global, command: Command) -> Result<u8> {
+    match command {
+        Command::Get(args) => read::get(client, global, args).await?,
+        Command::Put(args) => write::put(client, global, args).await?,
+        Command::Del(args) => write::del(client, global.output, args).await?,
+        Command::Append(args) => write::append(client, global, args).await?,
+        Command::Incr(args) => write::incr(client, global.output, args).await?,
+        Command::Cas(args) => write::cas(client, global, args).await?,
+        Command::Txn(args) => txn::txn(client, global.output, args).await?,
+        Command::Watch(args) => watch::watch(client, global.output, args).await?,
+        Command::Lease(command) => lease::lease(client, global.output, command).await?,
+        Command::Lock(args) => return lock::lock(client, args).await,
+        Command::Elect(args) => lock::elect(client, global, args).await?,
+        Command::Compact { revision } => write::compact(client, global.output, revision).await?,
+        Command::Status => return status::status(client, global).await,
+        Command::Doctor(args) => return doctor::doctor(client, global, args).await,
+        Command::Member(command) => return member::member(client, global, command).await,
+        Command::Leader(command) => leader::leader(client, global, command).await?,
+        Command::Import(args) => import::import(client, global, args).await?,
+        Command::Export(args) => export::export(client, global, args).await?,
+        Command::User(command) => access::user(client, global.output, command).await?,
+        Command::Role(command) => access::role(client, global.output, command).await?,
+        Command::Auth(command) => access::auth(client, command).await?,
+        Command::Cert(command) => cert::cert(command)?,
+        Command::Snapshot(command) => snapshot::snapshot(global, command).await?,
+        Command::Bench(args) => bench::bench(opened, global, args).await?,
+    }
+    Ok(0)
+}

@@ -1,0 +1,142 @@
+//! The command `shell`, which runs many commands with one client.
+
+mod completion;
+mod editor;
+mod helper;
+mod history;
+mod line;
+mod script;
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
+use std::ops::ControlFlow;
+use std::process;
+
+use anyhow::{Context, Result};
+use clap::{Args, Parser};
+use kv_client::Client;
+use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
+use tokio::runtime::{Builder, Runtime};
+
+use self::editor::Editor;
+use self::line::{Action, Line, PROGRAM};
+use crate::cli::{Consistency, Global};
+use crate::exit::Kind;
+use crate::signals::{Signals, Stopped};
+use crate::{clients, run, words};
+
+/// The bytes that end the terminal mode for pasted text. The line editor has started this mode.
+const END_OF_PASTE_MODE: &str = "\x1b[?2004l";
+
+const DETAILS: &str = "\
+Each line is a command, for example put hello world. The word kvctl before it is optional. Quotes, backslashes and
+comments (#) work as in other shells. The options of kvctl shell apply to all lines. A line can have its own -o and
+--timeout.
+
+On a terminal, Tab completes commands, options and keys. Ctrl-C ends a command, and Ctrl-D or exit ends the shell. The
+prompt shows the exit code of a command that has failed. Lines that start with a space are not added to the history.
+
+If standard input is not a terminal, it is a script. The shell stops at the first command that fails, and exits with
+the exit code of that command:
+  kvctl shell < script";
+
+#[derive(Clone, Copy, Debug, Args)]
+#[command(after_long_help = DETAILS)]
+pub(crate) struct ShellArgs {
+    /// How recent the results of reads must be
+    #[arg(long, value_enum, default_value_t, value_name = "HOW")]
+    pub(crate) consistency: Consistency,
+    /// Continue a script after a command has failed; the exit code is that of the last failure
+    #[arg(long)]
+    keep_going: bool,
+}
+
+/// The client and the options that all commands of the shell share.
+struct Shell {
+    client: Client,
+    global: Global,
+}
+
+/// Runs the shell and returns its exit code.
+pub(crate) fn shell(global: Global, args: ShellArgs) -> Result<u8> {
+    // One thread serves the connections while the main thread waits for input.
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.context("cannot start the runtime")?;
+    // All writes share one session, so applying each write exactly once costs little.
+    let client = clients::connect(&global, true)?;
+    let shell = Shell { client, global: Global { shell: Some(args), ..global } };
+    let done = if io::stdin().is_terminal() {
+        shell.interact(&runtime)
+    } else {
+        runtime.block_on(shell.run_script(args.keep_going))
+    };
+    runtime.block_on(clients::close(&shell.global, [shell.client]));
+    // After an interrupt, a read of the script may still be running. The shutdown of the runtime
+    // does not wait for this read.
+    runtime.shutdown_background();
+    done
+}
+
+impl Shell {
+    /// Runs the commands that the user enters.
+    fn interact(&self, runtime: &Runtime) -> Result<u8> {
+        self.exit_when_terminated(runtime)?;
+        let mut editor = Editor::new(self, runtime.handle())?;
+        let mut code = 0;
+        loop {
+            let Some(text) = editor.read(code)? else { return Ok(0) };
+            // A pasted text can contain several commands. The shell does not run the commands after
+            // a failure.
+            for words in words::commands(&text).unwrap_or_default() {
+                match runtime.block_on(self.run(words)) {
+                    ControlFlow::Continue(ended) => code = ended,
+                    ControlFlow::Break(()) => return Ok(0),
+                }
+                if code != 0 {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Ends the program when SIGTERM arrives. The program cannot interrupt the line editor while it
+    /// waits for input, so this task restores the terminal itself.
+    fn exit_when_terminated(&self, runtime: &Runtime) -> Result<()> {
+        let _context = runtime.enter();
+        let mut signals = Signals::new().context("cannot watch for signals")?;
+        let terminal = tcgetattr(io::stdin()).context("cannot read the settings of the terminal")?;
+        let (global, client) = (self.global.clone(), self.client.clone());
+        runtime.spawn(async move {
+            while signals.next().await != Stopped::Terminated {}
+            clients::close(&global, [client]).await;
+            // The call fails only if the terminal no longer exists.
+            _ = tcsetattr(io::stdin(), OptionalActions::Now, &terminal);
+            println!("{END_OF_PASTE_MODE}");
+            process::exit(Kind::Terminated as i32)
+        });
+        Ok(())
+    }
+
+    /// Runs a command and returns its exit code, or ends the shell.
+    async fn run(&self, mut words: Vec<OsString>) -> ControlFlow<(), u8> {
+        if words.first().is_none_or(|word| word != PROGRAM) {
+            words.insert(0, PROGRAM.into());
+        }
+        let Line { timeout, output, action } = match Line::try_parse_from(words) {
+            Ok(line) => line,
+            Err(error) => {
+                // The shell ignores errors of closed output, as `kvctl` does for single commands.
+                _ = error.print();
+                return ControlFlow::Continue(if error.use_stderr() { Kind::Usage.into() } else { 0 });
+            }
+        };
+        let Action::Command(command) = action else { return ControlFlow::Break(()) };
+        let global = Global {
+            timeout: timeout.unwrap_or(self.global.timeout),
+            output: output.or(self.global.output),
+            ..self.global.clone()
+        };
+        let client = self.client.clone().with_deadline(global.timeout);
+        ControlFlow::Continue(run::run(&client, &global, command).await)
+    }
+}

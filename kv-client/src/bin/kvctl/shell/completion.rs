@@ -1,0 +1,138 @@
+//! Finds the words that can continue a line. All words except for keys come from the definition of
+//! the commands.
+
+use std::any::TypeId;
+use std::ffi::OsString;
+
+use clap::builder::PossibleValue;
+use clap::{Arg, Command};
+
+use super::line::PROGRAM;
+use crate::value::Key;
+
+/// The possible next words of a line.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    /// One of these words.
+    Words(Vec<String>),
+    /// A key of the store.
+    Key,
+}
+
+/// Returns the words that can follow `words`. If `is_option` is true, the next word starts with a
+/// dash.
+pub(super) fn next(line: &Command, words: &[OsString], is_option: bool) -> Next {
+    let (mut command, mut position, mut has_options) = (line, 0, true);
+    // The option whose value is the next word.
+    let mut option = None;
+    for word in words.iter().skip_while(|word| *word == PROGRAM) {
+        let word = word.to_string_lossy();
+        if option.take().is_some() {
+            continue;
+        }
+        if has_options && word.starts_with('-') {
+            has_options = word != "--";
+            option = command.get_arguments().find(|argument| expects_value(argument, &word));
+        } else if let Some(subcommand) = command.find_subcommand(&*word) {
+            command = subcommand;
+        } else if command.has_subcommands() {
+            return Next::Words(Vec::new());
+        } else {
+            position += 1;
+        }
+    }
+    if let Some(option) = option {
+        return value(option);
+    }
+    if has_options && is_option {
+        let options = command.get_arguments().filter(|argument| !argument.is_hide_set());
+        return Next::Words(options.filter_map(|option| Some(format!("--{}", option.get_long()?))).collect());
+    }
+    if command.has_subcommands() {
+        let commands = command.get_subcommands().filter(|command| !command.is_hide_set());
+        return Next::Words(commands.map(|command| command.get_name().to_owned()).collect());
+    }
+    command.get_positionals().nth(position).map_or(Next::Words(Vec::new()), value)
+}
+
+/// Whether `word` is the name of this option, and the next word is its value.
+fn expects_value(option: &Arg, word: &str) -> bool {
+    let is_named = match word.strip_prefix("--") {
+        Some(long) => option.get_long() == Some(long),
+        None => option.get_short().is_some_and(|short| word == format!("-{short}")),
+    };
+    is_named && option.get_action().takes_values()
+}
+
+/// Returns the possible values of an argument.
+fn value(argument: &Arg) -> Next {
+    if argument.get_value_parser().type_id() == TypeId::of::<Key>() {
+        return Next::Key;
+    }
+    let values = argument.get_possible_values();
+    Next::Words(values.iter().map(PossibleValue::get_name).map(str::to_owned).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::shell::line::Line;
+    use crate::words::Typed;
+
+    fn after(text: &str) -> Next {
+        let mut line = Line::command();
+        line.build();
+        let Typed { words, last, .. } = Typed::of(text);
+        next(&line, &words, last.starts_with('-'))
+    }
+
+    /// Asserts that these words can continue the text. Other words may also be possible.
+    #[track_caller]
+    fn offers(text: &str, expected: &[&str]) {
+        let Next::Words(words) = after(text) else { panic!("{text}: a key") };
+        for word in expected {
+            assert!(words.iter().any(|found| found == word), "{text}: {word} is not in {words:?}");
+        }
+    }
+
+    #[test]
+    fn commands_options_and_their_values_come_from_the_definition() {
+        offers("", &["get", "put", "lease", "exit", "help"]);
+        offers("kvctl ", &["get"]);
+        offers("-o json ", &["get"]);
+        offers("lease ", &["grant", "renew", "revoke", "keys", "list"]);
+        offers("help member ", &["add"]);
+        offers("get -", &["--prefix", "--consistency", "--output"]);
+        offers("get --consistency ", &["linearizable", "serializable", "lease"]);
+        offers("get a -o ", &["table", "json", "raw"]);
+        for nothing in ["put a ", "get a ", "get --limit ", "status ", "lock ", "lock a -- ", "nonsense a"] {
+            assert_eq!(after(nothing), Next::Words(Vec::new()), "{nothing}");
+        }
+    }
+
+    #[test]
+    fn keys_follow_where_the_command_takes_a_key() {
+        for text in [
+            "get ",
+            "get a",
+            "put ",
+            "del ",
+            "append ",
+            "incr ",
+            "cas ",
+            "watch ",
+            "get -o json ",
+            "get --prefix ",
+            "get --prefix a --after ",
+            "watch --prefix ",
+            "del --prefix ",
+            "export --prefix ",
+            "get -- -",
+            "get --keys-only ",
+        ] {
+            assert_eq!(after(text), Next::Key, "{text}");
+        }
+    }
+}

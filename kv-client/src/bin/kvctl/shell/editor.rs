@@ -1,0 +1,70 @@
+//! Reads commands from a terminal, with a history.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use rustyline::error::ReadlineError;
+use rustyline::history::DefaultHistory;
+use rustyline::{Behavior, CompletionType, Config};
+use tokio::runtime::Handle;
+
+use super::helper::LineHelper;
+use super::{Shell, history};
+
+/// The maximum number of entries in the history.
+const MOST_ENTRIES: usize = 1000;
+
+/// Reads commands. See the module documentation.
+pub(super) struct Editor {
+    editor: rustyline::Editor<LineHelper, DefaultHistory>,
+    prompt: String,
+    /// The file of the history, or `None` if the program cannot write the file.
+    history: Option<PathBuf>,
+}
+
+impl Editor {
+    pub(super) fn new(shell: &Shell, runtime: &Handle) -> Result<Self> {
+        // The editor uses the terminal even if standard output is a file.
+        let config = Config::builder().behavior(Behavior::PreferTerm).completion_type(CompletionType::List);
+        let config = config.max_history_size(MOST_ENTRIES)?.history_ignore_space(true).build();
+        let mut editor = rustyline::Editor::with_config(config)?;
+        editor.set_helper(Some(LineHelper::new(shell.client.clone(), runtime.clone())));
+        let history = history::path().and_then(|path| {
+            let created = history::create(&path).map_err(ReadlineError::from);
+            let loaded = created.and_then(|()| editor.load_history(&path));
+            unless_failed(path, loaded)
+        });
+        let prompt = shell.global.endpoints.first().cloned().unwrap_or_default();
+        Ok(Self { editor, prompt, history })
+    }
+
+    /// Reads one or more complete commands. `code` is the exit code of the previous command.
+    /// Returns an empty text after Ctrl-C, and `None` after Ctrl-D.
+    pub(super) fn read(&mut self, code: u8) -> Result<Option<String>> {
+        let failure = if code == 0 { String::new() } else { format!(" [{code}]") };
+        let text = match self.editor.readline(&format!("{}{failure}> ", self.prompt)) {
+            Ok(text) => text,
+            Err(ReadlineError::Interrupted) => return Ok(Some(String::new())),
+            Err(ReadlineError::Eof) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        self.editor.add_history_entry(&text)?;
+        self.history = self.history.take().and_then(|path| {
+            let saved = self.editor.append_history(&path);
+            unless_failed(path, saved)
+        });
+        Ok(Some(text))
+    }
+}
+
+/// Returns the file of the history if the last access to it succeeded. Otherwise prints the error
+/// and returns `None`.
+fn unless_failed(path: PathBuf, done: rustyline::Result<()>) -> Option<PathBuf> {
+    match done {
+        Ok(()) => Some(path),
+        Err(error) => {
+            eprintln!("warning: the history is not saved: {}: {error}", path.display());
+            None
+        }
+    }
+}

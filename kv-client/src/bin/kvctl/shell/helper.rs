@@ -1,0 +1,96 @@
+//! Completes words for the line editor, and decides whether the input is complete.
+
+use std::time::Duration;
+
+use clap::{Command, CommandFactory};
+use kv_client::command::{RangeQuery, prefix_end};
+use kv_client::protocol::Consistency;
+use kv_client::{Client, ReadOptions};
+use rustyline::completion::{Completer, Pair};
+use rustyline::highlight::Highlighter;
+use rustyline::hint::Hinter;
+use rustyline::validate::{ValidationContext, ValidationResult, Validator};
+use rustyline::{Context, Helper};
+use tokio::runtime::Handle;
+
+use super::completion::{Next, next};
+use super::line::Line;
+use crate::words::{self, Typed};
+
+/// The maximum number of keys that the editor shows.
+const MOST_KEYS: u32 = 100;
+
+/// The maximum time to wait for keys. If the cluster does not answer, there is no completion.
+const KEYS_WITHIN: Duration = Duration::from_millis(500);
+
+/// Completes and checks the input of the line editor.
+pub(super) struct LineHelper {
+    definition: Command,
+    client: Client,
+    runtime: Handle,
+}
+
+impl LineHelper {
+    pub(super) fn new(client: Client, runtime: Handle) -> Self {
+        let mut definition = Line::command();
+        // `build` adds the options that all commands have.
+        definition.build();
+        // Any node can answer a serializable read, even if the cluster has no leader.
+        let reads = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
+        Self { definition, client: client.with_deadline(KEYS_WITHIN).with_reads(reads), runtime }
+    }
+
+    /// Returns the first keys that start with `prefix`, and whether the store contains more such
+    /// keys.
+    fn keys(&self, prefix: &str) -> (Vec<String>, bool) {
+        let (start, end) = (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes()));
+        let query = RangeQuery { start, end, limit: MOST_KEYS, keys_only: true, ..RangeQuery::default() };
+        let Ok(found) = self.runtime.block_on(self.client.range(query)) else { return (Vec::new(), false) };
+        let keys = found.value.records.iter().filter_map(|record| std::str::from_utf8(&record.key).ok());
+        // The user cannot type keys with control characters.
+        let keys = keys.filter(|key| !key.contains(char::is_control)).map(str::to_owned);
+        (keys.collect(), found.value.more)
+    }
+}
+
+impl Completer for LineHelper {
+    type Candidate = Pair;
+
+    fn complete(
+        &self,
+        line: &str,
+        position: usize,
+        _context: &Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<Pair>)> {
+        let Typed { words, last, start } = Typed::of(&line[..position]);
+        let (found, has_more) = match next(&self.definition, &words, last.starts_with('-')) {
+            Next::Words(words) => (words, false),
+            Next::Key => self.keys(&last),
+        };
+        let found = found.into_iter().filter(|word| word.starts_with(&last));
+        let mut candidates: Vec<_> =
+            found.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
+        if has_more {
+            // The editor inserts the common prefix of all candidates. The keys that are not shown
+            // may have a shorter common prefix, so this candidate prevents the insertion.
+            candidates
+                .push(Pair { display: "…".to_owned(), replacement: line[start..position].to_owned() });
+        }
+        Ok((start, candidates))
+    }
+}
+
+impl Validator for LineHelper {
+    fn validate(&self, context: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
+        let is_complete = words::commands(context.input()).is_some();
+        Ok(if is_complete { ValidationResult::Valid(None) } else { ValidationResult::Incomplete })
+    }
+}
+
+impl Hinter for LineHelper {
+    type Hint = String;
+}
+
+impl Highlighter for LineHelper {}
+
+impl Helper for LineHelper {}

@@ -1,0 +1,36 @@
+//! The definition of a line of the shell: a command, and the options that the command can have in
+//! the shell.
+
+use std::time::Duration;
+
+use clap::{Parser, Subcommand};
+
+use crate::cli::Command;
+use crate::format::Format;
+
+/// The name of the program. A line can start with this name, so that users can copy examples from
+/// documents.
+pub(super) const PROGRAM: &str = "kvctl";
+
+/// Commands of the shell. Tab completes commands, options and keys
+#[derive(Debug, Parser)]
+#[command(name = PROGRAM)]
+pub(super) struct Line {
+    /// Time limit of each request, including retries [default: that of the shell]
+    #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub(super) timeout: Option<Duration>,
+    /// Output format [default: that of the shell]
+    #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
+    pub(super) output: Option<Format>,
+    #[command(subcommand)]
+    pub(super) action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Action {
+    #[command(flatten)]
+    Command(Command),
+    /// End the shell
+    #[command(visible_alias = "quit")]
+    Exit,
+}

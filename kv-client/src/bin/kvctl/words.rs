@@ -1,0 +1,178 @@
+//! Splits text into commands and words, with the quotes, backslashes and comments of a shell.
+
+use std::ffi::OsString;
+use std::mem::take;
+use std::os::unix::ffi::OsStringExt;
+
+/// Splits text byte by byte. See the module documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Splitter {
+    /// The complete words of the current command.
+    words: Vec<OsString>,
+    /// The current word, or `None` between two words.
+    word: Option<Vec<u8>>,
+    within: Within,
+    /// Whether the last byte was a backslash that changes the meaning of the next byte.
+    is_escaped: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Within {
+    #[default]
+    Nothing,
+    SingleQuotes,
+    DoubleQuotes,
+    Comment,
+}
+
+impl Splitter {
+    /// Takes the next byte. A line end ends the command, except in quotes and after a backslash. At
+    /// the end of a command, returns the words of the command, if it has any.
+    pub(crate) fn push(&mut self, byte: u8) -> Option<Vec<OsString>> {
+        if take(&mut self.is_escaped) {
+            self.push_escaped(byte);
+            return None;
+        }
+        match (self.within, byte) {
+            (Within::Nothing | Within::Comment, b'\n') => {
+                self.within = Within::Nothing;
+                self.end_word();
+                return Some(take(&mut self.words)).filter(|words| !words.is_empty());
+            }
+            (Within::Comment, _) => {}
+            (Within::Nothing, b'#') if self.word.is_none() => self.within = Within::Comment,
+            (Within::Nothing, byte) if byte.is_ascii_whitespace() => self.end_word(),
+            (Within::Nothing, b'\'') => self.begin_quotes(Within::SingleQuotes),
+            (Within::Nothing, b'"') => self.begin_quotes(Within::DoubleQuotes),
+            (Within::SingleQuotes, b'\'') | (Within::DoubleQuotes, b'"') => self.within = Within::Nothing,
+            (Within::Nothing | Within::DoubleQuotes, b'\\') => self.is_escaped = true,
+            (_, byte) => self.word.get_or_insert_default().push(byte),
+        }
+        None
+    }
+
+    /// Takes a byte after a backslash. The backslash removes a line end. In double quotes, a
+    /// backslash before most characters stays in the word.
+    fn push_escaped(&mut self, byte: u8) {
+        if byte == b'\n' {
+            return;
+        }
+        let word = self.word.get_or_insert_default();
+        if self.within == Within::DoubleQuotes && !b"\"\\$`".contains(&byte) {
+            word.push(b'\\');
+        }
+        word.push(byte);
+    }
+
+    fn begin_quotes(&mut self, quotes: Within) {
+        self.within = quotes;
+        self.word.get_or_insert_default();
+    }
+
+    fn end_word(&mut self) {
+        self.words.extend(self.word.take().map(OsString::from_vec));
+    }
+
+    /// Whether the text ends in a command that is not complete.
+    pub(crate) const fn is_in_command(&self) -> bool {
+        !self.words.is_empty() || self.is_in_word()
+    }
+
+    const fn is_in_word(&self) -> bool {
+        self.word.is_some() || self.is_escaped
+    }
+}
+
+/// Splits text into commands. Returns `None` if the last command is not complete.
+pub(crate) fn commands(text: &str) -> Option<Vec<Vec<OsString>>> {
+    let mut splitter = Splitter::default();
+    let commands = text.bytes().chain([b'\n']).filter_map(|byte| splitter.push(byte)).collect();
+    (!splitter.is_in_command()).then_some(commands)
+}
+
+/// A command whose last word the user is still typing.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Typed {
+    /// The complete words.
+    pub(crate) words: Vec<OsString>,
+    /// The typed part of the last word. This text is empty if the cursor is between two words.
+    pub(crate) last: String,
+    /// The position of the last word in the text.
+    pub(crate) start: usize,
+}
+
+impl Typed {
+    /// Splits the last command of a text.
+    pub(crate) fn of(text: &str) -> Self {
+        let (mut splitter, mut start) = (Splitter::default(), 0);
+        for (at, byte) in text.bytes().enumerate() {
+            splitter.push(byte);
+            if !splitter.is_in_word() {
+                start = at + 1;
+            }
+        }
+        let last = splitter.word.take().unwrap_or_default();
+        Self { words: splitter.words, last: String::from_utf8_lossy(&last).into_owned(), start }
+    }
+}
+
+/// Escapes a text, so that the shell reads it as one word.
+pub(crate) fn escaped(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if character.is_ascii() && !character.is_ascii_alphanumeric() && !"%+,-./:=@_".contains(character) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_and_backslashes_work_as_in_a_shell() {
+        for (text, words) in [
+            ("put  a\tb ", &["put", "a", "b"][..]),
+            (r#"'a b' "c \" d"\ e '' x'y'"z""#, &["a b", "c \" d e", "", "xyz"]),
+            (r#"'\n' "\n \\ \$ \`" \n \'"#, &["\\n", "\\n \\ $ `", "n", "'"]),
+            ("put 'two\nlines' on\\\ne", &["put", "two\nlines", "one"]),
+            ("naïve é\\é", &["naïve", "éé"]),
+        ] {
+            assert_eq!(commands(text).unwrap(), [words], "{text}");
+        }
+        for incomplete in ["put 'a", "put \"a'", "put \"a\\\"", "put a \\", "put a\\"] {
+            assert_eq!(commands(incomplete), None, "{incomplete}");
+        }
+    }
+
+    #[test]
+    fn each_line_is_a_command_and_comments_are_none() {
+        let script = "# first\n\nget a # it's a comment\r\n  get b#c '#' \\#\n";
+        assert_eq!(commands(script).unwrap(), [&["get", "a"][..], &["get", "b#c", "#", "#"]]);
+    }
+
+    #[test]
+    fn the_word_that_is_being_typed_starts_at_its_quote_or_backslash() {
+        for (text, words, last, start) in [
+            ("", &[][..], "", 0),
+            ("ge", &[], "ge", 0),
+            ("get ", &["get"], "", 4),
+            ("get 'a b", &["get"], "a b", 4),
+            ("get \\ a", &["get"], " a", 4),
+            ("get a\nput x", &["put"], "x", 10),
+        ] {
+            let words = words.iter().map(OsString::from).collect();
+            assert_eq!(Typed::of(text), Typed { words, last: last.to_owned(), start }, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_escaped_text_is_one_word() {
+        for text in ["a/b-c", "a b", "#a", "it's \"$5\" \\ é", "*;&|<>(){}~!?[]^`"] {
+            assert_eq!(commands(&escaped(text)).unwrap(), [[text]], "{text}");
+        }
+    }
+}

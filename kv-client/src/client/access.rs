@@ -1,0 +1,33 @@
+//! Changes of the users and roles.
+
+use bytes::Bytes;
+
+use super::{Client, view};
+use crate::command::{AccessChange, AccessList};
+use crate::error::{Cause, Error};
+use crate::protocol::Body;
+
+impl Client {
+    /// Changes the users, the roles, or access control itself. If access control is enabled, only a
+    /// user with the role `root` can do this.
+    ///
+    /// # Errors
+    /// [`Refusal::Access`](crate::protocol::Refusal::Access) in [`Cause::Refused`]: the change is
+    /// not possible, or the user may not make it. For other errors, see [`Error`]. The client does
+    /// not repeat a change that may have been made.
+    pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
+        change.check().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
+        let mut trial = self.trial();
+        trial.once = true;
+        self.perform(&mut trial, &Body::ChangeAccess(change), &Bytes::new(), view::outcome).await?;
+        Ok(())
+    }
+
+    /// Returns the users and roles. A user without the role `root` gets only its own name and roles.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn access(&self) -> Result<AccessList, Error> {
+        Ok(self.perform(&mut self.trial(), &Body::Access, &Bytes::new(), view::access).await?.value)
+    }
+}

@@ -1,0 +1,332 @@
+//! Users, roles, and the changes of both.
+//!
+//! A user can log in, and has roles. A role permits to read or write ranges of keys. The role
+//! [`ROOT`] permits everything.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::codec::limit;
+use super::{CommandError, Field, KeyRange, MAX_KEY_BYTES};
+
+/// The name of the role that permits everything, and of the user who always needs this role.
+pub const ROOT: &str = "root";
+
+/// The maximum length of the name of a user or a role, in bytes. The minimum is 1.
+pub const MAX_NAME_BYTES: usize = 256;
+
+/// The maximum length of a password, in bytes. The minimum is 1.
+pub const MAX_PASSWORD_BYTES: usize = 1024;
+
+/// Identifies the user of a request in the log.
+///
+/// The id of a user is the index of the log entry that has set the password. So a user has a new id
+/// after each change of the password, and the old id gives no access any more.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct UserId(pub u64);
+
+impl UserId {
+    /// A client that has not logged in.
+    pub const NONE: Self = Self(0);
+
+    /// The nodes of the cluster themselves, which may do everything.
+    pub const CLUSTER: Self = Self(u64::MAX);
+}
+
+/// A secret text. Debug output never contains it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secret(pub String);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(…)")
+    }
+}
+
+/// The hash of a password, in the log and in snapshots. Debug output never contains it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PasswordHash {
+    /// The number of iterations of PBKDF2 with HMAC-SHA-256.
+    pub iterations: u32,
+    /// Random bytes, so that equal passwords have different hashes.
+    pub salt: [u8; 16],
+    /// The result of PBKDF2.
+    pub hash: [u8; 32],
+}
+
+impl fmt::Debug for PasswordHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PasswordHash(…)")
+    }
+}
+
+/// The permission to use the keys of a range.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permission {
+    /// The first key of the range.
+    #[serde(with = "serde_bytes")]
+    pub start: Vec<u8>,
+    /// The end of the range (exclusive). An empty `end` means the end of the store.
+    #[serde(with = "serde_bytes")]
+    pub end: Vec<u8>,
+    /// Whether the user may read and watch the keys.
+    pub read: bool,
+    /// Whether the user may write and delete the keys.
+    pub write: bool,
+}
+
+impl Permission {
+    /// The keys of the permission.
+    #[must_use]
+    pub fn keys(&self) -> KeyRange<'_> {
+        KeyRange { start: &self.start, end: &self.end }
+    }
+}
+
+/// A change of the users, of the roles, or of access control itself. `P` is the type of passwords:
+/// clients send a [`Secret`], and the log contains a [`PasswordHash`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AccessChange<P = Secret> {
+    /// From now on, each request needs a user, and all users must log in again. The user [`ROOT`]
+    /// needs a password and the role [`ROOT`].
+    Enable,
+    /// From now on, each client may do everything.
+    Disable,
+    /// Adds a user without roles.
+    AddUser {
+        /// The name of the user.
+        name: String,
+        /// The password. A user without a password cannot log in.
+        password: Option<P>,
+    },
+    /// Changes the password of a user, which logs the user out everywhere.
+    SetPassword {
+        /// The name of the user.
+        name: String,
+        /// The new password.
+        password: P,
+    },
+    /// Removes a user.
+    RemoveUser {
+        /// The name of the user.
+        name: String,
+    },
+    /// Gives a role to a user.
+    GrantRole {
+        /// The name of the user.
+        user: String,
+        /// The name of the role.
+        role: String,
+    },
+    /// Takes a role from a user.
+    RevokeRole {
+        /// The name of the user.
+        user: String,
+        /// The name of the role.
+        role: String,
+    },
+    /// Adds a role without permissions.
+    AddRole {
+        /// The name of the role.
+        name: String,
+    },
+    /// Removes a role, also from its users.
+    RemoveRole {
+        /// The name of the role.
+        name: String,
+    },
+    /// Adds a permission to a role. Replaces an earlier permission for the same range.
+    Permit {
+        /// The name of the role.
+        role: String,
+        /// The permission.
+        permission: Permission,
+    },
+    /// Removes the permission for exactly this range from a role.
+    Forbid {
+        /// The name of the role.
+        role: String,
+        /// The first key of the range.
+        #[serde(with = "serde_bytes")]
+        start: Vec<u8>,
+        /// The end of the range (exclusive), or an empty key for the end of the store.
+        #[serde(with = "serde_bytes")]
+        end: Vec<u8>,
+    },
+}
+
+impl<P> AccessChange<P> {
+    /// Converts the password of the change, if there is one.
+    pub fn map_password<Q>(self, map: impl FnOnce(P) -> Q) -> AccessChange<Q> {
+        match self {
+            Self::Enable => AccessChange::Enable,
+            Self::Disable => AccessChange::Disable,
+            Self::AddUser { name, password } => AccessChange::AddUser { name, password: password.map(map) },
+            Self::SetPassword { name, password } => {
+                AccessChange::SetPassword { name, password: map(password) }
+            }
+            Self::RemoveUser { name } => AccessChange::RemoveUser { name },
+            Self::GrantRole { user, role } => AccessChange::GrantRole { user, role },
+            Self::RevokeRole { user, role } => AccessChange::RevokeRole { user, role },
+            Self::AddRole { name } => AccessChange::AddRole { name },
+            Self::RemoveRole { name } => AccessChange::RemoveRole { name },
+            Self::Permit { role, permission } => AccessChange::Permit { role, permission },
+            Self::Forbid { role, start, end } => AccessChange::Forbid { role, start, end },
+        }
+    }
+}
+
+impl AccessChange {
+    /// Checks the lengths of all names, passwords and keys.
+    ///
+    /// # Errors
+    /// [`CommandError::Limit`]: the server must refuse the request.
+    pub fn check(&self) -> Result<(), CommandError> {
+        let (names, password, keys) = match self {
+            Self::Enable | Self::Disable => ([None; 2], None, None),
+            Self::AddUser { name, password } => ([Some(name), None], password.as_ref(), None),
+            Self::SetPassword { name, password } => ([Some(name), None], Some(password), None),
+            Self::RemoveUser { name } | Self::AddRole { name } | Self::RemoveRole { name } => {
+                ([Some(name), None], None, None)
+            }
+            Self::GrantRole { user, role } | Self::RevokeRole { user, role } => {
+                ([Some(user), Some(role)], None, None)
+            }
+            Self::Permit { role, permission } => {
+                ([Some(role), None], None, Some([&permission.start, &permission.end]))
+            }
+            Self::Forbid { role, start, end } => ([Some(role), None], None, Some([start, end])),
+        };
+        for name in names.into_iter().flatten() {
+            limit(Field::Name, name.len(), 1, MAX_NAME_BYTES)?;
+        }
+        if let Some(Secret(password)) = password {
+            limit(Field::Password, password.len(), 1, MAX_PASSWORD_BYTES)?;
+        }
+        for (field, key) in [Field::Start, Field::End].into_iter().zip(keys.into_iter().flatten()) {
+            limit(field, key.len(), 0, MAX_KEY_BYTES + 1)?;
+        }
+        Ok(())
+    }
+}
+
+/// The users and roles of a cluster, without secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessList {
+    /// Whether each request needs a user.
+    pub enabled: bool,
+    /// The number of changes of the users and roles.
+    pub revision: u64,
+    /// The users with their roles, both in ascending order.
+    pub users: Vec<(String, Vec<String>)>,
+    /// The roles with their permissions, both in ascending order.
+    pub roles: Vec<(String, Vec<Permission>)>,
+}
+
+/// The reason why a user may not do something, or why the users and roles cannot be changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AccessError {
+    /// The client has not logged in.
+    #[error("the cluster requires a user: log in with a name and a password")]
+    NoUser,
+    /// The user has a new password, or was removed.
+    #[error("the login is no longer valid: log in again")]
+    LoggedOut,
+    /// The name or the password is wrong.
+    #[error("the name of the user or the password is wrong")]
+    WrongPassword,
+    /// No role of the user permits the request.
+    #[error("no role of the user permits this request")]
+    Denied,
+    /// A user with this name exists already.
+    #[error("a user with this name exists already")]
+    UserExists,
+    /// The user does not exist.
+    #[error("there is no user with this name")]
+    UserUnknown,
+    /// A role with this name exists already.
+    #[error("a role with this name exists already")]
+    RoleExists,
+    /// The role does not exist.
+    #[error("there is no role with this name")]
+    RoleUnknown,
+    /// The user does not have the role.
+    #[error("the user does not have this role")]
+    RoleNotGranted,
+    /// The role has no permission for exactly this range.
+    #[error("the role has no permission for exactly these keys")]
+    PermissionUnknown,
+    /// Access control needs the user `root`.
+    #[error("there is no user root: add it first")]
+    NoRootUser,
+    /// Access control needs a user `root` with the role `root`.
+    #[error("the user root does not have the role root: grant it first")]
+    NoRootRole,
+    /// Access control needs a user `root` who can log in.
+    #[error("the user root has no password: set one first")]
+    NoRootPassword,
+    /// The cluster would have no user who may do everything.
+    #[error("the user root needs its role while access control is enabled")]
+    RootNeeded,
+}
+
+impl AccessError {
+    /// All errors. The position of an error is its number in an encoded outcome.
+    pub(super) const ALL: [Self; 14] = [
+        Self::NoUser,
+        Self::LoggedOut,
+        Self::WrongPassword,
+        Self::Denied,
+        Self::UserExists,
+        Self::UserUnknown,
+        Self::RoleExists,
+        Self::RoleUnknown,
+        Self::RoleNotGranted,
+        Self::PermissionUnknown,
+        Self::NoRootUser,
+        Self::NoRootRole,
+        Self::NoRootPassword,
+        Self::RootNeeded,
+    ];
+
+    /// Whether the user has to log in again.
+    #[must_use]
+    pub const fn needs_login(self) -> bool {
+        matches!(self, Self::NoUser | Self::LoggedOut)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_an_error_is_its_position() {
+        for (number, error) in AccessError::ALL.into_iter().enumerate() {
+            assert_eq!(error as usize, number);
+        }
+    }
+
+    #[test]
+    fn names_passwords_and_keys_have_limits() {
+        let add = |name: &str, password: &str| {
+            let password = Some(Secret(password.to_owned()));
+            AccessChange::AddUser { name: name.to_owned(), password }.check()
+        };
+        assert_eq!(add("ann", "secret"), Ok(()));
+        assert!(matches!(add("", "secret"), Err(CommandError::Limit { field: Field::Name, .. })));
+        assert!(matches!(add("ann", ""), Err(CommandError::Limit { field: Field::Password, .. })));
+        assert!(add(&"a".repeat(MAX_NAME_BYTES + 1), "secret").is_err());
+        let permission = Permission { start: vec![0; MAX_KEY_BYTES + 2], ..Permission::default() };
+        assert!(AccessChange::Permit { role: "reader".to_owned(), permission }.check().is_err());
+    }
+
+    #[test]
+    fn debug_output_contains_no_secret() {
+        let change =
+            AccessChange::SetPassword { name: "ann".to_owned(), password: Secret("hunter2".to_owned()) };
+        assert!(!format!("{change:?}").contains("hunter2"));
+    }
+}

@@ -1,0 +1,30 @@
+//! The messages of the etcd v3 API, as Protocol Buffers and as JSON.
+//!
+//! Each module has the name of a Protocol Buffers package. The folder `proto` contains the
+//! definitions of the messages. A node serves the etcd API on the same port as
+//! [`protocol`](crate::protocol).
+#![allow(missing_docs, reason = "the names and their meaning are those of etcd")]
+#![allow(
+    clippy::all,
+    clippy::allow_attributes_without_reason,
+    clippy::too_many_lines,
+    clippy::use_self,
+    unused_qualifications,
+    reason = "generated code"
+)]
+
+/// Defines the module of a package.
+macro_rules! package {
+    ($name:ident) => {
+        pub mod $name {
+            include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".rs"));
+            include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".serde.rs"));
+        }
+    };
+}
+
+package!(authpb);
+package!(etcdserverpb);
+package!(mvccpb);
+package!(v3electionpb);
+package!(v3lockpb);

@@ -1,0 +1,256 @@
+//! A small gRPC client, for servers of the etcd API.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Buf, Bytes, BytesMut};
+use hyper::body::{Body, Frame, Incoming};
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper::{HeaderMap, Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use raft_net::connector::Connector;
+use tokio::sync::mpsc;
+
+/// The length of the fields before a message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// The requests that the client can receive before it has read them, in bytes.
+const WINDOW_BYTES: u32 = 4 << 20;
+
+/// Why a call has failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum GrpcError {
+    /// The server has answered with an error.
+    #[error("{text} (gRPC code {code})")]
+    Status {
+        /// The code of the error.
+        code: u16,
+        /// The description of the error.
+        text: String,
+    },
+    /// The connection has failed, or the server does not use gRPC.
+    #[error("{0}")]
+    Connection(Arc<dyn std::error::Error + Send + Sync>),
+}
+
+fn connection(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> GrpcError {
+    GrpcError::Connection(Arc::from(error.into()))
+}
+
+/// A connection to a server. All clones share it.
+#[derive(Clone, Debug)]
+pub struct Grpc {
+    requests: SendRequest<Outgoing>,
+    authority: String,
+    /// Additional headers of all calls.
+    headers: Vec<(&'static str, String)>,
+}
+
+/// The body of a request, which ends when all senders of the channel are dropped.
+struct Outgoing(mpsc::UnboundedReceiver<Bytes>);
+
+/// A call with any number of requests and answers.
+pub struct Call<Q, A> {
+    requests: Option<mpsc::UnboundedSender<Bytes>>,
+    answers: Answers,
+    rest: BytesMut,
+    trailers: HeaderMap,
+    types: PhantomData<fn(Q) -> A>,
+}
+
+type Answering = Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send>>;
+
+enum Answers {
+    /// The server has not answered yet.
+    Awaited(Answering),
+    Open(Incoming),
+}
+
+impl Grpc {
+    /// Connects to the server at `address` (`host:port`).
+    ///
+    /// # Errors
+    /// The server does not answer, or does not use HTTP/2.
+    pub async fn connect(connector: &dyn Connector, address: &str) -> Result<Self, GrpcError> {
+        let stream = connector.connect(address).await.map_err(connection)?;
+        let mut http = http2::Builder::new(TokioExecutor::new());
+        http.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(2 * WINDOW_BYTES);
+        let (requests, connected) = http.handshake(TokioIo::new(stream)).await.map_err(connection)?;
+        // The task ends when all clones of the client are dropped, or when the connection fails.
+        tokio::spawn(connected);
+        Ok(Self { requests, authority: address.to_owned(), headers: Vec::new() })
+    }
+
+    /// Adds a header to all calls of this client.
+    #[must_use]
+    pub fn with_header(mut self, name: &'static str, value: String) -> Self {
+        self.headers.push((name, value));
+        self
+    }
+
+    /// Makes a call that has one request and one answer. The path has the form
+    /// `package.Service/Method`.
+    ///
+    /// # Errors
+    /// [`GrpcError`]: the call has failed, or has no answer.
+    pub async fn call<Q: Message, A: Message + Default>(
+        &self,
+        path: &str,
+        request: &Q,
+    ) -> Result<A, GrpcError> {
+        let mut call = self.open::<Q, A>(path)?;
+        call.send(request);
+        call.end();
+        call.next().await?.ok_or_else(|| connection("the call has no answer"))
+    }
+
+    /// Starts a call with any number of requests and answers.
+    ///
+    /// # Errors
+    /// The path or a header is invalid.
+    pub fn open<Q, A>(&self, path: &str) -> Result<Call<Q, A>, GrpcError> {
+        let (sender, requests) = mpsc::unbounded_channel();
+        let mut request = Request::post(format!("http://{}/{path}", self.authority))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
+        for (name, value) in &self.headers {
+            request = request.header(*name, value);
+        }
+        let request = request.body(Outgoing(requests)).map_err(connection)?;
+        let mut connected = self.requests.clone();
+        let answering = async move {
+            connected.ready().await?;
+            connected.send_request(request).await
+        };
+        Ok(Call {
+            requests: Some(sender),
+            answers: Answers::Awaited(Box::pin(answering)),
+            rest: BytesMut::new(),
+            trailers: HeaderMap::new(),
+            types: PhantomData,
+        })
+    }
+}
+
+impl<Q: Message, A: Message + Default> Call<Q, A> {
+    /// Sends a request. If the call has ended, [`next`](Self::next) returns the reason.
+    pub fn send(&self, request: &Q) {
+        let mut message = Vec::with_capacity(PREFIX_BYTES + request.encoded_len());
+        message.push(0);
+        message.extend_from_slice(&u32::try_from(request.encoded_len()).unwrap_or(u32::MAX).to_be_bytes());
+        request.encode_raw(&mut message);
+        self.send_bytes(message.into());
+    }
+
+    /// Sends a part of an encoded request.
+    pub fn send_bytes(&self, bytes: Bytes) {
+        if let Some(requests) = &self.requests {
+            // An error means that the call has ended.
+            drop(requests.send(bytes));
+        }
+    }
+
+    /// Ends the requests of this call.
+    pub fn end(&mut self) {
+        self.requests = None;
+    }
+
+    /// Waits until the server begins to answer.
+    ///
+    /// # Errors
+    /// The connection has failed.
+    pub async fn begun(&mut self) -> Result<(), GrpcError> {
+        if let Answers::Awaited(answering) = &mut self.answers {
+            let (head, answers) = answering.await.map_err(connection)?.into_parts();
+            if !head.status.is_success() {
+                return Err(connection(format!("the server answers with HTTP status {}", head.status)));
+            }
+            // A call that fails at once has its result in the headers.
+            (self.trailers, self.answers) = (head.headers, Answers::Open(answers));
+        }
+        Ok(())
+    }
+
+    /// Waits for the next answer. Returns `None` after the last answer of a successful call. If the
+    /// caller drops the future, the next call returns the same answer.
+    ///
+    /// # Errors
+    /// [`GrpcError`]: the call has failed.
+    pub async fn next(&mut self) -> Result<Option<A>, GrpcError> {
+        self.begun().await?;
+        loop {
+            if let Some(&[_, a, b, c, d]) = self.rest.first_chunk() {
+                let length = PREFIX_BYTES + u32::from_be_bytes([a, b, c, d]) as usize;
+                if self.rest.len() >= length {
+                    let mut message = self.rest.split_to(length);
+                    message.advance(PREFIX_BYTES);
+                    return A::decode(message).map(Some).map_err(connection);
+                }
+            }
+            let Answers::Open(answers) = &mut self.answers else { unreachable!("the answer has begun") };
+            match poll_fn(|context| Pin::new(&mut *answers).poll_frame(context)).await {
+                None => return self.result().map(|()| None),
+                Some(frame) => match frame.map_err(connection)?.into_data() {
+                    Ok(data) => self.rest.extend_from_slice(&data),
+                    Err(frame) => self.trailers = frame.into_trailers().unwrap_or_default(),
+                },
+            }
+        }
+    }
+
+    /// Returns the result of a call that has ended.
+    fn result(&self) -> Result<(), GrpcError> {
+        let text = |name| self.trailers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
+        match text("grpc-status").parse() {
+            Ok(0) => Ok(()),
+            Ok(code) => Err(GrpcError::Status { code, text: unescaped(text("grpc-message")) }),
+            Err(_) => Err(connection(io::Error::from(io::ErrorKind::UnexpectedEof))),
+        }
+    }
+}
+
+/// Replaces `%XX` by the byte with this hexadecimal code.
+fn unescaped(text: &str) -> String {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [first, following @ ..] = rest {
+        let code = || {
+            let digits = following.get(..2).filter(|_| *first == b'%')?;
+            u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()
+        };
+        (rest, _) = match code() {
+            Some(code) => (&following[2..], bytes.push(code)),
+            None => (following, bytes.push(*first)),
+        };
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+impl Body for Outgoing {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0.poll_recv(context).map(|data| data.map(|data| Ok(Frame::data(data))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::unescaped;
+
+    #[test]
+    fn escaped_texts_are_decoded() {
+        assert_eq!(unescaped("a%20b%25 %zz%4"), "a b% %zz%4");
+    }
+}

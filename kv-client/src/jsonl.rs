@@ -1,0 +1,110 @@
+//! Key-value pairs as JSON lines: `{"key":…,"value":…}`. If a key or a value is not valid UTF-8,
+//! the field `key_b64` or `value_b64` contains its bytes in base64.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::{Deserialize, Serialize};
+
+use crate::command::KeyMeta;
+
+/// A key-value pair that can be written as JSON, with or without the metadata of the key.
+#[derive(Debug, Serialize)]
+pub struct Pair<'a> {
+    #[serde(flatten)]
+    key: Key<'a>,
+    #[serde(flatten)]
+    value: Option<Value<'a>>,
+    #[serde(flatten)]
+    meta: Option<KeyMeta>,
+}
+
+#[derive(Debug, Serialize)]
+enum Key<'a> {
+    #[serde(rename = "key")]
+    Text(&'a str),
+    #[serde(rename = "key_b64")]
+    Binary(String),
+}
+
+#[derive(Debug, Serialize)]
+enum Value<'a> {
+    #[serde(rename = "value")]
+    Text(&'a str),
+    #[serde(rename = "value_b64")]
+    Binary(String),
+}
+
+impl<'a> Pair<'a> {
+    /// Creates a pair without metadata. The value is `None` if only keys were requested.
+    #[must_use]
+    pub fn new(key: &'a [u8], value: Option<&'a [u8]>) -> Self {
+        let key = match std::str::from_utf8(key) {
+            Ok(text) => Key::Text(text),
+            Err(_binary) => Key::Binary(BASE64_STANDARD.encode(key)),
+        };
+        let value = value.map(|value| match std::str::from_utf8(value) {
+            Ok(text) => Value::Text(text),
+            Err(_binary) => Value::Binary(BASE64_STANDARD.encode(value)),
+        });
+        Self { key, value, meta: None }
+    }
+
+    /// Adds the metadata of the key.
+    #[must_use]
+    pub fn with_meta(self, meta: KeyMeta) -> Self {
+        Self { meta: Some(meta), ..self }
+    }
+}
+
+/// The reason why a line is invalid.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LineError {
+    /// The line is not a JSON object with these fields.
+    #[error("not a pair: {0}")]
+    Json(#[from] serde_json::Error),
+    /// A field is missing.
+    #[error("has neither {0} nor {0}_b64")]
+    Missing(&'static str),
+    /// The line contains the same field both as text and in base64.
+    #[error("has both {0} and {0}_b64")]
+    Twice(&'static str),
+    /// A field is not valid base64.
+    #[error("{field}_b64 is not base64: {source}")]
+    Base64 {
+        /// The field, without `_b64`.
+        field: &'static str,
+        /// The error of the decoder.
+        source: base64::DecodeError,
+    },
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Line {
+    key: Option<String>,
+    key_b64: Option<String>,
+    value: Option<String>,
+    value_b64: Option<String>,
+}
+
+/// Parses a line. Returns the key and the value.
+///
+/// # Errors
+/// [`LineError`]: the line is not a key-value pair.
+pub fn parse(line: &[u8]) -> Result<(Vec<u8>, Vec<u8>), LineError> {
+    let line: Line = serde_json::from_slice(line)?;
+    let key = bytes("key", line.key, line.key_b64)?;
+    let value = bytes("value", line.value, line.value_b64)?;
+    Ok((key, value))
+}
+
+fn bytes(field: &'static str, text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, LineError> {
+    match (text, base64) {
+        (Some(text), None) => Ok(text.into_bytes()),
+        (None, Some(base64)) => {
+            BASE64_STANDARD.decode(base64).map_err(|source| LineError::Base64 { field, source })
+        }
+        (None, None) => Err(LineError::Missing(field)),
+        (Some(_), Some(_)) => Err(LineError::Twice(field)),
+    }
+}

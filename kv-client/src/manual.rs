@@ -1,0 +1,20 @@
+//! Writes the man pages and the shell completions of a program. Both are generated from the
+//! definitions of its command line.
+
+use std::io;
+use std::path::Path;
+
+use clap::Command;
+use clap_complete::Shell;
+
+/// Writes one man page for the program and one for each subcommand, and the completions for bash,
+/// zsh and fish. `dir` must be an existing folder.
+///
+/// # Errors
+/// A file cannot be written.
+pub fn write(program: &Command, dir: &Path) -> io::Result<()> {
+    for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
+        clap_complete::generate_to(shell, &mut program.clone(), program.get_name(), dir)?;
+    }
+    clap_mangen::generate_to(program.clone(), dir)
+}

@@ -1,0 +1,66 @@
+//! The durations that a node has measured, as numbers that only increase.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The upper bound of the first element of [`Durations::counts`], in microseconds. Each following
+/// bound is twice the previous one.
+const FIRST_BOUND_MICROS: u64 = 16;
+
+/// The number of durations in each range. To get the durations of a period, subtract the value at
+/// its start from the value at its end.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Durations {
+    /// The first element contains the durations of at most 16 µs, the second one those of at most
+    /// 32 µs, and so on. The last element contains all longer durations.
+    pub counts: Vec<u64>,
+}
+
+impl Durations {
+    /// The number of durations.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.counts.iter().sum()
+    }
+
+    /// Returns the durations that were measured after `earlier`, which must be a value of the same
+    /// process.
+    #[must_use]
+    pub fn since(&self, earlier: &Self) -> Self {
+        let before = earlier.counts.iter().copied().chain(std::iter::repeat(0));
+        Self { counts: self.counts.iter().zip(before).map(|(now, then)| now.saturating_sub(then)).collect() }
+    }
+
+    /// Returns the upper bound of the range that contains a quantile. The quantile is between 0 and
+    /// 1. For the last range, returns its lower bound. Returns `None` if there are no durations.
+    #[must_use]
+    pub fn quantile(&self, quantile: f64) -> Option<Duration> {
+        let rank = (self.count() as f64 * quantile).ceil().max(1.0) as u64;
+        let mut seen = 0;
+        let at = self.counts.iter().position(|count| {
+            seen += count;
+            seen >= rank
+        })?;
+        let bounds = self.counts.len().saturating_sub(2).min(at);
+        Some(Duration::from_micros(FIRST_BOUND_MICROS << bounds))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quantile_is_the_bound_of_its_range() {
+        let durations = |counts: &[u64]| Durations { counts: counts.to_vec() };
+        assert_eq!(durations(&[0, 0, 0]).quantile(0.5), None);
+        let (before, after) = (durations(&[5, 0, 0]), durations(&[5, 99, 1]));
+        let period = after.since(&before);
+        assert_eq!(period.count(), 100);
+        assert_eq!(period.quantile(0.99), Some(Duration::from_micros(32)));
+        assert_eq!(period.quantile(1.0), Some(Duration::from_micros(32)));
+        assert_eq!(after.quantile(0.04), Some(Duration::from_micros(16)));
+    }
+}

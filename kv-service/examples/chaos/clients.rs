@@ -1,0 +1,275 @@
+//! The clients of the run, and the state that they share.
+//!
+//! `callers` read and write, `owners` renew leases, `contenders` take a lock, and `watchers` receive
+//! all changes.
+
+mod callers;
+mod contenders;
+mod owners;
+mod watchers;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use kv_client::command::{Command, Operation, OperationResult, Query, Transaction, TransactionResult};
+use kv_client::protocol::{Consistency, Refusal};
+use kv_client::{Cause, Client, Error, Options, Problem, ReadOptions, Response};
+use raft_core::rng::Rng;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+use crate::record::{Call, Outcome, Record, Source, Watched};
+use callers::Caller;
+use owners::Owner;
+
+/// The name of the lock that the contenders take.
+pub(crate) const LOCK: &str = "lock";
+/// The key that only the holder of the lock sets.
+pub(crate) const GUARDED: &[u8] = b"guarded";
+const OWNERS: usize = 4;
+const CONTENDERS: usize = 3;
+const PATIENCE: Duration = Duration::from_secs(5);
+/// A short time limit, so that many writes have an unknown outcome.
+const SHORT_PATIENCE: Duration = Duration::from_millis(400);
+/// The time limit of a serializable read. This limit is short, because only one node can answer the
+/// read, and this node may be stopped.
+const ONE_NODE_PATIENCE: Duration = Duration::from_millis(300);
+
+/// The state that the clients share with the rest of the program.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    began: Instant,
+    /// The client addresses of all nodes.
+    addresses: Vec<String>,
+    /// The number of starts of each node.
+    pub(crate) starts: Vec<AtomicU64>,
+    pub(crate) changes: AtomicU64,
+    /// The highest revision that an answer has contained.
+    pub(crate) revision: AtomicU64,
+    /// The revision through which each watcher has received all changes.
+    watched: Vec<AtomicU64>,
+    /// The last revision of the run, which all watchers must receive. The value is 0 until the last
+    /// write of the run has ended.
+    last: AtomicU64,
+    next_id: AtomicU64,
+    stopped: AtomicBool,
+}
+
+impl Shared {
+    pub(crate) fn new(addresses: Vec<String>) -> Self {
+        let zeros = || addresses.iter().map(|_| AtomicU64::new(0)).collect();
+        Self {
+            began: Instant::now(),
+            starts: zeros(),
+            watched: zeros(),
+            addresses,
+            changes: AtomicU64::new(0),
+            revision: AtomicU64::new(1),
+            last: AtomicU64::new(0),
+            next_id: AtomicU64::new(1),
+            stopped: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the time since the start of the run.
+    pub(crate) fn now(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    pub(crate) fn stop(&self) {
+        self.stopped.store(true, SeqCst);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.stopped.load(SeqCst)
+    }
+
+    /// Returns the revision through which all watchers have received all changes.
+    pub(crate) fn watched(&self) -> u64 {
+        self.watched.iter().map(|seen| seen.load(SeqCst)).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns a number that no other call writes.
+    fn next_id(&self) -> u64 {
+        self.next_id.fetch_add(1, SeqCst)
+    }
+
+    /// Creates a client whose list of endpoints starts with this node.
+    pub(crate) fn client(&self, first: usize, deadline: Duration) -> Client {
+        let mut endpoints = self.addresses.clone();
+        endpoints.rotate_left(first);
+        Client::new(endpoints, Options { deadline, ..Options::default() }).expect("there are endpoints")
+    }
+}
+
+/// The clients that run while the program injects faults.
+pub(crate) struct Clients {
+    /// The callers, owners and contenders, which end when the run is stopped.
+    active: Vec<JoinHandle<Record>>,
+    watchers: Vec<JoinHandle<Watched>>,
+    shared: Arc<Shared>,
+}
+
+impl Clients {
+    /// Starts the given number of callers, and all other clients.
+    pub(crate) fn start(runtime: &Handle, callers: usize, seed: u64, shared: &Arc<Shared>) -> Self {
+        let rng = |number: usize| Rng::new(seed ^ ((number as u64 + 1) << 32));
+        let mut active = Vec::new();
+        for number in 0..callers {
+            let patience = if number % 4 == 3 { SHORT_PATIENCE } else { PATIENCE };
+            let recorder = Recorder::new(number, patience, shared);
+            active.push(runtime.spawn(Caller::new(recorder, rng(number)).run()));
+        }
+        for number in callers..callers + OWNERS {
+            let recorder = Recorder::new(number, PATIENCE, shared);
+            active.push(runtime.spawn(Owner::new(recorder, rng(number)).run()));
+        }
+        for number in callers + OWNERS..callers + OWNERS + CONTENDERS {
+            let (rng, shared) = (rng(number), Arc::clone(shared));
+            active.push(runtime.spawn_blocking(move || contenders::run(number, rng, &shared)));
+        }
+        let watch = |home| runtime.spawn(watchers::run(home, Arc::clone(shared)));
+        let watchers = (0..shared.addresses.len()).map(watch).collect();
+        Self { active, watchers, shared: Arc::clone(shared) }
+    }
+
+    /// Waits until all clients except the watchers have ended. Returns their records.
+    pub(crate) async fn stopped(&mut self) -> Result<Record> {
+        let mut record = Record::default();
+        for client in self.active.drain(..) {
+            let Record { calls, leases, .. } = client.await?;
+            record.calls.extend(calls);
+            record.leases.extend(leases);
+        }
+        Ok(record)
+    }
+
+    /// Makes the last change of the run, and waits until all watchers have received this change.
+    pub(crate) async fn finish(self, record: &mut Record) -> Result<()> {
+        let mut recorder = Recorder::new(0, PATIENCE, &self.shared);
+        let value = self.shared.next_id().to_string();
+        let puts = watchers::LAST_KEYS.map(|key| Operation::put(key, value.as_bytes()));
+        recorder.transact(Transaction { then: puts.to_vec(), ..Transaction::default() }).await;
+        record.calls.extend(recorder.calls);
+        self.shared.last.store(self.shared.revision.load(SeqCst), SeqCst);
+        for watcher in self.watchers {
+            record.watched.push(watcher.await?);
+        }
+        Ok(())
+    }
+}
+
+/// A client that makes one call at a time, and records each call with its outcome.
+struct Recorder {
+    number: usize,
+    /// The position of the node that is the first endpoint of the client.
+    home: usize,
+    client: Client,
+    shared: Arc<Shared>,
+    calls: Vec<Call>,
+}
+
+impl Recorder {
+    fn new(number: usize, patience: Duration, shared: &Arc<Shared>) -> Self {
+        let home = number % shared.addresses.len();
+        let client = shared.client(home, patience);
+        Self { number, home, client, shared: Arc::clone(shared), calls: Vec::new() }
+    }
+
+    /// Runs a transaction. Returns its result if the call was successful.
+    async fn transact(&mut self, transaction: Transaction<'_>) -> Option<(u64, &TransactionResult)> {
+        self.call(encode(transaction), None).await
+    }
+
+    /// Sends a command. If `reads` contains options, the command is sent as a read, and otherwise
+    /// as a transaction. Returns the revision and the result if the call was successful.
+    async fn call(
+        &mut self,
+        command: Vec<u8>,
+        reads: Option<ReadOptions>,
+    ) -> Option<(u64, &TransactionResult)> {
+        let options = reads.unwrap_or_default();
+        let process =
+            || Source::Process { node: self.home, start: self.shared.starts[self.home].load(SeqCst) };
+        let is_serializable = options.consistency == Consistency::Serializable;
+        let source = if is_serializable { process() } else { Source::Cluster };
+        let began = self.shared.now();
+        let done = perform(&self.client, &command, reads).await;
+        let ended = self.shared.now();
+        if is_serializable && source != process() {
+            // The node was restarted during the call, so the process that has answered is unknown.
+            return None;
+        }
+        let outcome = match done {
+            Ok(Response { value: result, revision, term, .. }) => {
+                Outcome::Answered { revision, term, result }
+            }
+            Err(error @ (Error::NotApplied(_) | Error::Rejected(_))) => {
+                Outcome::NotApplied(error.to_string())
+            }
+            Err(error) => Outcome::Unknown(error.to_string()),
+        };
+        let min_revision = options.min_revision;
+        let call = Call { caller: self.number, command, source, min_revision, began, ended, outcome };
+        self.shared.changes.fetch_add(call.has_changed().into(), SeqCst);
+        self.calls.push(call);
+        let Outcome::Answered { revision, result, .. } = &self.calls.last()?.outcome else { return None };
+        self.shared.revision.fetch_max(*revision, SeqCst);
+        Some((*revision, result))
+    }
+
+    /// Closes the session of the client.
+    async fn close(self) -> Vec<Call> {
+        // Errors are ignored, because the cluster removes idle sessions automatically.
+        _ = self.client.with_deadline(SHORT_PATIENCE).close().await;
+        self.calls
+    }
+}
+
+async fn perform(
+    client: &Client,
+    command: &[u8],
+    reads: Option<ReadOptions>,
+) -> Result<Response<TransactionResult>, Error> {
+    let Ok(Command::Transaction(transaction)) = Command::parse(command) else {
+        unreachable!("clients encode only transactions")
+    };
+    let (Some(options), [Operation::Read(query)]) = (reads, &transaction.then[..]) else {
+        return client.transaction(transaction).await;
+    };
+    let mut client = client.clone().with_reads(options);
+    if options.consistency == Consistency::Serializable {
+        client = client.with_deadline(ONE_NODE_PATIENCE);
+    }
+    let (result, revision, term, index) = match query {
+        Query::Get { key, .. } => {
+            let Response { value, revision, term, index } = client.get(key).await?;
+            let key = key.clone().into();
+            let found = value.map(|found| kv_client::Record { key, value: found.bytes, meta: found.meta });
+            (OperationResult::Found(found), revision, term, index)
+        }
+        Query::Range(query) => {
+            let Response { value, revision, term, index } = client.range(query.clone()).await?;
+            (OperationResult::Page(value), revision, term, index)
+        }
+    };
+    let value = TransactionResult { succeeded: true, results: vec![result] };
+    Ok(Response { value, revision, term, index })
+}
+
+fn encode(transaction: Transaction<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    Command::Transaction(transaction).encode(&mut bytes).expect("the transactions are within the limits");
+    bytes
+}
+
+/// Returns the oldest available revision, if a call has failed because its revision was compacted.
+pub(crate) const fn compacted(error: &Error) -> Option<u64> {
+    let Error::NotApplied(Cause::Refused(refused)) = error else { return None };
+    match refused.problem {
+        Problem::Refused(Refusal::Compacted { oldest, .. }) => Some(oldest),
+        _ => None,
+    }
+}

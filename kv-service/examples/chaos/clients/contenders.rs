@@ -1,0 +1,71 @@
+//! The clients that contend for a lock. The holder of the lock writes on the condition that its
+//! fencing token is valid.
+//!
+//! Each contender has its own thread with its own runtime. So this module can suspend a contender
+//! like a process. A suspended holder does not renew its lease, and does not detect that it has
+//! lost the lock.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use kv_client::command::{Comparison, Operation, Target, Transaction};
+use raft_core::rng::Rng;
+use tokio::time::{sleep, timeout};
+
+use super::{GUARDED, LOCK, PATIENCE, Recorder, Shared};
+use crate::record::{Call, Record};
+
+const TTL: Duration = Duration::from_secs(1);
+/// The time for which a contender waits for the lock.
+const WAIT: Duration = Duration::from_secs(20);
+const MAX_WRITES: u64 = 8;
+/// The longest pause between two writes of a holder, in milliseconds.
+const MAX_PAUSE: u64 = 100;
+
+/// Takes the lock repeatedly until the run is stopped.
+pub(super) fn run(number: usize, mut rng: Rng, shared: &Arc<Shared>) -> Record {
+    let mut record = Record::default();
+    while !shared.is_stopped() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.expect("the system has threads and files for a runtime");
+        let recorder = Recorder::new(number, PATIENCE, shared);
+        record.calls.extend(runtime.block_on(live(recorder, &mut rng)));
+        // All tasks of the client end together with the runtime, as after a crash of the client's
+        // process.
+    }
+    record
+}
+
+/// Takes the lock several times. The function can return while the contender still holds the lock,
+/// which simulates a crash of the holder.
+async fn live(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
+    while !recorder.shared.is_stopped() {
+        let Ok(Ok(lock)) = timeout(WAIT, recorder.client.lock(LOCK, TTL)).await else { continue };
+        for _ in 0..=rng.below(MAX_WRITES) {
+            write(&mut recorder, lock.fence()).await;
+            if rng.below(8) == 0 {
+                thread::sleep(TTL * rng.below(30) as u32 / 10);
+            } else {
+                sleep(Duration::from_millis(rng.below(MAX_PAUSE))).await;
+            }
+        }
+        if rng.below(4) == 0 {
+            // `forget` prevents that the guard of the lock ends the lease.
+            std::mem::forget(lock);
+            return recorder.calls;
+        }
+        let (key, token) = (lock.key().to_vec(), lock.token());
+        // If the release fails, the lease expires.
+        _ = lock.release().await;
+        write(&mut recorder, Comparison::equal(&key, Target::CreateRevision(token))).await;
+    }
+    recorder.close().await
+}
+
+/// Writes on the condition that the caller still holds the lock.
+async fn write(recorder: &mut Recorder, fence: Comparison<'_>) {
+    let value = recorder.shared.next_id().to_string();
+    let put = Transaction::of(Operation::put(GUARDED, value.as_bytes()));
+    recorder.transact(put.when(fence).or_else(Operation::get(GUARDED))).await;
+}

@@ -1,0 +1,52 @@
+//! The clients that watch keys. Each watcher connects first to a different node. If that node
+//! fails, the watcher continues at another node.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::{PATIENCE, Shared, compacted};
+use crate::cluster::NODES;
+use crate::record::{Received, Watched};
+
+/// The prefixes of the watched keys, by the first node of the watcher.
+const PREFIXES: [&str; NODES] = ["", "l", "", "r", ""];
+/// The keys that the last write of the run sets. At least one of them has the prefix of each
+/// watcher.
+pub(super) const LAST_KEYS: [&[u8]; 2] = [b"l-last", b"r-last"];
+/// The longest time between two checks that the run has ended.
+const CHECK: Duration = Duration::from_millis(200);
+/// The time limit for a watcher to receive the last change of the run.
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// Receives all changes of a prefix, from the first revision to the last revision of the run.
+pub(super) async fn run(home: usize, shared: Arc<Shared>) -> Watched {
+    let client = shared.client(home, PATIENCE);
+    let prefix = PREFIXES[home];
+    let mut watched = Watched { home, prefix, received: Vec::new() };
+    let mut watch = client.watch_prefix(prefix).since(2);
+    let mut ends_at = None;
+    loop {
+        let next = timeout(CHECK, watch.next()).await;
+        let now = shared.now();
+        match next {
+            Ok(Ok(update)) => watched.received.push((now, Received::Update(update))),
+            Ok(Err(error)) => {
+                let Some(first) = compacted(&error) else {
+                    watched.received.push((now, Received::Error(error.to_string())));
+                    return watched;
+                };
+                watched.received.push((now, Received::Compacted { first }));
+                watch = client.watch_prefix(prefix).since(first);
+            }
+            Err(_elapsed) => {}
+        }
+        shared.watched[home].store(watch.seen(), SeqCst);
+        let last = shared.last.load(SeqCst);
+        if last > 0 && (watch.seen() >= last || now >= *ends_at.get_or_insert(now + LIMIT)) {
+            return watched;
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Decides whether the calls were strictly serializable.
+//!
+//! Every answer contains the revision of the store to which the answer refers. So the judge does
+//! not search for a valid order of the calls, but sorts the calls by their revisions. Among the
+//! calls with the same revision, the call that has created the revision comes first. The calls that
+//! have changed nothing follow, in the order of their starts. Then the judge verifies this order:
+//!
+//! 1. **The order explains all answers.** A model executes the calls one at a time. At each
+//!    revision, the model must have the same keys as the history of the store. For each call, the
+//!    model must return the same answer as the store.
+//! 2. **The order agrees with real time.** If a call began after the end of another call, its
+//!    revision is not lower than the revision of the other call. If the later call has changed the
+//!    store, its revision is higher.
+//!
+//! A run is strictly serializable if such an order exists. The judge does not need to check (2) for
+//! calls with the same revision. The call that has created the revision comes first, because no
+//! later change has the same revision. The order of the other calls does not affect their answers.
+//!
+//! Exactly one call has created each revision. If no answer contains the revision, a write with an
+//! unknown outcome must have created it. Each change writes a value that no other call writes, so
+//! only one call can explain the revision. The judge uses each such call only once, and never a
+//! write that was not applied.
+//!
+//! Some revisions are not created by a recorded call: the end of a lease deletes keys, and each
+//! candidate for a lock creates a key.
+//!
+//! Serializable reads can be older than the newest state, so (2) holds only among the reads that
+//! one process has answered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kv_client::command::{Command, KeyMeta, Operation, Outcome as Executed, Transaction, TransactionResult};
+use kv_client::model::{Lease, Model, Versioned};
+
+use super::MAX_VIOLATIONS;
+use crate::clients::LOCK;
+use crate::record::{Call, Changes, History, Outcome, Pairs, Record, Source, describe, pairs, patch};
+
+const EXISTING: Lease = Lease { ttl_ms: 0, granted: 0, deadline: 0 };
+
+/// Returns the violations. The function needs about 10 µs for each call.
+pub(super) fn judge(Record { calls, history, .. }: &Record) -> Vec<String> {
+    let mut sources: BTreeMap<Source, Vec<&Call>> = BTreeMap::new();
+    for call in calls {
+        sources.entry(call.source).or_default().push(call);
+    }
+    let mut violations = Vec::new();
+    for calls in sources.values() {
+        let returned = Returned::of(calls);
+        violations.extend(calls.iter().filter_map(|call| returned.contradiction(call)));
+    }
+    let linearizable = sources.remove(&Source::Cluster).unwrap_or_default();
+    violations.extend(replay(calls, history, Returned::of(&linearizable)));
+    violations
+}
+
+/// For each time at which a call ended, the call with the highest revision among all calls that had
+/// ended by this time.
+pub(super) struct Returned<'a>(Vec<(Duration, u64, &'a Call)>);
+
+impl<'a> Returned<'a> {
+    pub(super) fn of(calls: &[&'a Call]) -> Self {
+        let answered = calls.iter().filter_map(|call| Some((call.ended, call.revision()?, *call)));
+        let mut all: Vec<_> = answered.collect();
+        all.sort_by_key(|(ended, revision, _)| (*ended, *revision));
+        for at in 1..all.len() {
+            let (_, highest, call) = all[at - 1];
+            if highest > all[at].1 {
+                (all[at].1, all[at].2) = (highest, call);
+            }
+        }
+        Self(all)
+    }
+
+    /// Returns the highest revision that a call had returned before `time`, and this call.
+    pub(super) fn before(&self, time: Duration) -> Option<(u64, &'a Call)> {
+        let at = self.0.partition_point(|(ended, ..)| *ended < time).checked_sub(1)?;
+        Some((self.0[at].1, self.0[at].2))
+    }
+
+    fn contradiction(&self, call: &Call) -> Option<String> {
+        let (highest, earlier) = self.before(call.began)?;
+        let least = if call.has_changed() { highest + 1 } else { highest };
+        let is_older = call.revision()? < least;
+        is_older.then(|| {
+            format!(
+                "a call has an older revision than one that had ended before it began:\n{earlier}\n{call}"
+            )
+        })
+    }
+}
+
+/// Executes the calls in the order of their revisions.
+fn replay(calls: &[Call], history: &History, returned: Returned<'_>) -> Vec<String> {
+    let (mut writers, mut readers) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+    for call in calls {
+        let Some(revision) = call.revision() else { continue };
+        match (call.has_changed(), call.wanted_revision()) {
+            (true, _) => writers.entry(revision).or_default().push(call),
+            (false, 0) => readers.entry(revision).or_default().push(call),
+            (false, wanted) => readers.entry(wanted).or_default().push(call),
+        }
+    }
+    let is_unknown = |call: &&Call| matches!(call.outcome, Outcome::Unknown(_));
+    let unknown = calls.iter().filter(is_unknown).collect();
+    let mut replay = Replay { keys: Pairs::new(), calls, returned, unknown };
+    let mut violations = Vec::new();
+    for (revision, changes) in (1..).zip(history) {
+        if revision > 1 {
+            let writers = writers.remove(&revision).unwrap_or_default();
+            violations.extend(replay.advance(revision, changes, &writers).err());
+        }
+        for call in readers.remove(&revision).unwrap_or_default() {
+            violations.extend(replay.answer(revision, call).err());
+        }
+        if violations.len() >= MAX_VIOLATIONS {
+            return violations;
+        }
+    }
+    let lost = writers.into_values().chain(readers.into_values()).flatten();
+    let last = history.len();
+    violations.extend(
+        lost.map(|call| format!("the history ends at revision {last}, but a call was answered:\n{call}")),
+    );
+    violations
+}
+
+struct Replay<'a> {
+    /// The keys at the current revision of the history.
+    keys: Pairs,
+    calls: &'a [Call],
+    returned: Returned<'a>,
+    /// The writes with an unknown outcome that have not explained a revision yet.
+    unknown: Vec<&'a Call>,
+}
+
+impl Replay<'_> {
+    /// Continues with the next revision. `writers` contains the calls whose answers report that
+    /// they have created this revision.
+    fn advance(&mut self, revision: u64, changes: &Changes, writers: &[&Call]) -> Result<(), String> {
+        let before = self.keys.clone();
+        patch(&mut self.keys, changes);
+        match writers {
+            [] => self.explain(revision, &before, changes),
+            [writer] => {
+                let (result, keys) = execute(revision - 1, &before, writer);
+                if keys != self.keys {
+                    let changes = describe(changes);
+                    return Err(format!(
+                        "the store has made other changes ({changes}) than this call:\n{writer}"
+                    ));
+                }
+                compare(writer, result.as_ref())
+            }
+            [first, second, ..] => Err(format!("two changes have the same revision:\n{first}\n{second}")),
+        }
+    }
+
+    /// Finds the cause of a revision that no answer reports: the end of a lease, a new candidate
+    /// for the lock, or a write with an unknown outcome.
+    fn explain(&mut self, revision: u64, before: &Pairs, changes: &Changes) -> Result<(), String> {
+        if leases_have_ended(before, changes) || is_candidate(changes) {
+            return Ok(());
+        }
+        let Self { keys, calls, returned, unknown } = self;
+        let explains = |call: &Call| execute(revision - 1, before, call).1 == *keys;
+        let had_begun =
+            |call: &Call| returned.before(call.began).is_none_or(|(highest, _)| highest < revision);
+        if let Some(at) = unknown.iter().position(|call| had_begun(call) && explains(call)) {
+            unknown.swap_remove(at);
+            return Ok(());
+        }
+        let (changes, culprit) = (describe(changes), calls.iter().find(|call| explains(call)));
+        let culprit = culprit.map_or_else(String::new, |call| format!(". This call would make it:\n{call}"));
+        Err(format!("revision {revision} has a change that must not exist ({changes}){culprit}"))
+    }
+
+    /// Verifies the answer to a call that has changed nothing.
+    fn answer(&mut self, revision: u64, call: &Call) -> Result<(), String> {
+        if call.revision() < Some(call.min_revision.max(revision)) {
+            return Err(format!(
+                "an answer is older than revision {}:\n{call}",
+                call.min_revision.max(revision)
+            ));
+        }
+        let (result, keys) = execute(revision, &self.keys, call);
+        if keys != self.keys {
+            return Err(format!("a call should have changed something at revision {revision}:\n{call}"));
+        }
+        compare(call, result.as_ref())
+    }
+}
+
+/// Whether the changes delete all keys of some leases, and change no other key.
+fn leases_have_ended(before: &Pairs, changes: &Changes) -> bool {
+    let lease = |key| before.get(key).map_or(0, |(meta, _)| meta.lease);
+    let ended: BTreeSet<u64> = changes.keys().map(lease).collect();
+    let keys = before.iter().filter(|(_, (meta, _))| ended.contains(&meta.lease));
+    !ended.contains(&0) && changes.values().all(Option::is_none) && keys.count() == changes.len()
+}
+
+/// Whether the only change is the new key of a candidate for the lock. The name of such a key
+/// contains the id of the lease.
+fn is_candidate(changes: &Changes) -> bool {
+    let Some((key, Some((KeyMeta { version: 1, lease, .. }, _)))) = changes.first_key_value() else {
+        return false;
+    };
+    changes.len() == 1 && key == format!("{LOCK}/{lease:x}").as_bytes()
+}
+
+/// Executes a call on the keys of a revision. Returns the result of the call and the new keys. The
+/// result is `None` if the store would reject the call.
+fn execute(revision: u64, keys: &Pairs, call: &Call) -> (Option<TransactionResult>, Pairs) {
+    let versions = |(key, version): (&Vec<u8>, &Versioned)| {
+        (key.clone(), vec![(version.0.mod_revision, Some(version.clone()))])
+    };
+    let transaction = call.transaction();
+    let mut model = Model { revision, versions: keys.iter().map(versions).collect(), ..Model::default() };
+    // The history contains no leases, so the model assumes that all leases exist. The module
+    // `leases` checks their existence.
+    model.leases = leases(&transaction).map(|lease| (lease, EXISTING)).collect();
+    let reply = model.apply(None, 0, &Command::Transaction(transaction.clone()));
+    let result = match reply.outcome {
+        Executed::Ran { succeeded, .. } => {
+            TransactionResult::decode(&transaction, succeeded, &reply.results).ok()
+        }
+        _ => None,
+    };
+    (result, pairs(&model))
+}
+
+/// Returns the leases to which the transaction adds keys.
+fn leases(transaction: &Transaction<'_>) -> impl Iterator<Item = u64> {
+    transaction.then.iter().filter_map(|operation| match operation {
+        Operation::Put(put) => put.lease,
+        _ => None,
+    })
+}
+
+fn compare(call: &Call, expected: Option<&TransactionResult>) -> Result<(), String> {
+    match &call.outcome {
+        Outcome::Answered { result, .. } if Some(result) == expected => Ok(()),
+        _ => Err(format!("a call has a wrong answer:\n{call}\nexpected: {expected:?}")),
+    }
+}

@@ -1,0 +1,88 @@
+//! Decides whether the lock never had two holders at the same time.
+//!
+//! The judge uses revisions instead of times, so suspended holders need no special rule. At each
+//! revision, the candidate with the lowest create revision holds the lock. Some calls succeed only
+//! on the condition that a fencing token is valid. At the revision of such a call, the candidate
+//! with this token must have held the lock.
+
+use kv_client::command::{Comparison, Keys, Relation, Target, Transaction};
+
+use crate::clients::LOCK;
+use crate::record::{Call, History, Outcome, Record, text};
+
+/// A candidate for the lock, with the revisions between which its key existed.
+struct Candidate<'a> {
+    key: &'a [u8],
+    /// The revision at which the key was created. This revision is the fencing token.
+    token: u64,
+    /// The revision at which the key was deleted.
+    end: u64,
+}
+
+pub(super) fn judge(record: &Record) -> Vec<String> {
+    let candidates = candidates(&record.history);
+    record.calls.iter().filter_map(|call| check(call, &candidates).err()).collect()
+}
+
+/// Returns all candidates in the order of their fencing tokens.
+fn candidates(history: &History) -> Vec<Candidate<'_>> {
+    let mut candidates: Vec<Candidate<'_>> = Vec::new();
+    for (revision, changes) in (1..).zip(history) {
+        for (key, version) in changes.iter().filter(|(key, _)| is_candidate(key)) {
+            match version {
+                Some((meta, _)) if meta.create_revision == revision => {
+                    candidates.push(Candidate { key, token: revision, end: u64::MAX });
+                }
+                Some(_) => {}
+                None => {
+                    let open = candidates.iter_mut().rev().find(|candidate| candidate.key == key);
+                    open.into_iter().for_each(|candidate| candidate.end = revision);
+                }
+            }
+        }
+    }
+    candidates
+}
+
+/// Whether the key belongs to a candidate for the lock.
+fn is_candidate(key: &[u8]) -> bool {
+    key.strip_prefix(LOCK.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
+}
+
+/// Returns the candidate's key and the fencing token that a transaction requires, if it has such a
+/// condition.
+fn fence<'a>(transaction: &Transaction<'a>) -> Option<(&'a [u8], u64)> {
+    transaction.compare.iter().find_map(|comparison| match *comparison {
+        Comparison {
+            keys: Keys::One(key),
+            relation: Relation::Equal,
+            target: Target::CreateRevision(token),
+        } if is_candidate(key) => Some((key, token)),
+        _ => None,
+    })
+}
+
+fn check(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
+    let Outcome::Answered { revision, result, .. } = &call.outcome else { return Ok(()) };
+    let transaction = call.transaction();
+    let Some((key, token)) = fence(&transaction).filter(|_| result.succeeded) else { return Ok(()) };
+    // The conditions of a write refer to the revision before the revision that the write creates.
+    let seen = revision - u64::from(call.has_changed());
+    let mut present = candidates.iter().filter(|candidate| candidate.token <= seen && seen < candidate.end);
+    let holder = present.next();
+    if holder.is_some_and(|holder| holder.key == key && holder.token == token) {
+        return Ok(());
+    }
+    let holder = holder.map_or_else(
+        || "nobody".to_owned(),
+        |Candidate { key, token, .. }| format!("{} with token {token}", text(key)),
+    );
+    let what = if present.any(|candidate| candidate.key == key && candidate.token == token) {
+        "the lock had two holders"
+    } else {
+        "a call with an old token has succeeded"
+    };
+    Err(format!(
+        "{what}: at revision {seen}, the holder was {holder}, but token {token} was accepted:\n{call}"
+    ))
+}

@@ -1,0 +1,108 @@
+use bytes::Bytes;
+use kv_client::{Change, Update, Versioned};
+
+use super::*;
+use crate::record::{Received, Watched};
+
+/// Returns a correct run. Revision 2 sets `a1`, 3 sets `b1`, 4 sets `a1` and `a2`, and 5 deletes
+/// `a1`.
+fn correct() -> Run {
+    let mut run = Run::new();
+    run.put("a1", "1");
+    run.put("b1", "2");
+    run.call(&Transaction::of(Operation::put(b"a1", b"3")).then(Operation::put(b"a2", b"3")));
+    run.call(&Transaction::of(Operation::delete(b"a1")));
+    for (home, prefix) in ["", "a"].into_iter().enumerate() {
+        let history = (1..).zip(&run.record.history);
+        let updates = history.filter_map(|(revision, changes)| update(revision, changes, prefix));
+        let received = updates.map(|update| (Duration::from_secs(1), Received::Update(update))).collect();
+        run.record.watched.push(Watched { home, prefix, received });
+    }
+    run
+}
+
+fn update(revision: u64, changes: &Changes, prefix: &str) -> Option<Update> {
+    let own = changes.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes()));
+    let changes = own.map(|(key, version)| Change {
+        key: Bytes::copy_from_slice(key),
+        new: version.as_ref().map(|(meta, value)| Versioned { bytes: value.clone().into(), meta: *meta }),
+        previous: None,
+    });
+    let changes: Vec<_> = changes.collect();
+    (!changes.is_empty()).then_some(Update { revision, changes })
+}
+
+/// Returns all updates and errors that the watcher of the prefix `a` has received.
+fn received(run: &mut Run) -> &mut Vec<(Duration, Received)> {
+    &mut run.record.watched[1].received
+}
+
+/// Returns the update at revision 4 that the watcher of the prefix `a` has received.
+fn second(run: &mut Run) -> &mut Update {
+    match &mut received(run)[1].1 {
+        Received::Update(update) => update,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn repeat(run: &mut Run) {
+    let again = received(run)[1].clone();
+    received(run).insert(2, again);
+}
+
+fn refuse(run: &mut Run) {
+    received(run)[1].1 = Received::Compacted { first: 5 };
+}
+
+fn fail(run: &mut Run) {
+    received(run)[1].1 = Received::Error("no route".to_owned());
+}
+
+#[test]
+fn each_damage_of_a_watch_is_found() {
+    let cases: [Case; 11] = [
+        ("a missing revision", |run| drop(received(run).remove(1)), "missed revision 4: it returned 5"),
+        ("a repeated revision", repeat, "returned revision 4 after revision 4"),
+        ("a wrong order", |run| received(run).swap(0, 1), "missed revision 2: it returned 4"),
+        ("the end is missing", |run| drop(received(run).pop()), "has not returned revision 5"),
+        (
+            "a part of a revision",
+            |run| drop(second(run).changes.pop()),
+            "returned wrong changes at revision 4",
+        ),
+        (
+            "an old value",
+            |run| second(run).changes[0].new.as_mut().unwrap().bytes = "1".into(),
+            "returned wrong changes at revision 4",
+        ),
+        (
+            "a key twice",
+            |run| {
+                let change = second(run).changes[0].clone();
+                second(run).changes.insert(0, change);
+            },
+            "returned wrong changes at revision 4",
+        ),
+        (
+            "a change of another key",
+            |run| second(run).revision = 3,
+            "revision 3, which has no change of its keys",
+        ),
+        ("a refused watch without a compaction", refuse, "although its changes were not compacted"),
+        ("a failed watch", fail, "failed at 1.0000 s: no route"),
+        (
+            "another watcher has seen the revision",
+            |run| drop(received(run).remove(1)),
+            "watch of \"\" from n1: a1 = 3, a2 = 3 at 1.0000 s",
+        ),
+    ];
+    check(correct, &cases);
+}
+
+#[test]
+fn a_watch_continues_after_a_compaction() {
+    let mut run = correct();
+    refuse(&mut run);
+    run.record.oldest = 4;
+    assert_eq!(judge(&run.record), [""; 0]);
+}

@@ -1,0 +1,112 @@
+//! Decides whether each watcher has received every change of its keys exactly once, in the correct
+//! order, and with the correct values.
+//!
+//! The judge compares each watcher with the history of the store. The module `calls` compares the
+//! answers to all other clients with the same history. So the updates of all watchers agree with
+//! each other and with these answers.
+
+use std::time::Duration;
+
+use kv_client::{Change, Update};
+
+use crate::cluster::name;
+use crate::record::{Changes, Received, Record, Watched, describe};
+
+pub(super) fn judge(record: &Record) -> Vec<String> {
+    let violation = |watched: &Watched| {
+        let (revision, what) = check(watched, record).err()?;
+        let Watched { home, prefix, .. } = watched;
+        let title = format!("the watch of {prefix:?} that began at {} {what}", name(*home));
+        Some(format!("{title}\n{}", evidence(revision, record)))
+    };
+    record.watched.iter().filter_map(violation).collect()
+}
+
+/// Compares the updates of a watcher with the history. An error contains the revision and the
+/// description of the first violation.
+fn check(watched: &Watched, record: &Record) -> Result<(), (u64, String)> {
+    let mut expected = (1..).zip(&record.history).filter_map(|(revision, changes)| {
+        let own = with_prefix(changes, watched.prefix);
+        (!own.is_empty()).then_some((revision, own))
+    });
+    let mut expected = std::iter::from_fn(|| expected.next()).peekable();
+    let mut last = 0;
+    for (time, received) in &watched.received {
+        let update = match received {
+            Received::Update(update) => update,
+            Received::Compacted { first } => {
+                if *first > record.oldest + 1 {
+                    return Err((
+                        *first,
+                        format!("was refused {}, although its changes were not compacted", at(*time)),
+                    ));
+                }
+                while expected.next_if(|(revision, _)| revision < first).is_some() {}
+                continue;
+            }
+            Received::Error(error) => return Err((last + 1, format!("failed {}: {error}", at(*time)))),
+        };
+        let found = update.revision;
+        let what = match expected.next() {
+            _ if found <= last => format!("returned revision {found} after revision {last}"),
+            Some((revision, _)) if revision < found => {
+                return Err((
+                    revision,
+                    format!("missed revision {revision}: it returned {found} {}", at(*time)),
+                ));
+            }
+            Some((revision, changes)) if revision == found => {
+                last = revision;
+                if is_sorted(update) && changes_of(update) == changes {
+                    continue;
+                }
+                format!("returned wrong changes at revision {revision}")
+            }
+            _ => format!("returned revision {found}, which has no change of its keys"),
+        };
+        return Err((found, format!("{what} {}", at(*time))));
+    }
+    match expected.next() {
+        Some((revision, _)) => Err((revision, format!("has not returned revision {revision}"))),
+        None => Ok(()),
+    }
+}
+
+/// Describes the changes at a revision, as the history contains them and as each watcher has
+/// received them.
+fn evidence(revision: u64, record: &Record) -> String {
+    let changes = usize::try_from(revision).ok().and_then(|at| record.history.get(at.checked_sub(1)?));
+    let mut text = format!("history: {}", changes.map_or_else(|| "no such revision".to_owned(), describe));
+    for Watched { home, prefix, received } in &record.watched {
+        let updates = received.iter().filter_map(|(time, received)| match received {
+            Received::Update(update) if update.revision == revision => Some((time, update)),
+            _ => None,
+        });
+        let updates =
+            updates.map(|(time, update)| format!("{} {}", describe(&changes_of(update)), at(*time)));
+        let updates = updates.collect::<Vec<_>>().join("; ");
+        text += &format!("\nwatch of {prefix:?} from {}: {updates}", name(*home));
+    }
+    text
+}
+
+fn at(time: Duration) -> String {
+    format!("at {:.4} s", time.as_secs_f64())
+}
+
+fn with_prefix(changes: &Changes, prefix: &str) -> Changes {
+    let own = changes.iter().filter(|(key, _)| key.starts_with(prefix.as_bytes()));
+    own.map(|(key, version)| (key.clone(), version.clone())).collect()
+}
+
+fn changes_of(update: &Update) -> Changes {
+    let change = |Change { key, new, .. }: &Change| {
+        (key.to_vec(), new.as_ref().map(|new| (new.meta, new.bytes.to_vec())))
+    };
+    update.changes.iter().map(change).collect()
+}
+
+/// Whether the keys are in ascending order, without duplicates.
+fn is_sorted(update: &Update) -> bool {
+    update.changes.is_sorted_by(|first, second| first.key < second.key)
+}

@@ -1,0 +1,86 @@
+//! Backups: files with the complete state of a store. `kvctl snapshot save` creates them, and
+//! `kvd snapshot restore` creates a new cluster from one.
+//!
+//! ```text
+//! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
+//! ```
+//! The state has the format of a snapshot, see [`store`](crate::store). The padding and the hash are those of
+//! etcd's backups, so `etcdctl snapshot save` accepts the file.
+
+mod file;
+mod restore;
+
+use std::io;
+use std::path::PathBuf;
+
+use raft_core::storage::StoreError;
+
+use crate::data_folder::FolderError;
+
+pub use file::Backup;
+pub(crate) use file::{Contents, write};
+pub use restore::{NewNode, Restored, restore};
+
+/// Why a backup cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The file cannot be read.
+    #[error("{}: {source}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The file is not a backup, or it is incomplete.
+    #[error(
+        "{}: the length of {found} bytes is not that of a backup (expected a multiple of 512, and 32 more): copy the \
+         whole file, or create another backup with kvctl snapshot save",
+        path.display()
+    )]
+    Length {
+        /// The file.
+        path: PathBuf,
+        /// The length of the file in bytes.
+        found: u64,
+    },
+    /// The file is damaged.
+    #[error("{}: damaged: {reason}; use another backup", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The data folder already contains a node.
+    #[error(
+        "data folder {}: contains a node already; nothing was changed: choose an empty --dir, or move the folder away",
+        path.display()
+    )]
+    NotEmpty {
+        /// The folder.
+        path: PathBuf,
+    },
+    /// The data folder cannot be used.
+    #[error(transparent)]
+    Folder(#[from] FolderError),
+    /// The data folder cannot be written.
+    #[error("data folder {}: cannot {doing}: {source}; empty the folder, and run the command again", path.display())]
+    Write {
+        /// The failed step.
+        doing: &'static str,
+        /// The folder.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The log or the snapshot cannot be written.
+    #[error("data folder {}: {reason}; empty the folder, and run the command again", path.display())]
+    Store {
+        /// The folder.
+        path: PathBuf,
+        /// The error of the store.
+        reason: StoreError,
+    },
+}

@@ -1,0 +1,164 @@
+//! Creates the data folder of a new cluster with one member from a backup.
+//!
+//! Everything is written to a folder of its own first. The folder of the log gets its final name
+//! last. After a crash, a folder without a log is refused by `kvd run`, so an incomplete restore
+//! never looks like a node.
+
+use std::fmt;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+
+use raft_core::configuration::{Configuration, Member, MemberRole};
+use raft_core::fs::{Fs, StdFs};
+use raft_core::node::Sinks;
+use raft_core::snapshot::SnapshotMeta;
+use raft_core::state_machine::StateMachine;
+use raft_core::storage::{LogEvent, SnapshotEvent, StoreError, Write};
+use raft_core::types::{ClusterId, EntryId, HardState, LogIndex, Term, WriteId};
+use raft_log::LogOptions;
+
+use super::{Backup, BackupError};
+use crate::CLUSTER_VERSION;
+use crate::data_folder::{DataFolder, LOG, SNAPSHOTS, mint_cluster_id};
+use crate::store::Stats;
+
+/// The folder that contains the new files until they are complete.
+const UNFINISHED: &str = "restore.part";
+
+/// The number of revisions and log entries that a restored store skips. The lost cluster may have
+/// used numbers after those of the backup. They must not get another meaning: a client that watches
+/// would miss changes, and a session could answer the requests of another client.
+const SKIPPED: u64 = 1_000_000_000;
+
+/// The term of the restored state.
+const TERM: Term = Term(1);
+
+/// The node that continues from a backup.
+#[derive(Clone, Debug)]
+pub struct NewNode {
+    /// The data folder, which must be empty.
+    pub dir: PathBuf,
+    /// The name of the node.
+    pub name: String,
+    /// The address (`host:port`) for connections from other members.
+    pub peer_address: String,
+    /// The address (`host:port`) for connections from clients.
+    pub client_address: String,
+}
+
+/// The new cluster. It displays instructions for the operator.
+#[derive(Clone, Debug)]
+pub struct Restored {
+    /// The only member.
+    pub member: Member,
+    /// The id of the new cluster.
+    pub cluster: ClusterId,
+    /// The statistics of the store.
+    pub stats: Stats,
+}
+
+/// Creates the data folder of `node`. The node is the only member of a new
+/// cluster, which starts with the state of the backup.
+///
+/// # Errors
+/// [`BackupError`]: there is no new node. If the folder is not empty any more, empty it.
+pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
+    let dir = &node.dir;
+    if DataFolder::identify(dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists() {
+        return Err(BackupError::NotEmpty { path: dir.clone() });
+    }
+    let _lock = DataFolder::lock(dir)?;
+    let failed = |doing| move |source| BackupError::Write { doing, path: dir.clone(), source };
+    let unfinished = dir.join(UNFINISHED);
+    if unfinished.exists() {
+        fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore"))?;
+    }
+    let restored = write(backup, node, &unfinished)?;
+    for folder in [SNAPSHOTS, LOG] {
+        fs::rename(unfinished.join(folder), dir.join(folder)).map_err(failed("rename the new files"))?;
+        StdFs.sync_dir(dir).map_err(failed("sync the folder"))?;
+    }
+    fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary folder"))?;
+    Ok(restored)
+}
+
+/// Writes the term, the id of the new cluster, and the snapshot.
+fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
+    let Backup { mut store, .. } = backup;
+    store.skip(SKIPPED);
+    let stats = store.stats();
+    let folder = DataFolder::lock(dir)?;
+    let (sinks, errors) = sinks();
+    let check = || match errors.try_iter().next() {
+        Some(reason) => Err(BackupError::Store { path: dir.to_owned(), reason }),
+        None => Ok(()),
+    };
+    let open = || folder.open(&LogOptions::default(), &sinks);
+    // The log must have the term of the snapshot before the snapshot exists.
+    let opened = open()?;
+    let member = Member {
+        id: opened.node_id,
+        role: MemberRole::Voter,
+        newest_version: CLUSTER_VERSION,
+        name: node.name.clone(),
+        peer_address: node.peer_address.clone(),
+        client_address: node.client_address.clone(),
+    };
+    let cluster = mint_cluster_id()?;
+    let hard_state = HardState { cluster_id: Some(cluster), current_term: TERM, voted_for: Some(member.id) };
+    opened.write(Write { id: WriteId::default().next(), hard_state: Some(hard_state), ..Write::default() });
+    check()?;
+    let alone = Configuration::new(CLUSTER_VERSION, vec![member.clone()]).expect("one voter is valid");
+    let last = EntryId::new(TERM, stats.applied_index);
+    let (configuration_index, configuration) = (last.index, Some(Arc::new(alone)));
+    open()?.save(SnapshotMeta { last, configuration_index, configuration }, store.freeze());
+    check()?;
+    // The log now continues after the snapshot, as at the start of the node.
+    open()?;
+    check()?;
+    Ok(Restored { member, cluster, stats })
+}
+
+/// The sinks that opening a folder requires. The receiver gets the errors of both stores.
+fn sinks() -> (Sinks, Receiver<StoreError>) {
+    let (log_errors, errors) = channel();
+    let snapshot_errors = log_errors.clone();
+    let (transport, _receiver) = tokio::sync::mpsc::channel(1);
+    let sinks = Sinks {
+        // The receiver is dropped only when no more events are needed.
+        log: Arc::new(move |event| {
+            if let LogEvent::Failed(reason) = event {
+                drop(log_errors.send(reason));
+            }
+        }),
+        snapshots: Arc::new(move |event| {
+            if let SnapshotEvent::Failed { reason, .. } = event {
+                drop(snapshot_errors.send(reason));
+            }
+        }),
+        transport,
+    };
+    (sinks, errors)
+}
+
+impl fmt::Display for Restored {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { member: Member { name, peer_address, client_address, .. }, cluster, stats } = self;
+        let LogIndex(last) = stats.applied_index;
+        writeln!(
+            f,
+            "{name} is the only member of the new cluster {cluster}.\n\n  \
+             keys       {}\n  \
+             revision   {} (later than all revisions of the old cluster)\n  \
+             last entry {last}\n\n\
+             Start it with kvd run and the same settings. Then add the other nodes, one at a time, with an empty data \
+             folder each:\n\n  \
+             kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT --join {peer_address} --join-existing\n  \
+             kvctl -e {client_address} member add NAME --peer HOST:PORT --client HOST:PORT\n",
+            stats.keys, stats.revision
+        )?;
+        f.write_str("Make sure that no node of the old cluster runs. Its clients would still find it.")
+    }
+}

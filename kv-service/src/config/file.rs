@@ -1,0 +1,272 @@
+//! Reads the settings file, which is a TOML file. The keys in the file are the names of the flags.
+//!
+//! ```toml
+//! name = "n1"
+//! join = ["10.0.0.1:7201", "10.0.0.2:7201", "10.0.0.3:7201"]
+//! quota = "16GiB"
+//! ```
+//! The parser of each flag also checks the value of the same setting in the file.
+
+use std::any::TypeId;
+use std::error::Error;
+use std::fmt;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use clap::error::ContextKind;
+use clap::{Arg, ArgAction};
+use toml::de::{DeTable, DeValue};
+
+use super::{ByteSize, Settings};
+
+/// The settings that a settings file contains.
+#[derive(Debug)]
+pub(super) struct SettingsFile(Vec<Entry>);
+
+#[derive(Debug)]
+struct Entry {
+    place: Place,
+    name: String,
+    /// The values as texts, as on the command line.
+    values: Vec<String>,
+}
+
+/// The reason why a settings file is invalid.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FileError {
+    /// The operating system cannot read the file.
+    #[error("{}: cannot read the settings: {source} (expected a TOML file); correct --config", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The settings file is not a valid TOML file.
+    #[error("{place}: {reason}")]
+    Syntax {
+        /// The line in which the TOML parser found the error.
+        place: Place,
+        /// The reason.
+        reason: String,
+    },
+    /// The file contains a name, but no setting has this name.
+    #[error("{place}: there is no setting {found}{}", Suggestion(.similar.as_deref()))]
+    Unknown {
+        /// The line that contains the name.
+        place: Place,
+        /// The name that the file contains.
+        found: String,
+        /// The setting with the most similar name, if there is one.
+        similar: Option<String>,
+    },
+    /// The value of a setting has a wrong type.
+    #[error("{place}: {name} is of type {found} (expected {expected})")]
+    Type {
+        /// The line that contains the setting.
+        place: Place,
+        /// The name of the setting.
+        name: String,
+        /// The type of the value in the file.
+        found: &'static str,
+        /// The type that the setting expects.
+        expected: &'static str,
+    },
+    /// The value of a setting is invalid.
+    #[error("{place}: {name} is {found:?}: {reason}")]
+    Value {
+        /// The line that contains the setting.
+        place: Place,
+        /// The name of the setting.
+        name: String,
+        /// The value in the file.
+        found: String,
+        /// The reason.
+        reason: String,
+    },
+}
+
+/// The position of a line in a settings file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The file.
+    pub path: PathBuf,
+    /// The number of the line, starting from 1.
+    pub line: usize,
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.path.display(), self.line)
+    }
+}
+
+struct Suggestion<'a>(Option<&'a str>);
+
+impl fmt::Display for Suggestion<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(similar) => write!(f, ": did you mean {similar}?"),
+            None => f.write_str(": kvd config prints all settings"),
+        }
+    }
+}
+
+/// The type of a setting in TOML.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Boolean,
+    Number,
+    /// A number of bytes, or a text with a unit.
+    Size,
+    Text,
+    List,
+}
+
+impl Kind {
+    pub(super) fn of(setting: &Arg) -> Self {
+        let parsed = setting.get_value_parser().type_id();
+        if matches!(setting.get_action(), ArgAction::SetTrue) {
+            Self::Boolean
+        } else if setting.get_value_delimiter().is_some() {
+            Self::List
+        } else if parsed == TypeId::of::<u32>() || parsed == TypeId::of::<u64>() {
+            Self::Number
+        } else if parsed == TypeId::of::<ByteSize>() {
+            Self::Size
+        } else {
+            Self::Text
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Boolean => "boolean, true or false",
+            Self::Number => "integer",
+            Self::Size => "string or integer, as in \"64MiB\"",
+            Self::Text => "string, in quotes",
+            Self::List => "array of strings, as in [\"a\", \"b\"]",
+        }
+    }
+
+    /// Converts a TOML value to texts, as on the command line. Returns `None` if the value has a
+    /// wrong type.
+    fn values(self, value: &DeValue<'_>) -> Option<Vec<String>> {
+        match (self, value) {
+            (Self::Boolean, DeValue::Boolean(value)) => Some(vec![value.to_string()]),
+            (Self::Number | Self::Size, DeValue::Integer(value)) => Some(vec![value.to_string()]),
+            (Self::Text | Self::Size, DeValue::String(value)) => Some(vec![value.to_string()]),
+            (Self::List, DeValue::Array(items)) => {
+                items.iter().map(|item| item.get_ref().as_str().map(str::to_owned)).collect()
+            }
+            _ => None,
+        }
+    }
+
+    /// Converts texts, as on the command line, to a TOML value.
+    pub(super) fn toml(self, values: Vec<String>) -> toml::Value {
+        if self == Self::List {
+            return values.into();
+        }
+        let value = values.concat();
+        let typed = match self {
+            Self::Boolean => value.parse().ok().map(toml::Value::Boolean),
+            Self::Number => value.parse().ok().map(toml::Value::Integer),
+            _ => None,
+        };
+        typed.unwrap_or(toml::Value::String(value))
+    }
+}
+
+impl SettingsFile {
+    pub(super) fn read(path: &Path) -> Result<Self, FileError> {
+        let read = fs::read_to_string(path);
+        let text = read.map_err(|source| FileError::Read { path: path.to_owned(), source })?;
+        Self::parse(path, &text)
+    }
+
+    pub(super) fn parse(path: &Path, text: &str) -> Result<Self, FileError> {
+        let place = |at: usize| {
+            let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
+            Place { path: path.to_owned(), line }
+        };
+        let table = DeTable::parse(text).map_err(|error| FileError::Syntax {
+            place: place(error.span().map_or(0, |span| span.start)),
+            reason: error.message().to_owned(),
+        })?;
+        let definitions = Settings::definitions();
+        let mut found: Vec<_> = table.get_ref().iter().collect();
+        found.sort_by_key(|(name, _)| name.span().start);
+        let mut entries = Vec::new();
+        for (name, value) in found {
+            let place = place(name.span().start);
+            entries.push(Entry::check(&definitions, place, name.get_ref(), value.get_ref())?);
+        }
+        Ok(Self(entries))
+    }
+
+    fn entry(&self, setting: &Arg) -> Option<&Entry> {
+        self.0.iter().find(|entry| Some(entry.name.as_str()) == setting.get_long())
+    }
+
+    /// Replaces the default value of a flag by the value in the file, if the file contains one.
+    pub(super) fn replace_default(&self, flag: Arg) -> Arg {
+        match self.entry(&flag) {
+            Some(entry) => flag.default_values(entry.values.clone()),
+            None => flag,
+        }
+    }
+
+    /// Returns the line of the file that contains a setting.
+    pub(super) fn place(&self, setting: &Arg) -> Option<&Place> {
+        self.entry(setting).map(|entry| &entry.place)
+    }
+}
+
+impl Entry {
+    /// Checks one setting of the file. The definition of the flag with the same name determines the
+    /// type and the parser.
+    fn check(
+        definitions: &clap::Command,
+        place: Place,
+        name: &str,
+        value: &DeValue<'_>,
+    ) -> Result<Self, FileError> {
+        let name = name.to_owned();
+        let Some(flag) = definitions.get_arguments().find(|flag| flag.get_long() == Some(&name)) else {
+            return Err(FileError::Unknown { place, similar: similar(definitions, &name), found: name });
+        };
+        let kind = Kind::of(flag);
+        let Some(values) = kind.values(value) else {
+            return Err(FileError::Type { place, name, found: value.type_str(), expected: kind.name() });
+        };
+        if kind != Kind::Boolean {
+            let found = values.join(",");
+            let parser = clap::Command::new("kvd").no_binary_name(true).arg(flag);
+            if let Err(error) = parser.try_get_matches_from([format!("--{name}={found}")]) {
+                return Err(FileError::Value { place, name, found, reason: reason(&error) });
+            }
+        }
+        Ok(Self { place, name, values })
+    }
+}
+
+/// Returns the reason why the parser of a flag refuses a value.
+fn reason(error: &clap::Error) -> String {
+    match (error.source(), error.get(ContextKind::ValidValue)) {
+        (Some(source), _) => source.to_string(),
+        (None, Some(valid)) => format!("expected one of {valid}"),
+        (None, None) => error.kind().to_string(),
+    }
+}
+
+/// Returns the setting whose name is most similar to `name`. Returns `None` if the difference is
+/// too large for a typing error.
+fn similar(definitions: &clap::Command, name: &str) -> Option<String> {
+    let parser = definitions.clone().no_binary_name(true).disable_help_flag(true);
+    let error = parser.try_get_matches_from([format!("--{name}")]).err()?;
+    let flag = error.get(ContextKind::SuggestedArg)?.to_string();
+    Some(flag.trim_start_matches('-').to_owned())
+}

@@ -1,0 +1,175 @@
+//! Defines the settings of a node: their names, values, defaults and descriptions.
+//!
+//! Each field of [`Settings`] defines one setting, with its flag and its environment variable. The
+//! settings file uses the names of the flags. `kvd config` prints all settings.
+
+use std::env;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, FromArgMatches, ValueEnum};
+
+use super::{Address, ByteSize};
+
+/// The default data folder for a user without a home folder. The users of system services usually
+/// have no home folder.
+const SERVICE_FOLDER: &str = "/var/lib/kvd";
+
+/// The settings of a node.
+#[derive(Clone, Debug, Args)]
+pub struct Settings {
+    /// Name of the node, unique in its cluster.
+    #[arg(long, env = "KV_NAME", default_value = "n1")]
+    pub name: String,
+    /// The flag for the data folder.
+    #[command(flatten)]
+    pub folder: DataDir,
+    /// Address on which to listen for clients.
+    #[arg(long, env = "KV_CLIENT", value_name = "HOST:PORT", default_value = "127.0.0.1:7101")]
+    pub client: Address,
+    /// Address on which to listen for other nodes.
+    #[arg(long, env = "KV_PEER", value_name = "HOST:PORT", default_value = "127.0.0.1:7201")]
+    pub peer: Address,
+    /// Peer addresses of all nodes that form a new cluster, including this node. Use the same list
+    /// on all these nodes [default: only this node, if its peer address is a loopback address]
+    #[arg(long, env = "KV_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
+    pub join: Vec<Address>,
+    /// Join an existing cluster instead of creating a new one. The node waits until it is added
+    /// with kvctl member add or replace. The --join list then contains members of the existing
+    /// cluster, with or without this node.
+    #[arg(long, env = "KV_JOIN_EXISTING")]
+    pub join_existing: bool,
+    /// Address at which clients reach this node [default: --client].
+    #[arg(long, env = "KV_ADVERTISE_CLIENT", value_name = "HOST:PORT")]
+    pub advertise_client: Option<Address>,
+    /// Address at which other nodes reach this node [default: --peer].
+    #[arg(long, env = "KV_ADVERTISE_PEER", value_name = "HOST:PORT")]
+    pub advertise_peer: Option<Address>,
+    /// The certificates.
+    #[command(flatten)]
+    pub tls: TlsSettings,
+    /// Shortest time without a leader before this node starts an election. Use the same value on
+    /// all members.
+    #[arg(long, env = "KV_ELECTION_TIMEOUT", value_name = "TIME", default_value = "500ms",
+          value_parser = humantime::parse_duration)]
+    pub election_timeout: Duration,
+    /// Interval of the leader's heartbeats, at most half of the election timeout.
+    #[arg(long, env = "KV_HEARTBEAT", value_name = "TIME", default_value = "100ms",
+          value_parser = humantime::parse_duration)]
+    pub heartbeat: Duration,
+    /// Allow reads with kvctl get --consistency lease: the leader answers them without a round trip
+    /// to other members. Such reads are correct only if the speeds of the members' clocks differ by
+    /// at most this many thousandths (10 is enough for synchronised clocks). Otherwise, such reads
+    /// can return outdated data without an error. They can also return outdated data if a member
+    /// has a shorter --election-timeout than the leader. Before you change --election-timeout,
+    /// remove --lease-drift on all members. Use the same value on all members [default: lease reads
+    /// also need a round trip to other members]
+    #[arg(long, env = "KV_LEASE_DRIFT", value_name = "PERMILLE")]
+    pub lease_drift: Option<u32>,
+    /// Time limit of a request whose client sets none.
+    #[arg(long, env = "KV_REQUEST_TIMEOUT", value_name = "TIME", default_value = "10s",
+          value_parser = humantime::parse_duration)]
+    pub request_timeout: Duration,
+    /// Maximum number of connected clients.
+    #[arg(long, env = "KV_MAX_CLIENTS", value_name = "COUNT", default_value_t = 1024)]
+    pub max_clients: u32,
+    /// Memory for the requests of all clients together. Further requests wait while this memory is
+    /// in use. An additional quarter of this size is reserved for short requests.
+    #[arg(long, env = "KV_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB")]
+    pub request_memory: ByteSize,
+    /// Maximum age of the history. Reads of older revisions fail.
+    #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = "1h",
+          value_parser = humantime::parse_duration)]
+    pub history_age: Duration,
+    /// Maximum size of the history. If the history is larger, the node removes the oldest part.
+    #[arg(long, env = "KV_HISTORY_SIZE", value_name = "SIZE", default_value = "256MiB")]
+    pub history_size: ByteSize,
+    /// Maximum size of all keys, values and history. If the size reaches this limit, the cluster
+    /// accepts only deletes. Use the same value on all members.
+    #[arg(long, env = "KV_QUOTA", value_name = "SIZE", default_value = "8GiB")]
+    pub quota: ByteSize,
+    /// Take a snapshot after this many bytes of log entries, or after half the size of the newest
+    /// snapshot, whichever is larger.
+    #[arg(long, env = "KV_SNAPSHOT_BYTES", value_name = "SIZE", default_value = "256MiB")]
+    pub snapshot_bytes: ByteSize,
+    /// Take snapshots only at multiples of this log index. Use the same value on all members.
+    #[arg(long, env = "KV_SNAPSHOT_EVERY", value_name = "ENTRIES", default_value_t = 1024)]
+    pub snapshot_every: u64,
+    /// Minimum number of log entries to keep before the newest snapshot, for members that are
+    /// slightly behind.
+    #[arg(long, env = "KV_LOG_RETAIN", value_name = "ENTRIES", default_value_t = 8192)]
+    pub log_retain: u64,
+    /// Size of one file of the replicated log.
+    #[arg(long, env = "KV_LOG_SEGMENT", value_name = "SIZE", default_value = "64MiB")]
+    pub log_segment: ByteSize,
+    /// Level of the log messages, or levels per target, as in `info,raft_net=debug`.
+    #[arg(long, env = "KV_LOG", value_name = "FILTER", default_value = "info")]
+    pub log: String,
+    /// Format of the log messages.
+    #[arg(long, env = "KV_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t = LogFormat::Human)]
+    pub log_format: LogFormat,
+}
+
+/// The setting of the data folder, which several commands use.
+#[derive(Clone, Debug, Args)]
+pub struct DataDir {
+    /// Path of the data folder. The folder contains the identity of the node, so never copy it or
+    /// use it for another node [default: kvd in $XDG_DATA_HOME or ~/.local/share; /var/lib/kvd for
+    /// a user without a home folder]
+    #[arg(long, env = "KV_DIR", value_name = "DIR", default_value_os_t = usual_folder(), hide_default_value = true)]
+    pub dir: PathBuf,
+}
+
+/// The settings for encrypted connections, which several commands use. Without them, connections are
+/// not encrypted, and everyone who reaches a port can use it.
+#[derive(Clone, Debug, Default, Args)]
+pub struct TlsSettings {
+    /// Certificate of the authority, as a PEM file. Both ports then accept only encrypted
+    /// connections, and only from programs with a certificate of this authority. kvctl cert
+    /// creates all files. New files are used without a restart
+    #[arg(long, env = "KV_TLS_CA", value_name = "FILE")]
+    pub tls_ca: Option<PathBuf>,
+    /// Certificate of this node, as a PEM file. It must contain the DNS name node.kvd
+    #[arg(long, env = "KV_TLS_CERT", value_name = "FILE")]
+    pub tls_cert: Option<PathBuf>,
+    /// Private key of the node's certificate, as a PEM file
+    #[arg(long, env = "KV_TLS_KEY", value_name = "FILE")]
+    pub tls_key: Option<PathBuf>,
+    /// Also accept clients without a certificate
+    #[arg(long, env = "KV_TLS_ANY_CLIENT")]
+    pub tls_any_client: bool,
+}
+
+/// The format of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum LogFormat {
+    /// Text that people can read.
+    Human,
+    /// One JSON object per line.
+    Json,
+}
+
+impl Settings {
+    /// Returns the definitions of all settings as flags of `clap`.
+    pub(super) fn definitions() -> clap::Command {
+        Self::augment_args(clap::Command::new("kvd"))
+    }
+}
+
+impl Default for Settings {
+    /// Returns the default values. Ignores the environment variables.
+    fn default() -> Self {
+        let definitions = Self::definitions().mut_args(|setting| setting.env(None::<&'static str>));
+        let defaults = definitions.try_get_matches_from(["kvd"]).expect("each setting is optional");
+        Self::from_arg_matches(&defaults).expect("the defaults are valid")
+    }
+}
+
+/// Returns the folder for a user's data according to the XDG Base Directory Specification, which
+/// ignores relative paths. The folder does not depend on the working directory, so that a node
+/// always finds its data.
+fn usual_folder() -> PathBuf {
+    let folder = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());
+    let data = folder("XDG_DATA_HOME").or_else(|| Some(folder("HOME")?.join(".local/share")));
+    data.map_or_else(|| SERVICE_FOLDER.into(), |data| data.join("kvd"))
+}

@@ -1,0 +1,121 @@
+//! Combines the sources of the settings: flags, environment variables, a settings file and
+//! defaults. Each source in this list has priority over the next source.
+//!
+//! `clap` applies flags, environment variables and defaults in this order, but does not support a
+//! file. So this module replaces the defaults by the values of the file before `clap` parses the
+//! command line.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
+
+use super::file::{Kind, SettingsFile};
+use super::{Address, Cli, Command, Config, Settings};
+
+/// The column at which [`Invocation::effective`] prints the origins.
+const ORIGIN_COLUMN: usize = 40;
+
+/// The parsed command line, and the origins of its settings.
+#[derive(Debug)]
+pub struct Invocation {
+    /// The subcommand with its settings.
+    pub command: Command,
+    matches: ArgMatches,
+    file: Option<SettingsFile>,
+}
+
+impl Invocation {
+    /// Parses a command line, which starts with the name of the program. Reads the environment
+    /// variables and the settings file.
+    ///
+    /// # Errors
+    /// The command line or the file is invalid, or the user has requested help. The error contains
+    /// the text that the program prints for the user.
+    pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
+        let words: Vec<_> = words.into_iter().collect();
+        let mut cli = Cli::command();
+        let mut matches = cli.clone().try_get_matches_from(&words)?;
+        let mut file = None;
+        let (mut names, mut args) = (Vec::new(), &matches);
+        while let Some((name, inner)) = args.subcommand() {
+            names.push(name);
+            args = inner;
+        }
+        if let Ok(Some(path)) = args.try_get_one::<PathBuf>("config") {
+            let read = SettingsFile::read(path);
+            let read = read.map_err(|error| cli.error(ErrorKind::ValueValidation, error))?;
+            cli = with_defaults(cli, &names, &read);
+            matches = cli.try_get_matches_from(&words)?;
+            file = Some(read);
+        }
+        let Cli { command } = Cli::from_arg_matches(&matches)?;
+        let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
+        Ok(Self { command, matches, file })
+    }
+
+    /// Returns the settings of `kvd run` or `kvd config` as the text of a settings file. A comment
+    /// in each line shows the origin of the value.
+    ///
+    /// `config` is the configuration that results from the settings, or `None` if the settings are
+    /// invalid. The values of unset addresses are derived from other settings, so the output
+    /// contains them only as comments. If the user changes the other settings in the output, the
+    /// derived addresses change too.
+    ///
+    /// # Panics
+    /// Panics in debug builds if the subcommand is neither `kvd run` nor `kvd config`.
+    #[must_use]
+    pub fn effective(&self, config: Option<&Config>) -> String {
+        let definitions = Settings::definitions();
+        let lines = definitions.get_arguments().map(|setting| self.line(setting, config));
+        lines.collect()
+    }
+
+    fn line(&self, setting: &Arg, config: Option<&Config>) -> String {
+        let name = setting.get_long().expect("each setting is a flag");
+        let Some(values) = self.matches.get_raw(setting.get_id().as_str()) else {
+            return match config.and_then(|config| following(name, config)) {
+                Some(value) => {
+                    let setting = format!("# {name} = {value}");
+                    format!("{setting:<ORIGIN_COLUMN$}  # follows from other settings\n")
+                }
+                None => format!("# {name} is not set\n"),
+            };
+        };
+        let values = values.map(|value| value.to_string_lossy().into_owned()).collect();
+        let origin = match self.matches.value_source(setting.get_id().as_str()) {
+            Some(ValueSource::CommandLine) => format!("flag --{name}"),
+            Some(ValueSource::EnvVariable) => {
+                let variable = setting.get_env().unwrap_or_default();
+                format!("environment variable {}", variable.display())
+            }
+            _ => match self.file.as_ref().and_then(|file| file.place(setting)) {
+                Some(place) => place.to_string(),
+                None => "default".to_owned(),
+            },
+        };
+        let setting = format!("{name} = {}", Kind::of(setting).toml(values));
+        format!("{setting:<ORIGIN_COLUMN$}  # {origin}\n")
+    }
+}
+
+/// Replaces the defaults of the subcommand with these names by the settings of the file.
+fn with_defaults(command: clap::Command, names: &[&str], file: &SettingsFile) -> clap::Command {
+    match names {
+        [] => command.mut_args(|flag| file.replace_default(flag)),
+        [name, rest @ ..] => command.mut_subcommand(name, |inner| with_defaults(inner, rest, file)),
+    }
+}
+
+/// Returns the value of an unset setting if the value is derived from other settings.
+fn following(name: &str, config: &Config) -> Option<toml::Value> {
+    let text = |address: &Address| toml::Value::String(address.to_string());
+    match name {
+        "advertise-client" => Some(text(&config.client_address)),
+        "advertise-peer" => Some(text(&config.peer_address)),
+        "join" => Some(config.join.iter().map(text).collect::<Vec<_>>().into()),
+        _ => None,
+    }
+}

@@ -1,0 +1,181 @@
+//! Reports the state of the node to systemd, with the protocol of `sd_notify(3)`: each message is
+//! one datagram to the socket in `$NOTIFY_SOCKET`. Without this variable, the node sends nothing.
+//!
+//! systemd restarts a node that does not send `WATCHDOG=1` in time. The node sends this message
+//! only after an answer of its consensus loop, so a loop that hangs causes a restart. The loop
+//! never waits for a disk or another node. So a slow disk or a lost majority causes no restart.
+
+use std::convert::Infallible;
+use std::env;
+use std::ffi::OsStr;
+use std::future::pending;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::process;
+use std::time::Duration;
+
+use tokio::time::{MissedTickBehavior, interval};
+
+/// The number of further attempts to send a message, and the pause before each one. Together, they are
+/// much shorter than an election timeout.
+const ATTEMPTS: usize = 10;
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// A change of the node's state that systemd must know.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// The ports are open, and the node answers requests.
+    Ready,
+    /// The node has begun to stop.
+    Stopping,
+}
+
+/// The process that has started this node and receives its messages.
+#[derive(Debug)]
+pub(super) struct Supervisor {
+    /// A socket without a name, and the address of the receiver. `None` if no process expects
+    /// messages.
+    socket: Option<(UnixDatagram, SocketAddr)>,
+    /// The time between two `WATCHDOG=1` messages. `None` if the receiver expects none.
+    watchdog: Option<Duration>,
+}
+
+impl Supervisor {
+    /// Reads the environment variables that systemd sets.
+    pub(super) fn from_environment() -> Self {
+        let socket = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()).and_then(|name| {
+            let opened = open(&name);
+            opened.inspect_err(|error| tracing::warn!(?name, %error, "cannot use NOTIFY_SOCKET")).ok()
+        });
+        let [time, pid] = ["WATCHDOG_USEC", "WATCHDOG_PID"].map(|name| env::var(name).ok());
+        Self { socket, watchdog: watchdog_interval(time.as_deref(), pid.as_deref()) }
+    }
+
+    /// Reports a new state of the node.
+    pub(super) fn report(&self, state: State) {
+        self.send(match state {
+            State::Ready => "READY=1",
+            State::Stopping => "STOPPING=1",
+        });
+    }
+
+    /// Sends `WATCHDOG=1` at intervals. `answers` sends a request to the node's loop, waits for the
+    /// answer, and returns `false` if the node has stopped.
+    pub(super) async fn keep_watchdog(&self, answers: impl AsyncFn() -> bool) -> Infallible {
+        let Some(watchdog) = self.watchdog else { return pending().await };
+        let mut ticks = interval(watchdog);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            if answers().await {
+                self.send("WATCHDOG=1");
+            }
+        }
+    }
+
+    fn send(&self, message: &str) {
+        let Some((socket, receiver)) = &self.socket else { return };
+        let mut sent = socket.send_to_addr(message.as_bytes(), receiver);
+        // The queue of systemd is full for a moment after a start of the machine.
+        for _ in 0..ATTEMPTS {
+            if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+                std::thread::sleep(PAUSE);
+                sent = socket.send_to_addr(message.as_bytes(), receiver);
+            }
+        }
+        if let Err(error) = sent {
+            tracing::warn!(message, %error, "cannot send a message to systemd");
+        }
+    }
+}
+
+/// Creates a socket that never blocks the node, and parses the address of the receiver.
+fn open(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
+    let socket = UnixDatagram::unbound()?;
+    socket.set_nonblocking(true)?;
+    Ok((socket, address(name)?))
+}
+
+/// Parses the value of `NOTIFY_SOCKET`. The value is a path, or `@` with the name of an abstract
+/// socket, which has no file.
+fn address(name: &OsStr) -> io::Result<SocketAddr> {
+    #[cfg(target_os = "linux")]
+    if let Some(name) = name.as_bytes().strip_prefix(b"@") {
+        use std::os::linux::net::SocketAddrExt;
+        return SocketAddr::from_abstract_name(name);
+    }
+    SocketAddr::from_pathname(name)
+}
+
+/// Returns half of the time limit in `WATCHDOG_USEC`, as `sd_watchdog_enabled(3)` recommends. The
+/// limit applies only to the process in `WATCHDOG_PID`.
+fn watchdog_interval(time: Option<&str>, pid: Option<&str>) -> Option<Duration> {
+    let limit = time?.parse().ok().filter(|micros| *micros > 1)?;
+    let applies = pid.is_none_or(|pid| pid.parse() == Ok(process::id()));
+    applies.then(|| Duration::from_micros(limit) / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// Returns a receiver, and a supervisor that sends to this receiver.
+    fn supervised(name: &OsStr, watchdog: Option<Duration>) -> (UnixDatagram, Supervisor) {
+        let receiver = UnixDatagram::bind_addr(&address(name).unwrap()).unwrap();
+        receiver.set_nonblocking(true).unwrap();
+        (receiver, Supervisor { socket: Some(open(name).unwrap()), watchdog })
+    }
+
+    fn received(receiver: &UnixDatagram) -> Option<String> {
+        let mut buffer = [0; 64];
+        let length = receiver.recv(&mut buffer).ok()?;
+        Some(String::from_utf8(buffer[..length].to_vec()).unwrap())
+    }
+
+    #[test]
+    fn each_state_is_one_datagram_to_a_path_or_to_an_abstract_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notify").into_os_string();
+        for name in [path, format!("@kvd-test-{}", process::id()).into()] {
+            let (receiver, supervisor) = supervised(&name, None);
+            supervisor.report(State::Ready);
+            supervisor.report(State::Stopping);
+            assert_eq!(received(&receiver).as_deref(), Some("READY=1"), "{name:?}");
+            assert_eq!(received(&receiver).as_deref(), Some("STOPPING=1"), "{name:?}");
+            assert_eq!(received(&receiver), None, "{name:?}");
+        }
+    }
+
+    #[test]
+    fn the_watchdog_gets_messages_at_half_of_its_limit() {
+        let own = process::id().to_string();
+        let half = Some(Duration::from_secs(15));
+        assert_eq!(watchdog_interval(Some("30000000"), None), half);
+        assert_eq!(watchdog_interval(Some("30000000"), Some(&own)), half);
+        let limit = Some("30000000");
+        for (time, pid) in [(None, None), (Some("0"), None), (Some("x"), None), (limit, Some("1"))] {
+            assert_eq!(watchdog_interval(time, pid), None, "{time:?} {pid:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_watchdog_gets_no_message_while_the_loop_hangs() {
+        let name = format!("@kvd-test-hang-{}", process::id());
+        let (receiver, supervisor) = supervised(OsStr::new(&name), Some(Duration::from_secs(15)));
+        let asked = Cell::new(0);
+        let answers = async || {
+            asked.set(asked.get() + 1);
+            // The loop hangs after two answers.
+            if asked.get() > 2 { pending().await } else { true }
+        };
+        let watched = timeout(Duration::from_secs(100), supervisor.keep_watchdog(answers)).await;
+        assert!(watched.is_err());
+        let messages: Vec<_> = std::iter::from_fn(|| received(&receiver)).collect();
+        assert_eq!(messages, ["WATCHDOG=1", "WATCHDOG=1"]);
+    }
+}

@@ -1,0 +1,187 @@
+//! Runs a node of the key-value store inside a program, for example in a test.
+//!
+//! The node is the same as with `kvd run`, and the program uses the same [`Client`]:
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let node = kv_service::embedded::Node::alone("data").await?;
+//! let client = node.client();
+//! client.put("greeting", "hello").await?;
+//! client.close().await?;
+//! node.stop().await?;
+//! # Ok(())
+//! # }
+//! ```
+//! The node runs on its own thread, so a busy program does not delay its heartbeats.
+
+use std::fmt;
+use std::future::pending;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread;
+
+use async_trait::async_trait;
+use kv_client::{BoxStream, Client, Connector, Options};
+use raft_net::connector::{Accepted, Listener};
+use tokio::io::{DuplexStream, duplex};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::config::{Address, Config};
+use crate::daemon::{self, Daemon, Ports, RunError, StartError};
+use crate::network::Network;
+
+/// The name of a node without ports. No other node uses it.
+const ALONE: &str = "embedded";
+
+/// The size of the buffer between a client and the node, in bytes for each direction.
+const STREAM_BYTES: usize = 64 << 10;
+
+/// A running node. If the program drops this value, the node stops in the background, and no
+/// acknowledged write is lost.
+pub struct Node {
+    /// The address of the node. Clients in this program connect to it through memory.
+    address: Address,
+    clients: mpsc::Sender<DuplexStream>,
+    /// Connects to the other members.
+    connector: Arc<dyn Connector>,
+    stop: oneshot::Sender<()>,
+    ended: oneshot::Receiver<Result<(), RunError>>,
+}
+
+impl Node {
+    /// Starts the only node of a cluster. The node listens on no port, so only this program can use
+    /// it.
+    ///
+    /// # Errors
+    /// [`StartError`]: the folder cannot be used, for example because another node uses it.
+    pub async fn alone(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
+        let [client, peer] = ["client", "peer"].map(|port| {
+            format!("{ALONE}-{port}:1").parse::<Address>().expect("it has the form of an address")
+        });
+        let config = Config::new(ALONE, dir, client, peer.clone(), [peer]);
+        Self::run(config, false).await
+    }
+
+    /// Starts a node like `kvd run`. The node listens on its ports, and can be a member of a
+    /// cluster. This method returns before the cluster has a leader.
+    ///
+    /// # Errors
+    /// [`StartError`]: the folder or a port cannot be used.
+    pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::run(config, true).await
+    }
+
+    async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
+        let network = Network::new(config.encryption.as_ref())?;
+        let connector = network.connector();
+        let address = config.client_address.clone();
+        let (clients, arriving) = mpsc::channel(1);
+        let (started, is_started) = oneshot::channel();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (end, ended) = oneshot::channel();
+        let serve = async move {
+            let started_daemon = async {
+                let bound = match has_ports {
+                    true => Some(Ports::bind(&config, network.clone()).await?),
+                    false => None,
+                };
+                let (client, peer) =
+                    bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
+                let client = Box::new(Entrance { port: client, arriving: Some(arriving) });
+                let peer = Box::new(Entrance { port: peer, arriving: None });
+                Daemon::start(config, Ports { client, peer, network }).await
+            };
+            match started_daemon.await {
+                Err(error) => drop(started.send(Err(error))),
+                Ok(daemon) => {
+                    drop(started.send(Ok(())));
+                    // The node stops when the sender is dropped, which also happens when the
+                    // program drops the `Node`.
+                    let ended = daemon.serve(async { drop(stopped.await) }).await;
+                    drop(end.send(ended));
+                }
+            }
+            Ok(())
+        };
+        let thread = thread::Builder::new().name("kv-node".to_owned());
+        thread.spawn(|| daemon::block_on(serve)).map_err(StartError::Threads)?;
+        is_started.await.unwrap_or_else(|_| Err(StartError::Runtime(io::ErrorKind::Other.into())))?;
+        Ok(Self { address, clients, connector, stop, ended })
+    }
+
+    /// Creates a client that reaches this node through memory, and other members over the network.
+    #[must_use]
+    pub fn client(&self) -> Client {
+        let dialer = Dialer {
+            address: self.address.clone(),
+            clients: self.clients.clone(),
+            others: Arc::clone(&self.connector),
+        };
+        let client = Client::with_connector([self.address.as_str()], Options::default(), dialer);
+        client.expect("there is an endpoint")
+    }
+
+    /// Stops the node, and waits until it has stopped. A leader first transfers leadership.
+    ///
+    /// # Errors
+    /// [`RunError`]: the node had already stopped because of an error.
+    pub async fn stop(self) -> Result<(), RunError> {
+        drop(self.stop);
+        self.ended.await.unwrap_or(Err(RunError::Ended))
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("address", &self.address).finish_non_exhaustive()
+    }
+}
+
+/// Connects the clients of this program to the node through memory, and to other members over the
+/// network.
+struct Dialer {
+    address: Address,
+    clients: mpsc::Sender<DuplexStream>,
+    others: Arc<dyn Connector>,
+}
+
+#[async_trait]
+impl Connector for Dialer {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        if address != self.address.as_str() {
+            return self.others.connect(address).await;
+        }
+        let (client, node) = duplex(STREAM_BYTES);
+        self.clients.send(node).await.map_err(|_stopped| io::ErrorKind::ConnectionRefused)?;
+        Ok(Box::new(client))
+    }
+}
+
+/// Accepts connections from the clients in this program, and connections to a port.
+struct Entrance {
+    port: Option<Box<dyn Listener>>,
+    arriving: Option<mpsc::Receiver<DuplexStream>>,
+}
+
+#[async_trait]
+impl Listener for Entrance {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        let from_inside = async {
+            match &mut self.arriving {
+                Some(arriving) => arriving.recv().await,
+                None => None,
+            }
+        };
+        let from_port = async {
+            match &mut self.port {
+                Some(port) => port.accept().await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            Some(stream) = from_inside => Ok(Accepted::new(stream, "this program".to_owned())),
+            accepted = from_port => accepted,
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The etcd v3 API, so that clients of etcd work without changes: gRPC, and JSON over HTTP.
+//!
+//! ```text
+//!  connection ─► routes ─► exchange: decode ─► kv, lease, watch, … ─► Service
+//!                                    encode ◄─ answers ◄─┘
+//! ```
+//! The modules convert each call of an etcd client to requests for the [`Service`], and the answers
+//! of the service to etcd responses. Every node serves every call.
+//!
+//! Invariant (bounded memory): requests of the etcd API and of the node's own protocol share one
+//! [`Budget`]. Open streams and watches use a second budget, because they have no time limit.
+//! [`unsent`] limits the size of the answers that a client has not read. A watch does not queue
+//! changes in memory: it reads the next changes from the history of the store when its client has
+//! read enough of the earlier ones.
+
+mod access;
+mod answers;
+mod call;
+mod cluster;
+mod connection;
+mod errors;
+mod exchange;
+mod first_call;
+mod health;
+mod json;
+mod kv;
+mod lease;
+mod maintenance;
+mod queue;
+mod requests;
+mod routes;
+mod snapshot;
+mod status;
+mod ui;
+mod watch;
+
+use std::sync::Arc;
+
+use tokio::sync::{Semaphore, watch as changing};
+
+pub(crate) use connection::{Version, serve};
+
+use kv_client::command::UserId;
+
+use crate::service::{Budget, Service, Unsent};
+use status::Status;
+
+/// The memory for the open streams and watches of all clients, in bytes.
+pub(crate) const OPEN_BYTES: usize = 256 << 20;
+
+/// The etcd version that the node reports. Clients derive the available calls from this version.
+const ETCD_VERSION: &str = "3.6.0";
+
+/// The maximum number of long requests that one client sends at the same time.
+const LONG_REQUESTS: usize = 8;
+
+/// Which requests a connection may send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// All requests.
+    All,
+    /// Only requests for the health of the node, because the client has no certificate.
+    NoCertificate,
+    /// Only requests for the health and the metrics of the node, because it serves the maximum
+    /// number of clients.
+    Full,
+}
+
+impl Scope {
+    /// Whether a connection may request this path.
+    fn check(self, path: &str) -> Result<(), Status> {
+        match (self, path) {
+            (Self::All, _) | (_, "/livez" | "/readyz") | (Self::Full, "/metrics") => Ok(()),
+            (Self::NoCertificate, _) => Err(access::no_certificate()),
+            (Self::Full, _) => Err(errors::too_many_clients()),
+        }
+    }
+}
+
+/// The state that all calls of one connection share.
+#[derive(Clone)]
+pub(crate) struct Api {
+    service: Arc<Service>,
+    /// The user of the call.
+    user: UserId,
+    scope: Scope,
+    /// The memory for the requests of all clients.
+    budget: Budget,
+    /// Limits the long requests that the client sends at the same time. A client that sends them
+    /// slowly cannot use all memory for requests.
+    arriving: Arc<Semaphore>,
+    /// The memory for the open streams and watches of all clients.
+    open: Budget,
+    /// Counts the bytes of answers that the client has not read, except for watches.
+    unsent: Unsent,
+    /// Counts the bytes of changes that the client has not read. Watches have their own counter, so
+    /// that unread changes do not delay other calls.
+    unsent_changes: Unsent,
+    /// Reports a change when the node stops.
+    stopping: changing::Receiver<bool>,
+}
+
+impl Api {
+    pub(crate) fn new(
+        service: Arc<Service>,
+        budget: Budget,
+        open: Budget,
+        scope: Scope,
+        stopping: changing::Receiver<bool>,
+    ) -> Self {
+        let (unsent, unsent_changes) = (Unsent::default(), Unsent::default());
+        let arriving = Arc::new(Semaphore::new(LONG_REQUESTS));
+        Self { service, user: UserId::NONE, scope, budget, arriving, open, unsent, unsent_changes, stopping }
+    }
+}

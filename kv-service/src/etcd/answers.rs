@@ -1,0 +1,251 @@
+//! The body of an HTTP response: a complete answer, or a stream to which a handler adds answers.
+//!
+//! ```text
+//! gRPC     for each message: compressed u8 = 0 | length u32 (big-endian) | message, then the result as trailers
+//! JSON     one object; in a stream, a line {"result": message} for each message
+//! ```
+
+use std::convert::Infallible;
+use std::mem;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::HeaderMap;
+use prost::Message;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::status::{Code, Status, add_result};
+use crate::service::Unsent;
+
+/// The length of the fields before each gRPC message, in bytes.
+pub(super) const PREFIX_BYTES: usize = 5;
+
+/// The maximum time for which a client reads nothing while the node keeps a copy of the store for it.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The format of the messages in a request and in its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Encoding {
+    Grpc,
+    Json,
+}
+
+/// The body of a response.
+pub(super) enum Outgoing {
+    /// A complete JSON answer.
+    Text(Bytes),
+    /// A complete gRPC answer. The trailers with the result of the call follow the answer.
+    Message(Bytes),
+    /// The trailers of a successful call.
+    Result,
+    /// A stream to which the handler adds answers.
+    Stream(Box<Stream>),
+}
+
+/// A future that produces the answers of a stream. The connection polls the future only while it
+/// sends the response. If the client cancels the call, the connection drops the response with the
+/// handler.
+pub(super) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
+
+/// A handler, with the answers that the connection has not sent yet.
+pub(super) struct Stream {
+    handler: Option<Handler>,
+    answers: Answers,
+    /// The gRPC trailers, which follow the last answer. `None` until the handler has ended.
+    trailers: Option<HeaderMap>,
+}
+
+/// Collects the answers of a stream until the connection sends them. All clones add answers to the
+/// same stream.
+#[derive(Clone)]
+pub(super) struct Answers(Arc<Buffer>);
+
+struct Buffer {
+    encoding: Encoding,
+    unsent: Unsent,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    bytes: Vec<u8>,
+    reader: Option<Waker>,
+}
+
+impl Encoding {
+    /// Encodes a complete message, and appends it to `out`.
+    pub(super) fn write<M: Message + Serialize>(self, message: &M, out: &mut Vec<u8>) {
+        match self {
+            Self::Grpc => {
+                let length = message.encoded_len();
+                out.reserve(PREFIX_BYTES + length);
+                out.extend_from_slice(&prefix(length));
+                message.encode_raw(out);
+            }
+            Self::Json => serde_json::to_writer(out, message).expect("messages are always JSON"),
+        }
+    }
+}
+
+/// Returns the fields before a gRPC message of `length` bytes.
+pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = u32::try_from(length).expect("an answer is shorter than 4 GiB").to_be_bytes();
+    [0, a, b, c, d]
+}
+
+impl Answers {
+    pub(super) fn new(encoding: Encoding, unsent: Unsent) -> Self {
+        Self(Arc::new(Buffer { encoding, unsent, state: Mutex::default() }))
+    }
+
+    /// Adds a message to the stream.
+    pub(super) fn send<M: Message + Serialize>(&self, message: &M) {
+        self.add(|out| match self.0.encoding {
+            Encoding::Grpc => Encoding::Grpc.write(message, out),
+            Encoding::Json => {
+                out.extend_from_slice(br#"{"result":"#);
+                Encoding::Json.write(message, out);
+                out.extend_from_slice(b"}\n");
+            }
+        });
+    }
+
+    /// Adds an encoded part of a message to the stream.
+    pub(super) fn send_part(&self, part: &[u8]) {
+        self.add(|out| out.extend_from_slice(part));
+    }
+
+    /// Waits until the client has read enough of its earlier answers. See [`Unsent::room`].
+    pub(super) async fn room(&self) {
+        self.0.unsent.room().await;
+    }
+
+    /// Like [`room`](Self::room), but fails if the client reads nothing for a minute. A client that
+    /// has stopped reading must not keep a copy of the store in memory.
+    pub(super) async fn room_soon(&self) -> Result<(), Status> {
+        let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the client does not read the answer");
+        timeout(STALL_TIMEOUT, self.room()).await.map_err(late)
+    }
+
+    fn add(&self, write: impl FnOnce(&mut Vec<u8>)) {
+        let mut state = self.state();
+        let before = state.bytes.len();
+        write(&mut state.bytes);
+        self.0.unsent.add(state.bytes.len() - before);
+        if let Some(reader) = state.reader.take() {
+            drop(state);
+            reader.wake();
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The state is valid even after a panic, so the node ignores a poisoned lock.
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes and returns all collected answers. If there are none, the next answer wakes the task
+    /// of `context`.
+    fn take(&self, context: &Context<'_>) -> Option<Bytes> {
+        let mut state = self.state();
+        if state.bytes.is_empty() {
+            if !state.reader.as_ref().is_some_and(|reader| reader.will_wake(context.waker())) {
+                state.reader = Some(context.waker().clone());
+            }
+            return None;
+        }
+        let bytes = mem::take(&mut state.bytes);
+        drop(state);
+        Some(self.0.unsent.counted(bytes))
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
+        self.unsent.remove(state.bytes.len());
+    }
+}
+
+impl Stream {
+    pub(super) fn new(handler: Handler, answers: Answers) -> Self {
+        Self { handler: Some(handler), answers, trailers: None }
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+        loop {
+            if let Some(data) = self.answers.take(context) {
+                return Poll::Ready(Some(Frame::data(data)));
+            }
+            let Some(handler) = &mut self.handler else {
+                return Poll::Ready(self.trailers.take().map(Frame::trailers));
+            };
+            match handler.as_mut().poll(context) {
+                Poll::Ready(result) => {
+                    self.handler = None;
+                    self.end(result);
+                }
+                Poll::Pending if self.answers.state().bytes.is_empty() => return Poll::Pending,
+                Poll::Pending => {}
+            }
+        }
+    }
+
+    fn end(&mut self, result: Result<(), Status>) {
+        match (self.answers.0.encoding, result) {
+            (Encoding::Grpc, result) => {
+                let mut trailers = HeaderMap::with_capacity(2);
+                add_result(&mut trailers, result.as_ref().copied());
+                self.trailers = Some(trailers);
+            }
+            (Encoding::Json, Err(status)) => self.answers.send_part(&super::json::stream_error(&status)),
+            (Encoding::Json, Ok(())) => {}
+        }
+    }
+}
+
+impl Body for Outgoing {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = match &mut *self {
+            Self::Text(text) if text.is_empty() => None,
+            Self::Text(text) => Some(Frame::data(mem::take(text))),
+            Self::Message(message) => {
+                let message = mem::take(message);
+                *self = Self::Result;
+                Some(Frame::data(message))
+            }
+            Self::Result => {
+                *self = Self::Text(Bytes::new());
+                let mut trailers = HeaderMap::with_capacity(1);
+                add_result(&mut trailers, Ok(()));
+                Some(Frame::trailers(trailers))
+            }
+            Self::Stream(stream) => match stream.poll(context) {
+                Poll::Ready(frame) => frame,
+                Poll::Pending => return Poll::Pending,
+            },
+        };
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::Text(text) if text.is_empty())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::Text(text) => SizeHint::with_exact(text.len() as u64),
+            _ => SizeHint::new(),
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Sends the requests of a call to the service, and creates the headers of its responses.
+
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::command::{Command, OperationResult, Outcome, Query, Transaction, TransactionResult, UserId};
+use kv_client::etcd::etcdserverpb::ResponseHeader;
+use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
+use tokio::time::{Instant, timeout_at};
+
+use super::status::{Code, Status};
+use super::{Api, errors};
+use crate::service::{Answered, Caller, Request, Share, Terms};
+
+/// A call of an etcd client, with its time limit and its memory.
+pub(super) struct Call {
+    pub(super) api: Arc<Api>,
+    /// The time at which the call expires.
+    pub(super) deadline: Instant,
+    /// The reserved memory of the client's request.
+    pub(super) share: Share,
+}
+
+/// An answer of the service, with the header for the response to the client.
+pub(super) struct Served<T = Answer> {
+    pub(super) answer: T,
+    pub(super) data: Bytes,
+    /// The header of the response to the client.
+    pub(super) header: ResponseHeader,
+}
+
+impl Call {
+    /// Creates a call with the default time limit. The node uses such calls to serve a stream.
+    pub(super) fn within(api: &Arc<Api>) -> Self {
+        Self { api: Arc::clone(api), deadline: api.service.deadline(0), share: Share::none() }
+    }
+
+    /// Sends a request that contains no command.
+    pub(super) async fn ask(&mut self, body: Body) -> Result<Served, Status> {
+        self.ask_as(self.api.user, body).await
+    }
+
+    /// Sends a request for another user than that of the call.
+    pub(super) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
+        loop {
+            let answered = self.send(user, body.clone(), Bytes::new())?.await;
+            if !self.must_wait(&answered) {
+                return self.served(answered);
+            }
+            self.wait_for_client().await?;
+        }
+    }
+
+    /// Whether the service has refused a read because the client has not read its earlier answers.
+    fn must_wait(&self, answered: &Answered) -> bool {
+        matches!(answered.result, Err(Refusal::Busy)) && !self.api.unsent.has_room()
+    }
+
+    async fn wait_for_client(&self) -> Result<(), Status> {
+        let late = || errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
+        timeout_at(self.deadline, self.api.unsent.room()).await.map_err(|_elapsed| late())
+    }
+
+    /// Waits until this node has applied everything that was acknowledged before this call. Each user
+    /// may do this.
+    pub(super) async fn catch_up(&mut self) -> Result<(), Status> {
+        let query = Query::Get { key: b"?".to_vec(), revision: 0 };
+        let body = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
+        self.ask_as(UserId::CLUSTER, body).await.map(drop)
+    }
+
+    /// Returns a header with the current revision, for a response that contains no other data of
+    /// the store. Each user may get it.
+    pub(super) async fn header(&mut self) -> Result<ResponseHeader, Status> {
+        let query = Query::Get { key: b"?".to_vec(), revision: 0 };
+        let body = Body::Read { consistency: Consistency::Serializable, min_revision: 0, query };
+        Ok(self.ask_as(UserId::CLUSTER, body).await?.header)
+    }
+
+    /// Applies a command to the store. Returns the outcome of the command.
+    pub(super) async fn apply(&mut self, command: &Command<'_>) -> Result<Served<Outcome>, Status> {
+        let mut bytes = Vec::with_capacity(128);
+        command.encode(&mut bytes).map_err(|error| errors::command(&error))?;
+        let bytes = Bytes::from(bytes);
+        let answered = loop {
+            let answered = self.send(self.api.user, Body::Write { tag: None }, bytes.clone())?.await;
+            if !self.must_wait(&answered) {
+                break answered;
+            }
+            self.wait_for_client().await?;
+        };
+        let Served { answer, data, header } = self.served(answered)?;
+        match answer {
+            Answer::Applied(outcome) => Ok(Served { answer: outcome, data, header }),
+            _ => Err(unexpected()),
+        }
+    }
+
+    /// Runs a transaction. Returns the results of its operations.
+    pub(super) async fn run(
+        &mut self,
+        transaction: Transaction<'_>,
+    ) -> Result<Served<TransactionResult>, Status> {
+        let command = Command::Transaction(transaction);
+        let Served { answer, data, header } = self.apply(&command).await?;
+        let Command::Transaction(transaction) = &command else { unreachable!("it was just created") };
+        match answer {
+            Outcome::Ran { succeeded, dropped: false } => {
+                let answer = TransactionResult::decode(transaction, succeeded, &data);
+                Ok(Served { answer: answer.map_err(|_| unexpected())?, data, header })
+            }
+            Outcome::Ran { dropped: true, .. } => Err(results_too_long(header.revision)),
+            other => Err(errors::outcome(other)),
+        }
+    }
+
+    fn send(
+        &mut self,
+        user: UserId,
+        body: Body,
+        command: Bytes,
+    ) -> Result<impl Future<Output = Answered> + use<>, Status> {
+        let share = mem::replace(&mut self.share, Share::none());
+        let caller = Caller { user, forwards: true, needs_revision_now: true };
+        let terms = Terms { deadline: self.deadline, caller, share };
+        let request = Request::new(body, command, terms).map_err(|error| errors::command(&error))?;
+        Ok(self.api.service.call(request, &self.api.unsent))
+    }
+
+    fn served(&self, answered: Answered) -> Result<Served, Status> {
+        let header = self.api.header(answered.revision, answered.term);
+        let answer = answered.result.map_err(|refusal| errors::refused(&refusal))?;
+        Ok(Served { answer, data: answered.data, header })
+    }
+}
+
+impl Served<TransactionResult> {
+    /// Returns the result of the only operation of a transaction.
+    pub(super) fn only(&mut self) -> Result<OperationResult, Status> {
+        self.answer.results.pop().ok_or_else(unexpected)
+    }
+}
+
+impl Api {
+    /// Creates a response header with this revision and this term.
+    pub(super) fn header(&self, revision: u64, term: u64) -> ResponseHeader {
+        // Cluster ids of etcd have only 64 bits, so the client receives the lower half of this id.
+        let cluster_id = self.service.cluster_id().map_or(0, |cluster_id| cluster_id.0 as u64);
+        let member_id = self.service.local().node_id.get();
+        ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: term }
+    }
+}
+
+/// The error for a transaction whose results are too long for one answer.
+pub(super) fn results_too_long(revision: i64) -> Status {
+    let text = format!(
+        "the transaction was applied (the revision is now {revision}), but its results are too long: read large ranges \
+         outside of transactions"
+    );
+    Status::new(Code::ResourceExhausted, text)
+}
+
+/// The error for an answer whose type does not match the request. The service never returns such an
+/// answer.
+pub(super) fn unexpected() -> Status {
+    Status::new(Code::Internal, "the node's answer does not match the request: this is a bug")
+}

@@ -1,0 +1,150 @@
+//! Converts errors of the store and of the node to errors of etcd. If etcd has no corresponding
+//! error, the client receives the error text of `kvd`.
+
+use kv_client::command::{AccessError, CommandError, Field, Outcome};
+use kv_client::protocol::{BadRequest, ChangeRefusal, MoveRefusal, Reason, Refusal};
+
+use super::status::{Code, Status};
+
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
+const TOO_LARGE: &str = "etcdserver: request is too large";
+const TOO_MANY: &str = "etcdserver: too many operations in txn request";
+const NO_KEY: &str = "etcdserver: key is not provided";
+const NO_LEASE: &str = "etcdserver: requested lease not found";
+
+/// The error for a call with invalid arguments.
+pub(super) fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Status {
+    Status::new(Code::InvalidArgument, text)
+}
+
+/// The error for a request that fails because the cluster has no leader.
+pub(super) fn no_leader() -> Status {
+    Status::new(Code::Unavailable, "etcdserver: no leader")
+}
+
+/// The error for a call that exceeds the memory for open streams and watches, or that a busy node
+/// refuses.
+pub(super) fn too_many_requests() -> Status {
+    Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
+}
+
+/// The error for a connection above the maximum number of clients.
+pub(super) fn too_many_clients() -> Status {
+    Status::new(Code::Unavailable, "the node serves its maximum number of clients: use another node")
+}
+
+/// The error for a call that ends because the node stops.
+pub(super) fn stopped() -> Status {
+    Status::new(Code::Unavailable, "etcdserver: server stopped")
+}
+
+/// The error for a request whose key is empty.
+pub(super) fn no_key() -> Status {
+    invalid(NO_KEY)
+}
+
+/// Converts a refusal of the service to an error of etcd.
+pub(super) fn refused(refusal: &Refusal) -> Status {
+    match refusal {
+        Refusal::NotLeader { .. } | Refusal::NoLeader => no_leader(),
+        Refusal::Busy => too_many_requests(),
+        Refusal::NotApplied(reason) | Refusal::Unknown(reason) => match reason {
+            Reason::DeadlinePassed => Status::new(Code::Unavailable, "etcdserver: request timed out"),
+            Reason::Stopping => stopped(),
+            Reason::LeadershipLost | Reason::HandingOver if refusal.may_be_applied() => Status::new(
+                Code::Unavailable,
+                "etcdserver: request timed out, possibly due to previous leader failure",
+            ),
+            Reason::LeadershipLost | Reason::HandingOver => {
+                Status::new(Code::Unavailable, "etcdserver: leader changed")
+            }
+            _ => Status::new(Code::Unavailable, refusal.to_string()),
+        },
+        Refusal::RevisionNotReached { .. } => Status::new(Code::OutOfRange, FUTURE),
+        Refusal::Compacted { .. } => Status::new(Code::OutOfRange, COMPACTED),
+        Refusal::BadRequest(BadRequest::Command(error)) => command(error),
+        Refusal::NoRoom => Status::new(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        Refusal::MembersUnchanged(ChangeRefusal::UnknownMember { .. }) => {
+            Status::new(Code::NotFound, "etcdserver: member not found")
+        }
+        Refusal::LeaderNotMoved(MoveRefusal::NotVoter { .. }) => {
+            Status::new(Code::FailedPrecondition, "etcdserver: bad leader transferee")
+        }
+        Refusal::MembersUnchanged(_) | Refusal::LeaderNotMoved(_) | Refusal::NotSupportedYet { .. } => {
+            Status::new(Code::FailedPrecondition, refusal.to_string())
+        }
+        Refusal::Access(error) => access(*error),
+        _ => Status::new(Code::Unknown, refusal.to_string()),
+    }
+}
+
+/// The error for a call without a user.
+pub(super) fn no_user() -> Status {
+    invalid("etcdserver: user name is empty")
+}
+
+/// The error for a call with an invalid token. Clients then log in again.
+pub(super) fn logged_out() -> Status {
+    Status::new(Code::Unauthenticated, "etcdserver: invalid auth token")
+}
+
+/// The error for a call that is not possible in the current state.
+pub(super) fn failed(text: &'static str) -> Status {
+    Status::new(Code::FailedPrecondition, text)
+}
+
+/// Converts the reason why a user may not do something.
+pub(super) fn access(error: AccessError) -> Status {
+    match error {
+        AccessError::NoUser => no_user(),
+        AccessError::LoggedOut => logged_out(),
+        AccessError::WrongPassword => {
+            invalid("etcdserver: authentication failed, invalid user ID or password")
+        }
+        AccessError::Denied => Status::new(Code::PermissionDenied, "etcdserver: permission denied"),
+        AccessError::UserExists => failed("etcdserver: user name already exists"),
+        AccessError::UserUnknown => failed("etcdserver: user name not found"),
+        AccessError::RoleExists => failed("etcdserver: role name already exists"),
+        AccessError::RoleUnknown => failed("etcdserver: role name not found"),
+        AccessError::RoleNotGranted => failed("etcdserver: role is not granted to the user"),
+        AccessError::PermissionUnknown => failed("etcdserver: permission is not granted to the role"),
+        AccessError::NoRootUser => failed("etcdserver: root user does not exist"),
+        AccessError::NoRootRole => failed("etcdserver: root user does not have root role"),
+        AccessError::RootNeeded => invalid("etcdserver: invalid auth management"),
+        other => Status::new(Code::Unknown, other.to_string()),
+    }
+}
+
+/// Converts the error of an invalid command to an error of etcd.
+pub(super) fn command(error: &CommandError) -> Status {
+    match error {
+        CommandError::Limit { field: Field::Key, found: 0, .. } => no_key(),
+        CommandError::Limit { field: Field::Command | Field::Value | Field::Expected, .. } => {
+            invalid(TOO_LARGE)
+        }
+        CommandError::Limit { field: Field::Operations | Field::Ranges | Field::Depth, .. } => {
+            invalid(TOO_MANY)
+        }
+        CommandError::Limit { field: Field::TimeToLive, .. } => {
+            Status::new(Code::OutOfRange, "etcdserver: too large lease TTL")
+        }
+        CommandError::ChangedTwice { .. } => invalid("etcdserver: duplicate key given in txn request"),
+        other => invalid(other.to_string()),
+    }
+}
+
+/// Converts the outcome of a command that has failed without a change of the store.
+pub(super) fn outcome(outcome: Outcome) -> Status {
+    match outcome {
+        Outcome::KeyMissing => invalid("etcdserver: key not found"),
+        Outcome::LeaseUnknown { .. } => Status::new(Code::NotFound, NO_LEASE),
+        Outcome::LeaseExists { .. } => {
+            Status::new(Code::FailedPrecondition, "etcdserver: lease already exists")
+        }
+        Outcome::Compacted { .. } => Status::new(Code::OutOfRange, COMPACTED),
+        Outcome::FutureRevision { .. } => Status::new(Code::OutOfRange, FUTURE),
+        Outcome::ValueTooLong { .. } => invalid(TOO_LARGE),
+        other => Status::new(Code::Internal, format!("the store answered {other:?}")),
+    }
+}

@@ -1,0 +1,189 @@
+//! Decodes the HTTP request of a call, and encodes the HTTP response.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use hyper::{Request, Response};
+use prost::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use super::answers::{Answers, Encoding, Outgoing, Stream};
+use super::call::Call;
+use super::requests::{Check, Requests};
+use super::status::{Status, add_result};
+use super::{Api, errors, json};
+use crate::service::Unsent;
+
+/// A call that the node has not answered yet.
+pub(super) struct Exchange {
+    pub(super) api: Arc<Api>,
+    pub(super) encoding: Encoding,
+    /// Whether the client has requested an error if the node has no leader.
+    pub(super) needs_leader: bool,
+    /// Refuses requests before they are decoded.
+    pub(super) is_refused: Check,
+    deadline: Instant,
+    body: Incoming,
+}
+
+impl Exchange {
+    pub(super) fn new(api: Arc<Api>, encoding: Encoding, request: Request<Incoming>) -> Self {
+        let (headers, service) = (request.headers(), &api.service);
+        let limit = headers.get("grpc-timeout").and_then(limit);
+        let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1));
+        let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
+        let deadline = service.deadline(millis);
+        let (is_refused, body): (Check, _) = (|_, _| false, request.into_body());
+        Self { api, encoding, needs_leader, is_refused, deadline, body }
+    }
+
+    /// Answers a call that has one request and one answer.
+    pub(super) async fn unary<Q, R, F>(self, handler: impl FnOnce(Call, Q) -> F) -> Response<Outgoing>
+    where
+        Q: Message + Default + DeserializeOwned,
+        R: Message + Serialize,
+        F: Future<Output = Result<R, Status>>,
+    {
+        let (api, encoding) = (Arc::clone(&self.api), self.encoding);
+        let answer = match self.only().await {
+            Ok((call, request)) => handler(call, request).await,
+            Err(status) => Err(status),
+        };
+        match answer {
+            Ok(answer) => {
+                let mut bytes = Vec::new();
+                encoding.write(&answer, &mut bytes);
+                encoding.whole(api.unsent.count(bytes))
+            }
+            Err(status) => encoding.failed(&status),
+        }
+    }
+
+    /// Reads the request of a call that has exactly one request.
+    pub(super) async fn only<Q>(self) -> Result<(Call, Q), Status>
+    where
+        Q: Message + Default + DeserializeOwned,
+    {
+        if self.needs_leader && self.api.service.observe().borrow().leader.is_none() {
+            return Err(errors::no_leader());
+        }
+        let requests = Requests::new(self.body, self.encoding, &self.api);
+        let (request, share) = requests.refusing(self.is_refused).only().await?;
+        Ok((Call { api: self.api, deadline: self.deadline, share }, request))
+    }
+
+    /// Answers a call with a stream of answers. The handler produces the answers while the
+    /// connection sends the response.
+    pub(super) fn stream<Q, F>(
+        self,
+        handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
+    ) -> Response<Outgoing>
+    where
+        Q: Message + Default + DeserializeOwned,
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
+        let requests = Requests::new(self.body, self.encoding, &self.api);
+        let unsent = self.api.unsent.clone();
+        self.encoding.stream(unsent, |answers| handler(self.api, requests, answers))
+    }
+
+    /// Like [`stream`](Self::stream), for a call that sends changes.
+    pub(super) fn watch<Q, F>(
+        self,
+        handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
+    ) -> Response<Outgoing>
+    where
+        Q: Message + Default + DeserializeOwned,
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
+        let requests = Requests::new(self.body, self.encoding, &self.api);
+        let unsent = self.api.unsent_changes.clone();
+        self.encoding.stream(unsent, |answers| handler(self.api, requests, answers))
+    }
+}
+
+impl Encoding {
+    /// Creates the response for a complete answer.
+    pub(super) fn whole(self, answer: Bytes) -> Response<Outgoing> {
+        self.response(match self {
+            Self::Grpc => Outgoing::Message(answer),
+            Self::Json => Outgoing::Text(answer),
+        })
+    }
+
+    /// Creates the response to a failed call.
+    pub(super) fn failed(self, status: &Status) -> Response<Outgoing> {
+        match self {
+            Self::Grpc => {
+                let mut response = self.response(Outgoing::Text(Bytes::new()));
+                add_result(response.headers_mut(), Err(status));
+                response
+            }
+            Self::Json => {
+                let mut response = self.response(Outgoing::Text(json::error(status).into()));
+                *response.status_mut() = status.http();
+                response
+            }
+        }
+    }
+
+    /// Creates a response to which the handler adds answers.
+    pub(super) fn stream<F>(self, unsent: Unsent, handler: impl FnOnce(Answers) -> F) -> Response<Outgoing>
+    where
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
+        let answers = Answers::new(self, unsent);
+        let handler = Box::pin(handler(answers.clone()));
+        self.response(Outgoing::Stream(Box::new(Stream::new(handler, answers))))
+    }
+
+    fn response(self, body: Outgoing) -> Response<Outgoing> {
+        let mut headers = HeaderMap::with_capacity(4);
+        headers.insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static(match self {
+                Self::Grpc => "application/grpc",
+                Self::Json => "application/json",
+            }),
+        );
+        let mut response = Response::new(body);
+        *response.headers_mut() = headers;
+        response
+    }
+}
+
+/// Parses the value of a `grpc-timeout` header: a number and a unit, as in `5S` for 5 seconds.
+fn limit(value: &HeaderValue) -> Option<Duration> {
+    let (number, unit) = value.to_str().ok()?.split_at_checked(value.len().checked_sub(1)?)?;
+    let number: u64 = number.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(number.checked_mul(3600)?),
+        "M" => Duration::from_secs(number.checked_mul(60)?),
+        "S" => Duration::from_secs(number),
+        "m" => Duration::from_millis(number),
+        "u" => Duration::from_micros(number),
+        "n" => Duration::from_nanos(number),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_limits_have_a_unit() {
+        let of = |text| limit(&HeaderValue::from_static(text));
+        assert_eq!(of("5S"), Some(Duration::from_secs(5)));
+        assert_eq!(of("4999999u"), Some(Duration::from_micros(4_999_999)));
+        assert_eq!(of("2H"), Some(Duration::from_secs(7200)));
+        for wrong in ["", "5", "S", "5x", "-5S"] {
+            assert_eq!(of(wrong), None, "{wrong}");
+        }
+    }
+}

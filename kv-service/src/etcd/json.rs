@@ -1,0 +1,97 @@
+//! Reads and writes JSON messages in the format of etcd's HTTP gateway.
+
+use bytes::{Buf, BytesMut};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::errors::invalid;
+use super::status::Status;
+
+/// Parses a text that contains exactly one message. An empty text is a message without fields.
+pub(super) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
+    if text.trim_ascii().is_empty() {
+        return Ok(M::default());
+    }
+    if !text.windows(4).any(|part| part == b"null") {
+        return serde_json::from_slice(text).map_err(wrong);
+    }
+    let mut value = serde_json::from_slice(text).map_err(wrong)?;
+    remove_nulls(&mut value);
+    serde_json::from_value(value).map_err(wrong)
+}
+
+/// Removes all fields that are `null`, because they have the same meaning as missing fields.
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
+/// Removes the next message of a stream from `text`, and returns it. Returns `None` if the message
+/// is incomplete.
+pub(super) fn read_next<M: DeserializeOwned>(text: &mut BytesMut) -> Result<Option<M>, Status> {
+    let mut messages = serde_json::Deserializer::from_slice(text).into_iter();
+    match messages.next() {
+        Some(Ok(message)) => {
+            let length = messages.byte_offset();
+            text.advance(length);
+            Ok(Some(message))
+        }
+        Some(Err(error)) if !error.is_eof() => Err(wrong(error)),
+        _ => Ok(None),
+    }
+}
+
+fn wrong(error: serde_json::Error) -> Status {
+    invalid(format!("the request is not valid: {error}"))
+}
+
+/// Returns the body of the response to a failed call.
+pub(super) fn error(status: &Status) -> Vec<u8> {
+    let text = &*status.text;
+    json!({ "error": text, "code": status.code as u16, "message": text }).to_string().into_bytes()
+}
+
+/// Returns the last line of a failed stream, which contains the error.
+pub(super) fn stream_error(status: &Status) -> Vec<u8> {
+    let http = status.http();
+    let error = json!({
+        "grpc_code": status.code as u16,
+        "http_code": http.as_u16(),
+        "message": &*status.text,
+        "http_status": http.canonical_reason(),
+    });
+    format!("{}\n", json!({ "error": error })).into_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::etcd::etcdserverpb::{LeaseGrantRequest, PutRequest};
+
+    use super::*;
+
+    #[test]
+    fn numbers_can_be_texts_and_names_can_have_both_forms() {
+        let put: PutRequest = read(br#"{"key": "YQ==", "prevKv": true, "lease": "7", "new": {}}"#).unwrap();
+        assert_eq!((&put.key[..], put.prev_kv, put.lease), (&b"a"[..], true, 7));
+        assert_eq!(read::<PutRequest>(br#"{"prev_kv": true, "lease": 7}"#).unwrap().lease, 7);
+        assert_eq!(read::<PutRequest>(br#"{"lease": null}"#).unwrap(), PutRequest::default());
+        assert_eq!(read::<PutRequest>(b" ").unwrap(), PutRequest::default());
+        assert!(read::<PutRequest>(br#"{"key": 5}"#).is_err());
+    }
+
+    #[test]
+    fn a_stream_of_messages_can_arrive_in_pieces() {
+        let mut text = BytesMut::from(&br#"{"TTL": 1}{"TTL": 2} {"TT"#[..]);
+        let next = |text: &mut BytesMut| read_next::<LeaseGrantRequest>(text).unwrap().map(|next| next.ttl);
+        assert_eq!((next(&mut text), next(&mut text), next(&mut text)), (Some(1), Some(2), None));
+        text.extend_from_slice(br#"L": 3}"#);
+        assert_eq!((next(&mut text), next(&mut text)), (Some(3), None));
+        assert!(read_next::<LeaseGrantRequest>(&mut BytesMut::from(&b"x"[..])).is_err());
+    }
+}

@@ -1,0 +1,270 @@
+//! Converts transactions and operations of etcd to those of the store, and their results to
+//! responses of etcd.
+
+use bytes::Bytes;
+use kv_client::Record;
+use kv_client::command::{
+    Comparison, Delete, Keys, Operation, OperationResult, Order, Put, Query, RangeQuery, Relation,
+    RevisionBounds, SortBy, Target, Transaction, TransactionResult,
+};
+use kv_client::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv_client::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
+use kv_client::etcd::etcdserverpb::request_op::Request;
+use kv_client::etcd::etcdserverpb::response_op::Response;
+use kv_client::etcd::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+};
+
+use super::{bound, keys, pair};
+use crate::etcd::call::{results_too_long, unexpected};
+use crate::etcd::errors::{self, invalid};
+use crate::etcd::status::Status;
+
+pub(super) fn put(request: &PutRequest) -> Result<Operation<'_>, Status> {
+    let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
+    if key.is_empty() {
+        return Err(errors::no_key());
+    }
+    if *ignore_value && !value.is_empty() {
+        return Err(invalid("etcdserver: value is provided"));
+    }
+    if *ignore_lease && *lease != 0 {
+        return Err(invalid("etcdserver: lease is provided"));
+    }
+    Ok(Operation::Put(Put {
+        key,
+        value: (!ignore_value).then_some(value),
+        lease: (!ignore_lease).then_some(lease.cast_unsigned()),
+        previous: *prev_kv,
+    }))
+}
+
+pub(super) fn delete(request: &DeleteRangeRequest) -> Result<Operation<'_>, Status> {
+    let keys = keys(&request.key, &request.range_end)?;
+    Ok(Operation::Delete(Delete { keys, previous: request.prev_kv }))
+}
+
+pub(super) fn transaction(request: &TxnRequest) -> Result<Transaction<'_>, Status> {
+    Ok(Transaction {
+        compare: request.compare.iter().map(comparison).collect::<Result<_, _>>()?,
+        then: request.success.iter().map(operation).collect::<Result<_, _>>()?,
+        or_else: request.failure.iter().map(operation).collect::<Result<_, _>>()?,
+    })
+}
+
+fn operation(operation: &RequestOp) -> Result<Operation<'_>, Status> {
+    match &operation.request {
+        Some(Request::RequestRange(request)) if request.revision < 0 => {
+            // Outside of transactions, a negative revision means the current one. Here, etcd treats
+            // it like any other old revision.
+            query(&RangeRequest { revision: 1, ..request.clone() }).map(Operation::Read)
+        }
+        Some(Request::RequestRange(request)) => query(request).map(Operation::Read),
+        Some(Request::RequestPut(request)) => put(request),
+        Some(Request::RequestDeleteRange(request)) => delete(request),
+        Some(Request::RequestTxn(request)) => transaction(request).map(Operation::Transaction),
+        // etcd also returns this text for an operation without a request.
+        None => Err(invalid("etcdserver: key not found")),
+    }
+}
+
+/// Converts a comparison. If the request contains no constant, the comparison uses 0 or an empty
+/// value.
+fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
+    let number = match compare.target_union {
+        Some(
+            TargetUnion::Version(number)
+            | TargetUnion::CreateRevision(number)
+            | TargetUnion::ModRevision(number)
+            | TargetUnion::Lease(number),
+        ) => number,
+        Some(TargetUnion::Value(_)) | None => 0,
+    };
+    // All properties of a key are greater than a negative number, but less than its unsigned form.
+    let is_negative = number < 0;
+    let relation = match compare.result() {
+        CompareResult::Equal => Relation::Equal,
+        CompareResult::NotEqual => Relation::NotEqual,
+        CompareResult::Greater if is_negative => Relation::Less,
+        CompareResult::Less if is_negative => Relation::Greater,
+        CompareResult::Greater => Relation::Greater,
+        CompareResult::Less => Relation::Less,
+    };
+    let number = number.cast_unsigned();
+    let target = match compare.target() {
+        CompareTarget::Version => Target::Version(number),
+        CompareTarget::Create => Target::CreateRevision(number),
+        CompareTarget::Mod => Target::ModRevision(number),
+        CompareTarget::Lease => Target::Lease(number),
+        CompareTarget::Value => match &compare.target_union {
+            Some(TargetUnion::Value(value)) => Target::Value(value),
+            _ => Target::Value(&[]),
+        },
+    };
+    Ok(Comparison { keys: keys(&compare.key, &compare.range_end)?, relation, target })
+}
+
+/// Converts a read to a query. The store answers the query with at most one page.
+pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
+    let revision = u64::try_from(request.revision).unwrap_or(0);
+    let Keys::Range(range) = keys(&request.key, &request.range_end)? else {
+        return Ok(Query::Get { key: request.key.to_vec(), revision });
+    };
+    let (limit, bounds) = (u32::try_from(request.limit.max(0)).unwrap_or(u32::MAX), bounds(request));
+    Ok(Query::Range(RangeQuery {
+        start: range.start.to_vec(),
+        end: bound(range.end).to_vec(),
+        after: Vec::new(),
+        revision,
+        limit: if request.count_only { 1 } else { limit },
+        order: order(request),
+        keys_only: request.keys_only || request.count_only,
+        // Without a limit and without bounds for the revisions, the result contains all keys of the
+        // range. The store then does not need to count them separately.
+        total: request.count_only || limit > 0 || bounds != RevisionBounds::default(),
+        bounds,
+    }))
+}
+
+fn order(request: &RangeRequest) -> Order {
+    let by = match request.sort_target() {
+        SortTarget::Key => SortBy::Key,
+        SortTarget::Version => SortBy::Version,
+        SortTarget::Create => SortBy::CreateRevision,
+        SortTarget::Mod => SortBy::ModRevision,
+        SortTarget::Value => SortBy::Value,
+    };
+    Order { by, descending: request.sort_order() == SortOrder::Descend }
+}
+
+pub(super) fn bounds(request: &RangeRequest) -> RevisionBounds {
+    // A negative minimum revision admits all keys, and a negative maximum revision admits no key.
+    let least = |revision: i64| u64::try_from(revision).unwrap_or(0);
+    let most = |revision: i64| (least(revision), if revision < 0 { u64::MAX } else { 0 });
+    let (most_mod, no_mod) = most(request.max_mod_revision);
+    let (most_create, no_create) = most(request.max_create_revision);
+    RevisionBounds {
+        least_mod: least(request.min_mod_revision).max(no_mod),
+        most_mod,
+        least_create: least(request.min_create_revision).max(no_create),
+        most_create,
+    }
+}
+
+/// Converts the results of a transaction. `newest` is the revision of the store after the
+/// transaction.
+pub(super) fn response(
+    request: &TxnRequest,
+    done: TransactionResult,
+    newest: i64,
+) -> Result<TxnResponse, Status> {
+    let mut revision = newest - i64::from(done.results.iter().any(is_change));
+    responses(request, done, newest, &mut revision)
+}
+
+/// Converts the results of a transaction or of a nested transaction. `revision` is `newest` after
+/// the first change, and the revision of the store before the transaction until then.
+fn responses(
+    request: &TxnRequest,
+    done: TransactionResult,
+    newest: i64,
+    revision: &mut i64,
+) -> Result<TxnResponse, Status> {
+    let requests = if done.succeeded { &request.success } else { &request.failure };
+    let responses = requests.iter().zip(done.results).map(|(request, result)| {
+        if !matches!(result, OperationResult::Transaction(_)) && is_change(&result) {
+            *revision = newest;
+        }
+        let header = Some(ResponseHeader { revision: *revision, ..ResponseHeader::default() });
+        let response = match (&request.request, result) {
+            (Some(Request::RequestRange(request)), result) => {
+                Response::ResponseRange(RangeResponse { header, ..found(request, result, newest)? })
+            }
+            (_, OperationResult::Put { previous }) => {
+                Response::ResponsePut(PutResponse { header, prev_kv: previous.map(pair) })
+            }
+            (_, OperationResult::Deleted { count, previous }) => {
+                let prev_kvs = previous.into_iter().map(pair).collect();
+                let deleted = count.cast_signed();
+                Response::ResponseDeleteRange(DeleteRangeResponse { header, deleted, prev_kvs })
+            }
+            (Some(Request::RequestTxn(nested)), OperationResult::Transaction(done)) => {
+                let header = Some(ResponseHeader::default());
+                Response::ResponseTxn(TxnResponse { header, ..responses(nested, done, newest, revision)? })
+            }
+            _ => return Err(unexpected()),
+        };
+        Ok(ResponseOp { response: Some(response) })
+    });
+    let responses = responses.collect::<Result<_, _>>()?;
+    Ok(TxnResponse { header: None, succeeded: done.succeeded, responses })
+}
+
+/// Whether an operation with this result has changed the store.
+fn is_change(result: &OperationResult) -> bool {
+    match result {
+        OperationResult::Put { .. } => true,
+        OperationResult::Deleted { count, .. } => *count > 0,
+        OperationResult::Transaction(done) => done.results.iter().any(is_change),
+        _ => false,
+    }
+}
+
+/// Converts the result of a read within a transaction.
+fn found(request: &RangeRequest, result: OperationResult, revision: i64) -> Result<RangeResponse, Status> {
+    match result {
+        OperationResult::Found(record) => Ok(one(request, record)),
+        OperationResult::Page(page) => {
+            let kvs: Vec<_> = page.records.into_iter().map(pair).collect();
+            let is_wanted = request.limit > 0 && kvs.len() as i64 >= request.limit;
+            if request.count_only {
+                return Ok(RangeResponse { count: page.total.cast_signed(), ..RangeResponse::default() });
+            }
+            if page.more && !is_wanted {
+                return Err(results_too_long(revision));
+            }
+            let count = if page.total == 0 { kvs.len() as i64 } else { page.total.cast_signed() };
+            Ok(RangeResponse { header: None, kvs, more: page.more, count })
+        }
+        _ => Err(unexpected()),
+    }
+}
+
+/// Returns the response to a read of one key.
+pub(super) fn one(request: &RangeRequest, found: Option<Record>) -> RangeResponse {
+    let count = i64::from(found.is_some());
+    let wanted = found.filter(|record| !request.count_only && bounds(request).admit(&record.meta));
+    let value = |record: &Record| if request.keys_only { Bytes::new() } else { record.value.clone() };
+    let kvs = wanted.map(|record| pair(Record { value: value(&record), ..record })).into_iter().collect();
+    RangeResponse { header: None, kvs, more: false, count }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::command::KeyMeta;
+
+    use super::*;
+
+    #[test]
+    fn all_properties_are_greater_than_a_negative_number() {
+        let meta = KeyMeta { create_revision: 5, mod_revision: 7, version: 2, lease: 0 };
+        for (result, holds) in [
+            (CompareResult::Equal, false),
+            (CompareResult::NotEqual, true),
+            (CompareResult::Greater, true),
+            (CompareResult::Less, false),
+        ] {
+            let compare = Compare {
+                result: result.into(),
+                target: CompareTarget::Version.into(),
+                key: "a".into(),
+                target_union: Some(TargetUnion::Version(-1)),
+                ..Compare::default()
+            };
+            let comparison = comparison(&compare).unwrap();
+            assert_eq!(comparison.holds(Some((meta, b"1"))), holds, "{result:?}");
+            assert_eq!(comparison.holds(None), holds, "{result:?}");
+        }
+    }
+}

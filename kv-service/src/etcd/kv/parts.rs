@@ -1,0 +1,84 @@
+//! Counts the parts of a transaction before it is decoded. Each part needs much more memory than its
+//! bytes in the request, so a short request could otherwise fill the memory of the node.
+
+use bytes::Buf;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use crate::etcd::answers::Encoding;
+
+/// The maximum number of parts. The store accepts fewer, and then returns a better error.
+const MOST: usize = 10_000;
+
+/// The maximum depth of nested transactions that are counted. The store accepts fewer, and the
+/// decoder refuses more.
+const DEEPEST: usize = 100;
+
+/// The field of an operation that contains a nested transaction.
+const NESTED: u32 = 4;
+
+/// Whether an encoded transaction has too many comparisons and operations.
+pub(in crate::etcd) fn too_many(encoding: Encoding, message: &[u8]) -> bool {
+    match encoding {
+        // Keys and values are in Base64, so each brace starts a part.
+        Encoding::Json => message.iter().filter(|byte| **byte == b'{').count() > 3 * MOST,
+        Encoding::Grpc => {
+            let mut left = MOST;
+            count(message, 2 * DEEPEST, &mut left);
+            left == 0
+        }
+    }
+}
+
+/// Subtracts the parts of a transaction, or of an operation, from `left`. Stops at 0, and at the
+/// first invalid field, because decoding the message fails there as well. An odd `depth` means that
+/// the message is an operation.
+fn count(mut message: &[u8], depth: usize, left: &mut usize) {
+    while depth > 0 && message.has_remaining() && *left > 0 {
+        let Ok((field, kind)) = decode_key(&mut message) else { return };
+        if kind != WireType::LengthDelimited {
+            if skip_field(kind, field, &mut message, DecodeContext::default()).is_err() {
+                return;
+            }
+            continue;
+        }
+        let length = decode_varint(&mut message).ok().and_then(|length| usize::try_from(length).ok());
+        let Some((part, rest)) = length.and_then(|length| message.split_at_checked(length)) else { return };
+        message = rest;
+        let is_operation = depth % 2 == 1;
+        if !is_operation {
+            *left -= 1;
+        }
+        if !is_operation || field == NESTED {
+            count(part, depth - 1, left);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::etcd::etcdserverpb::request_op::Request;
+    use kv_client::etcd::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn parts_are_counted_at_all_levels_but_not_in_values() {
+        let of = |request: &TxnRequest| too_many(Encoding::Grpc, &request.encode_to_vec());
+        let empty =
+            |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
+        let nested = |inner| {
+            let operation = RequestOp { request: Some(Request::RequestTxn(inner)) };
+            TxnRequest { failure: vec![operation], ..TxnRequest::default() }
+        };
+        assert!(!of(&empty(MOST - 1)) && of(&empty(MOST)));
+        assert!(!of(&nested(empty(MOST - 2))) && of(&nested(empty(MOST - 1))));
+        let put = PutRequest { value: [0x12, 0].repeat(MOST).into(), ..PutRequest::default() };
+        let operation = RequestOp { request: Some(Request::RequestPut(put)) };
+        assert!(!of(&TxnRequest { success: vec![operation], ..TxnRequest::default() }));
+        let text = format!(r#"{{"compare":[{}]}}"#, vec!["{}"; 4 * MOST].join(","));
+        assert!(
+            too_many(Encoding::Json, text.as_bytes()) && !too_many(Encoding::Json, br#"{"compare":[{}]}"#)
+        );
+    }
+}

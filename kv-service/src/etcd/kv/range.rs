@@ -1,0 +1,272 @@
+//! Serves `Range` calls, which read one key or a range of keys.
+//!
+//! The store returns a range in pages, but clients of etcd expect one message. If the range has
+//! several pages, the node copies the store, which takes constant time. It reads the pages of the
+//! copy twice: first to determine the length of the message, and then to send the message.
+
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::Response;
+use kv_client::Record;
+use kv_client::command::{KeyRange, KeyValues, Keys, MAX_PAGE_BYTES, Order, Outcome, Query, RangeQuery};
+use kv_client::etcd::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use kv_client::etcd::mvccpb::KeyValue;
+use kv_client::protocol::{Answer, Body, Consistency};
+use prost::Message;
+use tokio::task::spawn_blocking;
+
+use super::{key_value, operation};
+use crate::etcd::Api;
+use crate::etcd::answers::{Answers, Encoding, Outgoing, prefix};
+use crate::etcd::call::{Call, Served, unexpected};
+use crate::etcd::errors;
+use crate::etcd::exchange::Exchange;
+use crate::etcd::status::{Code, Status};
+use crate::store::Store;
+
+/// The maximum length of a gRPC message, in bytes.
+const MOST_BYTES: usize = u32::MAX as usize;
+
+/// The maximum number of keys that the node reads at once while it sends a long range.
+const KEYS_AT_ONCE: u32 = 500;
+
+/// A range that does not fit into one page.
+struct Long {
+    api: Arc<Api>,
+    store: Store,
+    /// The query for the whole range, at a fixed revision.
+    query: RangeQuery,
+    /// The maximum number of keys in the response.
+    limit: usize,
+    /// Whether `head` already contains the total number of keys.
+    has_total: bool,
+    /// The response without its keys.
+    head: RangeResponse,
+}
+
+/// The result of a read: a complete response, or a range whose pages are read while the node sends
+/// the response.
+enum Found {
+    Whole(RangeResponse),
+    Long(Box<Long>),
+}
+
+/// Answers a `Range` call.
+pub(in crate::etcd) async fn range(exchange: Exchange) -> Response<Outgoing> {
+    let (api, encoding) = (Arc::clone(&exchange.api), exchange.encoding);
+    let found = match exchange.only::<RangeRequest>().await {
+        Ok((call, request)) => read(call, request).await,
+        Err(status) => Err(status),
+    };
+    match found {
+        Ok(Found::Whole(response)) => {
+            let mut bytes = Vec::new();
+            encoding.write(&response, &mut bytes);
+            encoding.whole(api.unsent.count(bytes))
+        }
+        Ok(Found::Long(long)) => encoding.stream(api.unsent.clone(), |answers| long.send(encoding, answers)),
+        Err(status) => encoding.failed(&status),
+    }
+}
+
+async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
+    let query = operation::query(&request)?;
+    let consistency =
+        if request.serializable { Consistency::Serializable } else { Consistency::Linearizable };
+    let body = Body::Read { consistency, min_revision: 0, query: query.clone() };
+    let Served { answer, data, header } = call.ask(body).await?;
+    let (mut query, more, total) = match (query, answer) {
+        (Query::Get { .. }, Answer::Value(meta)) => {
+            let found = meta.map(|meta| Record { key: request.key.clone(), value: data, meta });
+            let response = operation::one(&request, found);
+            return Ok(Found::Whole(RangeResponse { header: Some(header), ..response }));
+        }
+        (Query::Range(query), Answer::Page { more, total, .. }) => (query, more, total.cast_signed()),
+        _ => return Err(unexpected()),
+    };
+    let header = Some(header);
+    let head = RangeResponse { header, kvs: Vec::new(), more: false, count: total };
+    if request.count_only {
+        return Ok(Found::Whole(head));
+    }
+    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+    let kvs = pairs(&data)?;
+    if !more || limit.is_some_and(|limit| kvs.len() >= limit) {
+        let count = if query.total { total } else { kvs.len() as i64 };
+        return Ok(Found::Whole(RangeResponse { kvs, more, count, ..head }));
+    }
+    // The copy can contain later changes, so the response has the revision of the copy.
+    let store = call.api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
+    let rights = store.access().rights(call.api.user);
+    let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
+    rights.and_then(|rights| rights.read(keys)).map_err(errors::access)?;
+    let stats = store.stats();
+    if query.revision == 0 {
+        query.revision = stats.revision;
+    } else if query.revision < stats.oldest_revision {
+        return Err(errors::outcome(Outcome::Compacted { oldest: stats.oldest_revision }));
+    }
+    let header = header.map(|header| ResponseHeader { revision: stats.revision.cast_signed(), ..header });
+    let has_total = mem::take(&mut query.total);
+    let (limit, head) = (limit.unwrap_or(usize::MAX), RangeResponse { header, ..head });
+    let api = Arc::clone(&call.api);
+    Ok(Found::Long(Box::new(Long { api, store, query, limit, has_total, head })))
+}
+
+fn pairs(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
+    let pair = |found: kv_client::command::KeyValue<'_>| {
+        key_value(page.slice_ref(found.key), page.slice_ref(found.value), found.meta)
+    };
+    KeyValues::new(page).map(|found| found.map(pair).map_err(|_incomplete| unexpected())).collect()
+}
+
+impl Long {
+    /// Reads all pages. Completes the head of the response, and returns the length of the others.
+    fn measure(&mut self, mut pages: Pages) -> Result<usize, Status> {
+        let (mut length, mut count, mut follows) = (0, 0, false);
+        while let Some((kvs, more)) = pages.next()? {
+            (count, follows) = (count + kvs.len() as i64, more);
+            length += part(kvs).encoded_len();
+        }
+        self.head.more = follows;
+        if !self.has_total {
+            self.head.count = count;
+        }
+        Ok(length)
+    }
+
+    async fn send(mut self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
+        let permit = self.api.service.long_read().await;
+        let measure = move || {
+            let pages = Pages::new(&self);
+            let length = self.measure(pages.clone())?;
+            // The client can cancel the call, but not the thread. So the thread keeps the permit.
+            drop(permit);
+            Ok::<_, Status>((self.head, pages, length))
+        };
+        let (head, pages, length) = spawn_blocking(measure).await.map_err(|_panicked| unexpected())??;
+        if encoding == Encoding::Json {
+            return send_json(&head, pages, &answers).await;
+        }
+        let length = head.encoded_len() + length;
+        if length > MOST_BYTES {
+            let text = format!(
+                "the range has {length} bytes (expected at most {MOST_BYTES}): read parts of it with a limit"
+            );
+            return Err(Status::new(Code::ResourceExhausted, text));
+        }
+        // In Protobuf, concatenated messages have the same meaning as one message with all their
+        // fields.
+        answers.send_part(&prefix(length));
+        answers.send_part(&head.encode_to_vec());
+        let mut following = pages.read().await?;
+        while let Some((kvs, pages)) = following {
+            answers.room_soon().await?;
+            answers.send_part(&part(kvs).encode_to_vec());
+            following = pages.read().await?;
+        }
+        Ok(())
+    }
+}
+
+const fn part(kvs: Vec<KeyValue>) -> RangeResponse {
+    RangeResponse { header: None, kvs, more: false, count: 0 }
+}
+
+async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Result<(), Status> {
+    let mut text = Vec::new();
+    Encoding::Json.write(head, &mut text);
+    text.pop();
+    text.extend_from_slice(br#","kvs":["#);
+    let (mut is_first, mut following) = (true, pages.read().await?);
+    while let Some((kvs, pages)) = following {
+        for pair in kvs {
+            if !mem::take(&mut is_first) {
+                text.push(b',');
+            }
+            Encoding::Json.write(&pair, &mut text);
+        }
+        answers.room_soon().await?;
+        answers.send_part(&mem::take(&mut text));
+        following = pages.read().await?;
+    }
+    answers.send_part(b"]}");
+    Ok(())
+}
+
+/// Reads the pages of a range one after the other. A clone takes constant time.
+#[derive(Clone)]
+struct Pages {
+    store: Store,
+    query: Arc<RangeQuery>,
+    /// `None` after the last page.
+    rest: Option<Rest>,
+    /// The maximum number of keys on all further pages together.
+    left: usize,
+}
+
+/// The keys that follow.
+#[derive(Clone)]
+enum Rest {
+    /// All keys after this one, in ascending order.
+    After(Vec<u8>),
+    /// The keys from this position on, if the client has requested another order than that of the
+    /// keys.
+    Keys(Arc<[Bytes]>, usize),
+}
+
+impl Pages {
+    fn new(long: &Long) -> Self {
+        let rest = match long.query.order == Order::default() {
+            true => Rest::After(Vec::new()),
+            false => Rest::Keys(long.store.keys_in_order(&long.query).into(), 0),
+        };
+        let (store, query) = (long.store.clone(), Arc::new(long.query.clone()));
+        Self { store, query, rest: Some(rest), left: long.limit }
+    }
+
+    /// Reads the next page on another thread, because a page can need a search through many keys.
+    async fn read(mut self) -> Result<Option<(Vec<KeyValue>, Self)>, Status> {
+        let read = move || Ok(self.next()?.map(|(kvs, _more)| (kvs, self)));
+        spawn_blocking(read).await.map_err(|_panicked| unexpected())?
+    }
+
+    /// Reads the next page. Returns its keys, and whether more keys follow.
+    fn next(&mut self) -> Result<Option<(Vec<KeyValue>, bool)>, Status> {
+        let limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(KEYS_AT_ONCE);
+        let (kvs, rest) = match self.rest.take() {
+            None => return Ok(None),
+            Some(Rest::After(after)) => {
+                let page = self.store.range(&RangeQuery { after, limit, ..(*self.query).clone() });
+                let kvs = pairs(&page.records.into())?;
+                let last = kvs.last().filter(|_| page.more).map(|last| Rest::After(last.key.to_vec()));
+                (kvs, last)
+            }
+            Some(Rest::Keys(keys, at)) => {
+                let (kvs, next) = self.named(&keys, at, limit as usize);
+                (kvs, (next < keys.len()).then_some(Rest::Keys(keys, next)))
+            }
+        };
+        self.left -= kvs.len();
+        let more = rest.is_some();
+        self.rest = rest.filter(|_| self.left > 0);
+        Ok(Some((kvs, more)))
+    }
+
+    /// Reads the keys from the position `at` on, up to the limits of a page. Returns the position of
+    /// the next key.
+    fn named(&self, keys: &[Bytes], mut at: usize, limit: usize) -> (Vec<KeyValue>, usize) {
+        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        while let Some(key) = keys.get(at).filter(|_| kvs.len() < limit && bytes <= MAX_PAGE_BYTES) {
+            if let Some(found) = self.store.get_at(key, self.query.revision) {
+                bytes += found.value.len();
+                let value = if self.query.keys_only { Bytes::new() } else { found.value };
+                kvs.push(key_value(key.clone(), value, found.meta));
+            }
+            at += 1;
+        }
+        (kvs, at)
+    }
+}

@@ -1,0 +1,262 @@
+//! Reads the requests of a call from the body of an HTTP request.
+//!
+//! The node reserves memory for a request as soon as it knows the length of the request. It reads
+//! the rest of the request only after that. It releases the memory when it no longer needs the
+//! request. The short requests of JSON streams use no reserved memory.
+
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use hyper::body::{Body, Incoming};
+use kv_client::command::MAX_COMMAND_BYTES;
+use prost::Message;
+use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::answers::{Encoding, PREFIX_BYTES};
+use super::errors::invalid;
+use super::status::{Code, Status};
+use super::{Api, json};
+use crate::service::{Budget, Share};
+
+/// The maximum length of a request, in bytes. A command with the maximum length fits into a JSON
+/// request, although Base64 makes the command a third longer.
+const MOST_BYTES: usize = MAX_COMMAND_BYTES / 3 * 4 + (64 << 10);
+
+/// The maximum length of a request in a JSON stream, in bytes.
+const MOST_STREAM_BYTES: usize = 64 << 10;
+
+/// The node copies requests that are shorter than this number of bytes, so that they do not keep
+/// the whole read buffer in memory.
+const COPY_BELOW: usize = 4096;
+
+/// Requests up to this length reserve no memory before they are complete.
+const SHORT_BYTES: usize = 4096;
+
+/// The time limit for the rest of a request whose length is known.
+const REST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The time limit for the arrival of the request, if a call has only one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Whether an encoded message must not be decoded.
+pub(super) type Check = fn(Encoding, &[u8]) -> bool;
+
+/// Reads and decodes the requests of one call.
+pub(super) struct Requests<M> {
+    body: Incoming,
+    encoding: Encoding,
+    budget: Budget,
+    /// See [`Api::arriving`].
+    arriving: Arc<Semaphore>,
+    /// The bytes that have arrived, but are not decoded yet.
+    rest: BytesMut,
+    is_over: bool,
+    is_refused: Check,
+    message: PhantomData<fn() -> M>,
+}
+
+impl<M: Message + Default + DeserializeOwned> Requests<M> {
+    pub(super) fn new(body: Incoming, encoding: Encoding, api: &Api) -> Self {
+        Self {
+            body,
+            encoding,
+            budget: api.budget.clone(),
+            arriving: Arc::clone(&api.arriving),
+            rest: BytesMut::new(),
+            is_over: false,
+            is_refused: |_, _| false,
+            message: PhantomData,
+        }
+    }
+
+    /// Refuses messages for which `is_refused` returns true, before they are decoded.
+    pub(super) fn refusing(self, is_refused: Check) -> Self {
+        Self { is_refused, ..self }
+    }
+
+    /// Reads the request of a call that has exactly one request.
+    pub(super) async fn only(mut self) -> Result<(M, Share), Status> {
+        if self.encoding == Encoding::Grpc
+            && let Some(data) = self.arrived()
+        {
+            // Most requests arrive completely in the first frame of the body.
+            if let Some(length) = complete(&data)
+                && let Some(share) = self.budget.try_take(bytes(length))
+            {
+                let message = data.slice(PREFIX_BYTES..length);
+                let is_short = length < COPY_BELOW;
+                let own = if is_short { Bytes::copy_from_slice(&message) } else { message };
+                return Ok((self.decode(own)?, share));
+            }
+            self.rest.extend_from_slice(&data);
+        }
+        Box::pin(self.rest_of_only()).await
+    }
+
+    async fn rest_of_only(mut self) -> Result<(M, Share), Status> {
+        let read = async {
+            match self.encoding {
+                Encoding::Grpc => self.next().await?.ok_or_else(|| invalid("the call contains no request")),
+                Encoding::Json => self.text().await,
+            }
+        };
+        timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|_elapsed| Err(late()))
+    }
+
+    /// Reads the next request of a stream. Returns `None` after the last request. If the caller
+    /// drops the future, the next call returns the same request.
+    pub(super) async fn next(&mut self) -> Result<Option<(M, Share)>, Status> {
+        loop {
+            let next = match self.encoding {
+                Encoding::Grpc => self.next_message().await?,
+                Encoding::Json => json::read_next(&mut self.rest)?.map(|message| (message, Share::none())),
+            };
+            if next.is_some() {
+                return Ok(next);
+            }
+            if self.encoding == Encoding::Json && self.rest.len() > MOST_STREAM_BYTES {
+                return Err(too_long(self.rest.len(), MOST_STREAM_BYTES));
+            }
+            let Some(data) = self.data().await? else {
+                return match self.rest.trim_ascii().is_empty() {
+                    true => Ok(None),
+                    false => Err(invalid("the call ends within a request")),
+                };
+            };
+            self.rest.extend_from_slice(&data);
+        }
+    }
+
+    /// Reads the next message. A long message reserves memory before its rest arrives, so the rest
+    /// must arrive in time. A short message reserves memory when it is complete.
+    async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
+        let Some(length) = announced(&self.rest)? else { return Ok(None) };
+        let early = match length > SHORT_BYTES {
+            true => {
+                let permit = Arc::clone(&self.arriving).acquire_owned().await;
+                Some((self.share(length).await, permit))
+            }
+            false => None,
+        };
+        let rest = async {
+            while self.rest.len() < length {
+                let data = self.data().await?;
+                self.rest.extend_from_slice(&data.ok_or_else(|| invalid("the call ends within a request"))?);
+            }
+            Ok::<_, Status>(())
+        };
+        timeout(REST_TIMEOUT, rest).await.unwrap_or_else(|_elapsed| Err(late()))?;
+        let share = match early {
+            Some((share, _permit)) => share,
+            None => self.share(length).await,
+        };
+        let message = self.rest.split_to(length).freeze();
+        Ok(Some((self.decode(message.slice(PREFIX_BYTES..))?, share)))
+    }
+
+    async fn text(&mut self) -> Result<(M, Share), Status> {
+        let length = self.body.size_hint().exact().map_or(MOST_BYTES, |exact| exact as usize);
+        if length > MOST_BYTES {
+            return Err(too_long(length, MOST_BYTES));
+        }
+        let _permit = Arc::clone(&self.arriving).acquire_owned().await;
+        let share = self.share(length).await;
+        while let Some(data) = self.data().await? {
+            self.rest.extend_from_slice(&data);
+            if self.rest.len() > MOST_BYTES {
+                return Err(too_long(self.rest.len(), MOST_BYTES));
+            }
+        }
+        self.check(&self.rest)?;
+        Ok((json::read(&self.rest)?, share))
+    }
+
+    /// Returns the next bytes of the body if they have already arrived.
+    fn arrived(&mut self) -> Option<Bytes> {
+        let frame = Pin::new(&mut self.body).poll_frame(&mut Context::from_waker(Waker::noop()));
+        match frame {
+            Poll::Ready(Some(Ok(frame))) => frame.into_data().ok(),
+            _ => None,
+        }
+    }
+
+    /// Reads the next bytes of the body. Returns `None` at the end of the body.
+    async fn data(&mut self) -> Result<Option<Bytes>, Status> {
+        while !self.is_over {
+            match poll_fn(|context| Pin::new(&mut self.body).poll_frame(context)).await {
+                Some(Ok(frame)) => {
+                    if let Ok(data) = frame.into_data() {
+                        return Ok(Some(data));
+                    }
+                }
+                Some(Err(error)) => {
+                    return Err(Status::new(
+                        Code::Unavailable,
+                        format!("the request cannot be read: {error}"),
+                    ));
+                }
+                None => self.is_over = true,
+            }
+        }
+        Ok(None)
+    }
+
+    fn check(&self, message: &[u8]) -> Result<(), Status> {
+        match (self.is_refused)(self.encoding, message) {
+            true => Err(invalid("etcdserver: too many operations in txn request")),
+            false => Ok(()),
+        }
+    }
+
+    fn decode(&self, message: Bytes) -> Result<M, Status> {
+        self.check(&message)?;
+        M::decode(message).map_err(|error| invalid(format!("the request is not valid: {error}")))
+    }
+
+    async fn share(&self, length: usize) -> Share {
+        match self.budget.try_take(bytes(length)) {
+            Some(share) => share,
+            None => self.budget.clone().take(bytes(length)).await,
+        }
+    }
+}
+
+fn late() -> Status {
+    Status::new(Code::DeadlineExceeded, "the request did not arrive in time")
+}
+
+/// Returns the number of bytes to reserve for a request of this length.
+fn bytes(length: usize) -> u32 {
+    u32::try_from(length).expect("the limits are a few MiB")
+}
+
+/// Returns the length of the first request and its prefix, or `None` if the request is incomplete.
+fn complete(data: &[u8]) -> Option<usize> {
+    announced(data).ok().flatten().filter(|length| *length <= data.len())
+}
+
+/// Returns the length of the first request and its prefix, or `None` if the prefix is incomplete.
+fn announced(data: &[u8]) -> Result<Option<usize>, Status> {
+    let Some(&[compressed, a, b, c, d]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+    if compressed != 0 {
+        return Err(Status::new(
+            Code::Unimplemented,
+            "the node does not support compressed requests: disable compression in the client",
+        ));
+    }
+    match u32::from_be_bytes([a, b, c, d]) as usize {
+        length @ ..=MOST_BYTES => Ok(Some(PREFIX_BYTES + length)),
+        length => Err(too_long(length, MOST_BYTES)),
+    }
+}
+
+fn too_long(found: usize, most: usize) -> Status {
+    Status::new(Code::ResourceExhausted, format!("the request has {found} bytes (expected at most {most})"))
+}

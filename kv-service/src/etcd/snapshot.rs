@@ -1,0 +1,130 @@
+//! Sends a [backup](crate::backup) of the store, to clients of etcd and to `kvctl snapshot save`.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::Response;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use kv_client::etcd::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::answers::{Answers, Encoding, Outgoing};
+use super::requests::Requests;
+use super::status::{Code, Status};
+use super::{Api, ETCD_VERSION, errors};
+use crate::backup::{self, Contents};
+
+/// The minimum length of one part of a backup, except for the last one.
+const PART_BYTES: usize = 64 << 10;
+
+/// A backup that another thread writes in parts.
+struct Download {
+    length: u64,
+    parts: mpsc::Receiver<Vec<u8>>,
+    writing: JoinHandle<io::Result<()>>,
+}
+
+impl Download {
+    /// Freezes the state after all writes that were acknowledged before.
+    async fn start(api: &Api) -> Result<Self, Status> {
+        let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
+        let permit = permit.map_err(|_all_taken| too_many())?;
+        let frozen = api.service.freeze(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
+        // The client can cancel the call, but not the thread. So the thread keeps the permit.
+        let measure = move || Ok((Contents::of(frozen)?, permit));
+        let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;
+        let (sender, parts) = mpsc::channel(1);
+        let length = contents.length();
+        let write = move || {
+            let _until_written = permit;
+            backup::write(&contents, Sending { part: Vec::new(), sender })
+        };
+        let writing = spawn_blocking(write);
+        Ok(Self { length, parts, writing })
+    }
+
+    /// Passes each part to `pass`, with the number of bytes that follow it. Waits while the client
+    /// does not read.
+    async fn pass_on(mut self, answers: &Answers, pass: impl Fn(Vec<u8>, u64)) -> Result<(), Status> {
+        let mut left = self.length;
+        while let Some(part) = self.parts.recv().await {
+            answers.room_soon().await?;
+            left -= part.len() as u64;
+            pass(part, left);
+        }
+        joined(self.writing.await).map_err(|error| failed(&error))
+    }
+}
+
+fn too_many() -> Status {
+    Status::new(Code::ResourceExhausted, "the node already sends other backups: try again later")
+}
+
+fn joined<T>(result: Result<io::Result<T>, tokio::task::JoinError>) -> io::Result<T> {
+    result.map_err(io::Error::other)?
+}
+
+fn failed(error: &io::Error) -> Status {
+    Status::new(Code::Internal, format!("the snapshot cannot be written: {error}"))
+}
+
+/// Answers the call of etcd's clients.
+pub(super) async fn stream(
+    api: Arc<Api>,
+    mut requests: Requests<SnapshotRequest>,
+    answers: Answers,
+) -> Result<(), Status> {
+    requests.next().await?;
+    let pass = |part, remaining_bytes| {
+        let (blob, version) = (Bytes::from(part), ETCD_VERSION.to_owned());
+        answers.send(&SnapshotResponse { header: None, remaining_bytes, blob, version });
+    };
+    Download::start(&api).await?.pass_on(&answers, pass).await
+}
+
+/// Answers a plain HTTP request with the bytes of the file. If the state cannot be written, the body
+/// is shorter than its announced length.
+pub(super) async fn file(api: &Api) -> Response<Outgoing> {
+    let download = match Download::start(api).await {
+        Ok(download) => download,
+        Err(status) => return Encoding::Json.failed(&status),
+    };
+    let length = download.length;
+    let mut response = Encoding::Json.stream(api.unsent.clone(), |answers| async move {
+        download.pass_on(&answers, |part, _left| answers.send_part(&part)).await
+    });
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    headers.insert(CONTENT_LENGTH, length.into());
+    response
+}
+
+/// Collects bytes, and sends them in parts.
+struct Sending {
+    part: Vec<u8>,
+    sender: mpsc::Sender<Vec<u8>>,
+}
+
+impl Sending {
+    fn send(&mut self) -> io::Result<()> {
+        let part = std::mem::take(&mut self.part);
+        // The receiver is gone if the client has cancelled the call.
+        self.sender.blocking_send(part).map_err(|_gone| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Write for Sending {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.part.extend_from_slice(bytes);
+        if self.part.len() >= PART_BYTES {
+            self.send()?;
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.part.is_empty() { Ok(()) } else { self.send() }
+    }
+}

@@ -1,0 +1,93 @@
+//! The result of a call in gRPC: a code and a text.
+
+use std::borrow::Cow;
+use std::fmt::Write;
+
+use hyper::StatusCode;
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+
+/// The gRPC status codes that the node uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Code {
+    Unknown = 2,
+    InvalidArgument = 3,
+    DeadlineExceeded = 4,
+    NotFound = 5,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    OutOfRange = 11,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    Unauthenticated = 16,
+}
+
+/// The error of a failed call. Clients compare some of the texts, so these texts must be identical
+/// to those of etcd.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Status {
+    pub(super) code: Code,
+    pub(super) text: Cow<'static, str>,
+}
+
+impl Status {
+    pub(super) fn new(code: Code, text: impl Into<Cow<'static, str>>) -> Self {
+        Self { code, text: text.into() }
+    }
+
+    /// Returns the HTTP status of the response to a JSON client.
+    pub(super) const fn http(&self) -> StatusCode {
+        match self.code {
+            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+            Code::NotFound => StatusCode::NOT_FOUND,
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+            Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+            Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Code::Unknown | Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+}
+
+/// Adds the result of a call to the headers or trailers of an answer.
+pub(super) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
+    const STATUS: HeaderName = HeaderName::from_static("grpc-status");
+    const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+    match result {
+        Ok(()) => drop(headers.insert(STATUS, HeaderValue::from_static("0"))),
+        Err(status) => {
+            headers.insert(STATUS, HeaderValue::from(status.code as u16));
+            let text = HeaderValue::from_str(&escaped(&status.text)).expect("escaped text is ASCII");
+            headers.insert(MESSAGE, text);
+        }
+    }
+}
+
+/// Escapes all bytes that an HTTP header cannot contain, as gRPC requires.
+fn escaped(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b' '..=b'~' if byte != b'%' => escaped.push(char::from(byte)),
+            _ => write!(escaped, "%{byte:02X}").expect("writing to a text cannot fail"),
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_with_any_characters_fits_into_a_header() {
+        let status = Status::new(Code::NotFound, "50% of \u{e9}\n");
+        let mut headers = HeaderMap::new();
+        add_result(&mut headers, Err(&status));
+        assert_eq!(headers["grpc-status"], "5");
+        assert_eq!(headers["grpc-message"], "50%25 of %C3%A9%0A");
+    }
+}

@@ -1,0 +1,44 @@
+//! Serves the page `/ui`, which shows the cluster to its operator.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
+
+use super::Api;
+use super::answers::{Encoding, Outgoing};
+use super::routes::text;
+
+/// The browser loads nothing from other hosts, and runs only the script of the page.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
+
+/// The files of the page, with their types.
+const FILES: [(&str, &str, &str); 4] = [
+    ("/ui", "text/html; charset=utf-8", include_str!("../../ui/index.html")),
+    ("/ui/app.js", "text/javascript; charset=utf-8", include_str!("../../ui/app.js")),
+    ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
+    ("/ui/icon.svg", "image/svg+xml", include_str!("../../ui/icon.svg")),
+];
+
+/// Returns the response to a request for the page, one of its files, or the state of the cluster.
+pub(super) async fn answer(api: &Arc<Api>, path: &str) -> Response<Outgoing> {
+    if path == "/ui/cluster" {
+        return match api.service.cluster().await {
+            Some(cluster) => Encoding::Json.whole(cluster.to_string().into()),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),
+        };
+    }
+    let Some((_, kind, contents)) = FILES.iter().find(|(file, ..)| *file == path.trim_end_matches('/'))
+    else {
+        return text(StatusCode::NOT_FOUND, "404 page not found\n");
+    };
+    let mut response = Response::new(Outgoing::Text(Bytes::from_static(contents.as_bytes())));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    // After an upgrade of the node, the browser must load the new files.
+    headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    response
+}

@@ -1,0 +1,59 @@
+//! Prints the contents of a node's files, for `kvd inspect`.
+//!
+//! An inspection changes no file, and does not prevent the start of the node. The node can be
+//! running, and the files can be damaged. Each function writes its result to `out`, and returns
+//! whether the files are intact.
+
+mod commands;
+mod log;
+mod meta;
+mod snapshot;
+
+use std::io;
+use std::path::Path;
+
+use kv_client::format;
+use kv_client::protocol::MemberStatus;
+use raft_core::configuration::Configuration;
+
+use crate::data_folder::DataFolder;
+use crate::service::member_status;
+
+pub use log::{entries, segments};
+pub use meta::meta;
+pub use snapshot::{keys, snapshots};
+
+/// The reason why an inspection has failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InspectError {
+    /// The files of the log cannot be read.
+    #[error("log: {0}")]
+    Log(#[from] raft_log::OpenError),
+    /// The files of the snapshots cannot be read.
+    #[error("snapshots: {0}")]
+    Snapshots(#[from] raft_snapshot::FsError),
+    /// The output cannot be written.
+    #[error("cannot write the output: {0}")]
+    Output(#[from] io::Error),
+}
+
+/// Whether a node is using the data folder now.
+///
+/// # Errors
+/// The lock file cannot be read, for example because the user has no permission.
+pub fn is_in_use(dir: &Path) -> io::Result<bool> {
+    DataFolder::is_in_use(dir)
+}
+
+fn members(configuration: &Configuration) -> Vec<MemberStatus> {
+    configuration.members().iter().map(|member| member_status(configuration, member)).collect()
+}
+
+fn member_table(configuration: &Configuration) -> String {
+    let row = |member: MemberStatus| {
+        let MemberStatus { name, node_id, role, client_address, peer_address, .. } = member;
+        [name, node_id, role.to_string(), client_address, peer_address]
+    };
+    format::table(["NAME", "ID", "ROLE", "CLIENT", "PEER"], members(configuration).into_iter().map(row))
+}

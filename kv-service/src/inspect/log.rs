@@ -1,0 +1,222 @@
+//! Prints the segments and the entries of a log.
+
+use std::io::Write;
+use std::path::Path;
+
+use kv_client::command::{Command, CommandError, Envelope};
+use kv_client::format::{self, Format};
+use kv_client::protocol::MemberStatus;
+use raft_core::block::{EntryKind, EntryRef};
+use raft_core::configuration::Configuration;
+use raft_core::fs::StdFs;
+use raft_core::storage::ReadFailure;
+use raft_core::types::EntryId;
+use raft_log::{DamagedEntries, Inspection, SegmentContents, TornTail};
+use serde_json::{Value, json};
+
+use super::commands::Words;
+use super::{InspectError, members};
+use crate::data_folder::LOG;
+
+fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
+    Ok(raft_log::inspect(&dir.join(LOG), StdFs)?)
+}
+
+const fn is_intact(log: &Inspection<StdFs>) -> bool {
+    log.damage.is_empty() && log.refusals.is_empty()
+}
+
+/// Prints the segments of the log with their ranges of entries, and all damage.
+///
+/// # Errors
+/// The files cannot be read, or the output cannot be written. See [`InspectError`].
+pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
+    let log = read(dir)?;
+    let damage: Vec<_> = log.damage.iter().map(damage).collect();
+    let torn_tail = log.torn_tail.as_ref().map(torn_tail);
+    let refusals: Vec<_> = log.refusals.iter().map(ToString::to_string).collect();
+    if output == Format::Json {
+        let document = json!({
+            "node_id": log.node_id.to_string(),
+            "segments": log.segments.iter().map(segment_document).collect::<Vec<_>>(),
+            "damage": damage,
+            "incomplete_write": torn_tail,
+            "refusals": refusals,
+        });
+        format::json(out, &document)?;
+        return Ok(is_intact(&log));
+    }
+    writeln!(out, "Log of node {}", log.node_id)?;
+    writeln!(
+        out,
+        "{}",
+        format::table(["SEGMENT", "BYTES", "ENTRIES", "TERMS"], log.segments.iter().map(row))
+    )?;
+    for damage in damage {
+        writeln!(out, "damaged: {damage}")?;
+    }
+    if let Some(torn_tail) = torn_tail {
+        writeln!(out, "incomplete write: {torn_tail}")?;
+    }
+    for refusal in refusals {
+        writeln!(out, "kvd run refuses this log: {refusal}")?;
+    }
+    Ok(is_intact(&log))
+}
+
+fn row(segment: &SegmentContents) -> [String; 4] {
+    let list = |of: fn(&EntryId) -> u64| {
+        let range = |(first, last): &(EntryId, EntryId)| match (of(first), of(last)) {
+            (first, last) if first == last => first.to_string(),
+            (first, last) => format!("{first}-{last}"),
+        };
+        let ranges: Vec<_> = segment.ranges.iter().map(range).collect();
+        if ranges.is_empty() { "-".to_owned() } else { ranges.join(", ") }
+    };
+    let (entries, terms) = (list(|entry| entry.index.0), list(|entry| entry.term.0));
+    [file_name(segment), segment.length.to_string(), entries, terms]
+}
+
+fn segment_document(segment: &SegmentContents) -> Value {
+    let range = |(first, last): &(EntryId, EntryId)| {
+        json!({
+            "first_index": first.index.0,
+            "last_index": last.index.0,
+            "first_term": first.term.0,
+            "last_term": last.term.0,
+        })
+    };
+    let ranges: Vec<_> = segment.ranges.iter().map(range).collect();
+    json!({ "file": file_name(segment), "bytes": segment.length, "entries": ranges })
+}
+
+fn file_name(segment: &SegmentContents) -> String {
+    segment.path.file_name().unwrap_or_default().display().to_string()
+}
+
+fn damage(DamagedEntries { first, last, reason, .. }: &DamagedEntries) -> String {
+    if first == last {
+        format!("entry {first}: {reason}")
+    } else {
+        format!("entries {first} to {last}: {reason}")
+    }
+}
+
+fn torn_tail(TornTail { path, offset, after, fault, .. }: &TornTail) -> String {
+    format!("{}, offset {offset}: after entry {after}: {fault}", path.display())
+}
+
+/// Prints all entries of the log with their commands, including damaged entries.
+///
+/// # Errors
+/// The files cannot be read, or the output cannot be written. See [`InspectError`].
+pub fn entries(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
+    let log = read(dir)?;
+    if output != Format::Json {
+        print_row(out, "INDEX", "TERM", "KIND", "CONTENTS")?;
+    }
+    for answer in log.entries() {
+        match answer {
+            Ok(blocks) => {
+                for entry in blocks.iter().flat_map(|block| block.entries()) {
+                    print_entry(&entry, output, out)?;
+                }
+            }
+            Err(ReadFailure::Damaged { index, reason }) if output == Format::Json => {
+                let document = json!({ "index": index.0, "kind": "damaged", "reason": reason.to_string() });
+                format::json(out, &document)?;
+            }
+            Err(ReadFailure::Damaged { index, reason }) => {
+                print_row(out, &index.to_string(), "-", "damaged", &reason.to_string())?;
+            }
+            Err(_) => {}
+        }
+    }
+    Ok(is_intact(&log))
+}
+
+/// The contents of a log entry.
+enum Contents {
+    /// Nothing. A new leader appends such an entry at the start of its term.
+    NoOp,
+    /// A command, with its description as text.
+    Command(Envelope, String),
+    /// The members of the cluster.
+    Configuration(Vec<MemberStatus>),
+    /// Bytes that this program cannot decode. The text is the reason.
+    Unknown(String),
+}
+
+impl Contents {
+    fn of(entry: &EntryRef<'_>, words: Words) -> Self {
+        match entry.kind {
+            EntryKind::NoOp => Self::NoOp,
+            EntryKind::Normal => command(entry.payload, words).map_or_else(
+                |error| Self::Unknown(error.to_string()),
+                |(envelope, text)| Self::Command(envelope, text),
+            ),
+            EntryKind::Configuration => match Configuration::decode(entry.payload) {
+                Ok(configuration) => Self::Configuration(members(&configuration)),
+                Err(error) => Self::Unknown(error.to_string()),
+            },
+        }
+    }
+
+    const fn kind(&self) -> &'static str {
+        match self {
+            Self::NoOp => "no-op",
+            Self::Command(..) => "command",
+            Self::Configuration(_) => "configuration",
+            Self::Unknown(_) => "unknown",
+        }
+    }
+}
+
+fn command(payload: &[u8], words: Words) -> Result<(Envelope, String), CommandError> {
+    let (envelope, command) = Envelope::split(payload)?;
+    Ok((envelope, words.command(&Command::parse(command)?)))
+}
+
+fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Result<(), InspectError> {
+    let (index, term) = (entry.id.index.0, entry.id.term.0);
+    if output == Format::Json {
+        let contents = Contents::of(entry, Words(format::text));
+        let mut document = json!({ "index": index, "term": term, "kind": contents.kind() });
+        match contents {
+            Contents::NoOp => {}
+            Contents::Command(envelope, text) => {
+                document["command"] = text.into();
+                document["session"] = json!(envelope.tag.map(|tag| tag.session));
+                document["sequence"] = json!(envelope.tag.map(|tag| tag.sequence));
+                document["cluster_time_micros"] = envelope.cluster_time_micros.into();
+            }
+            Contents::Configuration(members) => document["members"] = json!(members),
+            Contents::Unknown(reason) => document["reason"] = reason.into(),
+        }
+        return Ok(format::json(out, &document)?);
+    }
+    let contents = Contents::of(entry, Words(format::cell));
+    let text = match &contents {
+        Contents::NoOp => String::new(),
+        Contents::Command(_, text) | Contents::Unknown(text) => text.clone(),
+        Contents::Configuration(members) => {
+            let members: Vec<_> =
+                members.iter().map(|member| format!("{} ({})", member.name, member.role)).collect();
+            members.join(", ")
+        }
+    };
+    print_row(out, &index.to_string(), &term.to_string(), contents.kind(), &text)
+}
+
+/// Prints one line of the table. The columns have fixed widths, so that the program does not need
+/// the whole log in memory.
+fn print_row(
+    out: &mut impl Write,
+    index: &str,
+    term: &str,
+    kind: &str,
+    text: &str,
+) -> Result<(), InspectError> {
+    let line = format!("{index:<10}  {term:<6}  {kind:<13}  {text}");
+    Ok(writeln!(out, "{}", line.trim_end())?)
+}

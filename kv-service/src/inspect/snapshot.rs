@@ -1,0 +1,149 @@
+//! Prints the snapshots of a node, and the keys in them.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use kv_client::command::KeyValue;
+use kv_client::format::{self, Format};
+use kv_client::jsonl::Pair;
+use raft_core::fs::StdFs;
+use raft_core::snapshot::SnapshotInfo;
+use raft_core::state_machine::StateMachine;
+use raft_snapshot::{Inspected, Options};
+use serde_json::{Value, json};
+
+use super::{InspectError, member_table, members};
+use crate::data_folder::SNAPSHOTS;
+use crate::store::Store;
+
+/// A snapshot with its restored state, or with the reason why the snapshot is damaged.
+struct Restored {
+    path: PathBuf,
+    contents: Result<(SnapshotInfo, Store), String>,
+}
+
+impl Restored {
+    fn of(Inspected { path, contents, .. }: Inspected) -> Self {
+        let contents = contents.map_err(|error| error.to_string()).and_then(|(info, mut reader)| {
+            let mut store = Store::new();
+            let restored = store.restore(&mut reader);
+            restored.map_err(|error| format!("{}: {error}", path.display()))?;
+            Ok((info, store))
+        });
+        Self { path, contents }
+    }
+}
+
+fn read(dir: &Path) -> Result<Vec<Inspected>, InspectError> {
+    Ok(raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, Options::default())?)
+}
+
+/// Prints all published snapshots, oldest first. In JSON, each snapshot is one line.
+///
+/// # Errors
+/// The files cannot be read, or the output cannot be written. See [`InspectError`].
+pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
+    let (mut is_intact, mut count) = (true, 0);
+    for inspected in read(dir)? {
+        // The loop restores one snapshot at a time, so that only one state is in memory.
+        let snapshot = Restored::of(inspected);
+        is_intact &= snapshot.contents.is_ok();
+        count += 1;
+        match output {
+            Format::Json => format::json(out, &document(&snapshot))?,
+            _ => print(&snapshot, out)?,
+        }
+    }
+    if count == 0 && output != Format::Json {
+        writeln!(out, "There is no snapshot in {}", dir.join(SNAPSHOTS).display())?;
+    }
+    Ok(is_intact)
+}
+
+fn print(Restored { path, contents }: &Restored, out: &mut impl Write) -> Result<(), InspectError> {
+    let (info, store) = match contents {
+        Ok(contents) => contents,
+        Err(damage) => return Ok(writeln!(out, "damaged: {damage}\n")?),
+    };
+    let stats = store.stats();
+    writeln!(out, "{}", path.display())?;
+    writeln!(out, "  last entry  {} in term {}", info.meta.last.index, info.meta.last.term)?;
+    writeln!(out, "  size        {} bytes, with {} bytes of keys and values", info.length, stats.bytes)?;
+    writeln!(out, "  digest      {}", hex(&info.digest))?;
+    writeln!(out, "  keys        {}", stats.keys)?;
+    writeln!(out, "  revisions   {} to {}", stats.oldest_revision, stats.revision)?;
+    writeln!(out, "  leases      {}", stats.leases)?;
+    writeln!(out, "  sessions    {}", stats.sessions)?;
+    if let Some(configuration) = &info.meta.configuration {
+        writeln!(
+            out,
+            "  members     {}, since entry {}\n",
+            configuration.members().len(),
+            info.meta.configuration_index
+        )?;
+        writeln!(out, "{}", member_table(configuration))?;
+    }
+    Ok(writeln!(out)?)
+}
+
+fn document(Restored { path, contents }: &Restored) -> Value {
+    let file = path.file_name().unwrap_or_default().display().to_string();
+    let (info, store) = match contents {
+        Ok(contents) => contents,
+        Err(damage) => return json!({ "file": file, "damage": damage }),
+    };
+    let stats = store.stats();
+    json!({
+        "file": file,
+        "last_index": info.meta.last.index.0,
+        "last_term": info.meta.last.term.0,
+        "bytes": info.length,
+        "digest": hex(&info.digest),
+        "keys": stats.keys,
+        "revision": stats.revision,
+        "oldest_revision": stats.oldest_revision,
+        "leases": stats.leases,
+        "sessions": stats.sessions,
+        "configuration_index": info.meta.configuration_index.0,
+        "members": info.meta.configuration.as_deref().map(members).unwrap_or_default(),
+    })
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Prints the keys and values of the newest intact snapshot, like `kvctl get --prefix ""`.
+///
+/// # Errors
+/// The files cannot be read, or the output cannot be written. See [`InspectError`].
+pub fn keys(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
+    let mut is_intact = true;
+    for inspected in read(dir)?.into_iter().rev() {
+        let Ok((_, store)) = Restored::of(inspected).contents else {
+            is_intact = false;
+            continue;
+        };
+        if output == Format::Json {
+            for KeyValue { key, value, meta } in store.keys() {
+                format::json(out, &Pair::new(key, Some(value)).with_meta(meta))?;
+            }
+        } else {
+            let row = |KeyValue { key, value, meta }: KeyValue<'_>| {
+                [
+                    format::cell(key),
+                    format::cell(value),
+                    meta.mod_revision.to_string(),
+                    meta.version.to_string(),
+                ]
+            };
+            writeln!(
+                out,
+                "{}",
+                format::table(["KEY", "VALUE", "REVISION", "VERSION"], store.keys().map(row))
+            )?;
+        }
+        break;
+    }
+    Ok(is_intact)
+}

@@ -1,0 +1,183 @@
+//! The rules for the end of leases. Only the leader measures the time, in memory, so most renewals
+//! need no log entry.
+//!
+//! Invariant (no early end): a lease never ends before the time that its last answered renewal has
+//! promised.
+//!
+//! * A new leader gives each lease its full time to live, from the start of its own term, unless the
+//!   store contains a deadline for the lease. So no lease ends too early: the previous leader has
+//!   answered a renewal only after a quorum had confirmed its leadership, and the new term began
+//!   after that.
+//! * When half of the time to live of a lease has passed without a renewal, the leader records the
+//!   deadline of the lease in the store. Without this record, each new leader would extend a lease
+//!   whose client no longer exists. The leader answers the next renewal only after it has removed
+//!   the deadline from the store.
+//! * While the leader proposes a deadline or the end of a lease, renewals of this lease wait.
+//! * A log entry that records a deadline or ends a lease has an effect only in the term in which it
+//!   was proposed.
+//! * Deadlines are cluster times, which do not advance without a leader or while all nodes are
+//!   suspended.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+
+use kv_client::command::{Command, Deadline};
+use raft_core::types::Term;
+
+use crate::store::{Lease, LeaseList, Store};
+
+/// The maximum number of leases that one entry ends.
+const ENDED_AT_ONCE: usize = 256;
+
+/// The maximum time between two log entries with the cluster time, while the store contains a
+/// deadline. A new leader continues from the last written time.
+const WRITE_TIME_EVERY: Duration = Duration::from_secs(5);
+
+/// The end of each lease, while this node leads. All times are cluster times in microseconds.
+///
+/// Invariant (one list): `leases` contains exactly the ids in `known`.
+#[derive(Debug, Default)]
+pub(crate) struct Times {
+    /// The term in which this node leads.
+    term: Term,
+    /// The leases in the store at the last call of [`next_command`](Self::next_command).
+    known: LeaseList,
+    leases: HashMap<u64, Timed>,
+    /// The time of the next command for each lease and the id of the lease, in ascending order. See
+    /// [`Timed::due`].
+    order: BTreeSet<(u64, u64)>,
+    /// The leases for which the leader is proposing a deadline or the end.
+    proposed: HashSet<u64>,
+}
+
+/// A lease, and the cluster time at which it ends.
+#[derive(Clone, Copy, Debug)]
+struct Timed {
+    /// The lease as the store contains it.
+    lease: Lease,
+    end: u64,
+}
+
+/// The result of a renewal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Renewal {
+    /// The lease has its full time to live again.
+    Done { ttl_ms: u64 },
+    /// The lease does not exist.
+    Unknown,
+    /// The store contains a deadline for the lease. The caller must propose this command, which
+    /// removes the deadline, and then renew the lease again.
+    IsRecorded(Command<'static>),
+    /// The leader is recording a deadline or ending the lease. The caller must repeat the renewal a
+    /// little later.
+    Waits,
+}
+
+impl Times {
+    /// Gives a lease its full time to live. `now` is the cluster time. The store must contain all
+    /// entries that were committed when the renewal arrived.
+    ///
+    /// The answer is valid only if the node leads in `term` before the store was read, and after
+    /// this call.
+    pub(crate) fn renew(&mut self, term: Term, now: u64, lease: u64, store: &Store) -> Renewal {
+        let Some(lease) = store.lease(lease) else { return Renewal::Unknown };
+        let Lease { id, ttl_ms, granted, deadline } = lease;
+        if self.proposed.contains(&id) {
+            return Renewal::Waits;
+        }
+        if deadline != 0 {
+            let deadlines = vec![Deadline { lease: id, granted, at: 0 }];
+            return Renewal::IsRecorded(Command::SetDeadlines { term: term.0, deadlines });
+        }
+        // Leases that are not known yet get their full time in the next call of `next_command`.
+        if self.term == term && self.leases.contains_key(&id) {
+            self.set(lease, now + micros(ttl_ms));
+        }
+        Renewal::Done { ttl_ms }
+    }
+
+    /// Returns the cluster time at which a lease ends, or `None` if this time is not known.
+    pub(crate) fn end(&self, lease: u64) -> Option<u64> {
+        self.leases.get(&lease).map(|timed| timed.end)
+    }
+
+    /// Returns the next command that the leader of `term` must propose, or `None` if no command is
+    /// due. Call this method again only after the last command has succeeded or failed.
+    ///
+    /// `now` is the cluster time, or 0 if this leader has not calculated it yet.
+    pub(crate) fn next_command(&mut self, term: Term, now: u64, store: &Store) -> Option<Command<'static>> {
+        if now == 0 {
+            return None;
+        }
+        if self.term != term {
+            *self = Self { term, ..Self::default() };
+        }
+        self.proposed.clear();
+        self.follow(store.lease_list(), now);
+        let due = self.order.iter().take_while(|(due, _)| *due <= now).take(ENDED_AT_ONCE);
+        let due = due.map(|(_, lease)| self.leases[lease]);
+        let (ended, late): (Vec<_>, Vec<_>) = due.partition(|timed| timed.lease.deadline != 0);
+        let term = term.0;
+        if !ended.is_empty() {
+            self.proposed.extend(ended.iter().map(|timed| timed.lease.id));
+            let leases = ended.iter().map(|Timed { lease, .. }| (lease.id, lease.granted)).collect();
+            return Some(Command::ExpireLeases { term, leases });
+        }
+        let written = store.stats().cluster_time_micros;
+        let writes_time = written + WRITE_TIME_EVERY.as_micros() as u64 <= now && self.has_deadline();
+        self.proposed.extend(late.iter().map(|timed| timed.lease.id));
+        let deadline =
+            |Timed { lease, end }: &Timed| Deadline { lease: lease.id, granted: lease.granted, at: *end };
+        let deadlines: Vec<_> = late.iter().map(deadline).collect();
+        (writes_time || !deadlines.is_empty()).then_some(Command::SetDeadlines { term, deadlines })
+    }
+
+    /// Whether the store contains a deadline.
+    fn has_deadline(&self) -> bool {
+        self.leases.values().any(|timed| timed.lease.deadline != 0)
+    }
+
+    /// Updates the times after the leases in the store have changed. New leases get their full time
+    /// to live, unless the store contains their deadline.
+    fn follow(&mut self, leases: LeaseList, now: u64) {
+        let known = std::mem::replace(&mut self.known, leases.clone());
+        for (id, lease) in known.changes_to(&leases) {
+            match lease {
+                None => self.remove(id),
+                Some(lease) if self.leases.get(&id).is_some_and(|timed| timed.lease == lease) => {}
+                Some(lease @ Lease { deadline: 0, ttl_ms, .. }) => self.set(lease, now + micros(ttl_ms)),
+                Some(lease) => self.set(lease, lease.deadline),
+            }
+        }
+    }
+
+    fn set(&mut self, lease: Lease, end: u64) {
+        self.remove(lease.id);
+        let timed = Timed { lease, end };
+        self.order.insert((timed.due(), lease.id));
+        self.leases.insert(lease.id, timed);
+    }
+
+    fn remove(&mut self, lease: u64) {
+        if let Some(timed) = self.leases.remove(&lease) {
+            self.order.remove(&(timed.due(), lease));
+        }
+    }
+}
+
+impl Timed {
+    /// The cluster time at which the leader must propose the next command for the lease. The leader
+    /// records the deadline after half of the time to live, and then ends the lease at the
+    /// deadline.
+    const fn due(&self) -> u64 {
+        let is_recorded = self.lease.deadline != 0;
+        if is_recorded { self.end } else { self.end.saturating_sub(micros(self.lease.ttl_ms) / 2) }
+    }
+}
+
+const fn micros(millis: u64) -> u64 {
+    millis.saturating_mul(1000)
+}

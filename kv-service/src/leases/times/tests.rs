@@ -1,0 +1,107 @@
+use super::*;
+use crate::store::tests::apply_at;
+
+const TERM: Term = Term(1);
+const SECOND: u64 = 1_000_000;
+/// The cluster time at which the node becomes the leader.
+const START: u64 = 60 * SECOND;
+
+/// A store with the leases 1 and 2, which live for one and for five seconds. Their ids are also the
+/// indexes of their entries.
+fn store() -> Store {
+    let mut store = Store::new();
+    for (lease, ttl_ms) in [(1, 1000), (2, 5000)] {
+        apply_at(&mut store, START, &Command::GrantLease { lease, ttl_ms });
+    }
+    store
+}
+
+/// Applies all commands that the leader must propose at the cluster time `now`. Returns the number
+/// of these commands.
+fn run(times: &mut Times, now: u64, store: &mut Store) -> usize {
+    let commands = std::iter::from_fn(|| {
+        let command = times.next_command(TERM, now, store)?;
+        apply_at(store, now, &command);
+        Some(())
+    });
+    commands.count()
+}
+
+fn leases(store: &Store) -> Vec<u64> {
+    store.leases().map(|lease| lease.id).collect()
+}
+
+#[test]
+fn a_lease_ends_at_its_deadline_which_is_recorded_first() {
+    let (mut store, mut times) = (store(), Times::default());
+    assert_eq!(times.next_command(TERM, START, &store), None);
+    assert_eq!(times.renew(TERM, START + SECOND / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
+    let end = START + SECOND * 5 / 4;
+    assert_eq!(times.next_command(TERM, end - SECOND / 2 - 1, &store), None);
+
+    let recorded = times.next_command(TERM, end - SECOND / 2, &store).unwrap();
+    let deadlines = vec![Deadline { lease: 1, granted: 1, at: end }];
+    assert_eq!(recorded, Command::SetDeadlines { term: 1, deadlines });
+    assert_eq!(times.renew(TERM, end - SECOND / 2, 1, &store), Renewal::Waits);
+    apply_at(&mut store, end - SECOND / 2, &recorded);
+    assert_eq!(times.next_command(TERM, end - 1, &store), None);
+
+    let ended = times.next_command(TERM, end, &store).unwrap();
+    assert_eq!(ended, Command::ExpireLeases { term: 1, leases: vec![(1, 1)] });
+    assert_eq!(times.renew(TERM, end, 1, &store), Renewal::Waits);
+    apply_at(&mut store, end, &ended);
+    assert_eq!(times.renew(TERM, end, 1, &store), Renewal::Unknown);
+    assert_eq!(leases(&store), [2]);
+}
+
+#[test]
+fn a_renewal_first_removes_the_recorded_deadline() {
+    let (mut store, mut times) = (store(), Times::default());
+    run(&mut times, START, &mut store);
+    assert_eq!(run(&mut times, START + SECOND / 2, &mut store), 1);
+    let Renewal::IsRecorded(removal) = times.renew(TERM, START + SECOND * 3 / 4, 1, &store) else {
+        panic!("the deadline is recorded")
+    };
+    apply_at(&mut store, START + SECOND * 3 / 4, &removal);
+    assert_eq!(times.renew(TERM, START + SECOND * 3 / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
+    assert_eq!(run(&mut times, START + SECOND, &mut store), 0);
+    assert_eq!(times.end(1), Some(START + SECOND * 7 / 4));
+}
+
+#[test]
+fn a_new_leader_uses_recorded_deadlines_and_gives_other_leases_their_full_time() {
+    let (mut store, mut times) = (store(), Times::default());
+    run(&mut times, START, &mut store);
+    run(&mut times, START + SECOND / 2, &mut store);
+    let mut next = Times::default();
+    assert_eq!(next.next_command(Term(2), START + SECOND * 3 / 4, &store), None);
+    assert_eq!((next.end(1), next.end(2)), (Some(START + SECOND), Some(START + SECOND * 23 / 4)));
+    let ended = next.next_command(Term(2), START + SECOND, &store);
+    assert_eq!(ended, Some(Command::ExpireLeases { term: 2, leases: vec![(1, 1)] }));
+}
+
+#[test]
+fn leases_that_no_longer_exist_are_forgotten_and_reused_ids_get_their_full_time() {
+    let (mut store, mut times) = (store(), Times::default());
+    run(&mut times, START, &mut store);
+    for lease in [1, 2] {
+        apply_at(&mut store, START, &Command::RevokeLease { lease });
+    }
+    apply_at(&mut store, START, &Command::GrantLease { lease: 2, ttl_ms: 5000 });
+    assert_eq!(run(&mut times, START + SECOND * 2, &mut store), 0);
+    assert_eq!((times.end(1), times.end(2)), (None, Some(START + SECOND * 7)));
+}
+
+/// The leader must write the cluster time into the log, because a new leader continues from the
+/// last written time.
+#[test]
+fn the_leader_writes_the_time_while_a_deadline_is_recorded() {
+    let mut store = Store::new();
+    apply_at(&mut store, START, &Command::GrantLease { lease: 1, ttl_ms: 60_000 });
+    let mut times = Times::default();
+    assert_eq!(times.next_command(TERM, START, &store), None);
+    assert_eq!(times.next_command(TERM, START + 20 * SECOND, &store), None, "no deadline is recorded");
+    assert_eq!(run(&mut times, START + 30 * SECOND, &mut store), 1);
+    let written = Command::SetDeadlines { term: 1, deadlines: Vec::new() };
+    assert_eq!(times.next_command(TERM, START + 40 * SECOND, &store), Some(written));
+}

@@ -1,0 +1,128 @@
+//! Measures the requests of clients, and creates the page `/metrics` for Prometheus.
+//!
+//! The numbers of the log, the network and the consensus module come from their crates. Metrics
+//! that etcd also has are on the page twice, so that dashboards for etcd work without changes.
+
+mod page;
+mod process;
+mod writer;
+
+use std::time::Duration;
+
+use kv_client::protocol::{Body, Refusal};
+use raft_core::metrics::{Counter, Histogram};
+use raft_core::node::NodeHandle;
+use tokio::time::Instant;
+
+pub(crate) use page::Page;
+pub(crate) use process::Usage;
+
+use crate::store::Store;
+
+/// The kind of a request, as a label of the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Read,
+    Write,
+    RenewLease,
+    /// Requests about leases, members and the status.
+    Admin,
+    /// A request for changes, which can wait for a long time. Its duration is not measured.
+    Watch,
+}
+
+impl Kind {
+    /// All kinds with their labels.
+    const ALL: [(Self, &str); 5] = [
+        (Self::Read, "read"),
+        (Self::Write, "write"),
+        (Self::RenewLease, "renew_lease"),
+        (Self::Admin, "admin"),
+        (Self::Watch, "watch"),
+    ];
+
+    pub(crate) const fn of(body: &Body) -> Self {
+        match body {
+            Body::Read { .. } | Body::Hash { .. } => Self::Read,
+            Body::Write { .. } => Self::Write,
+            Body::RenewLease { .. } => Self::RenewLease,
+            Body::Watch(_) => Self::Watch,
+            Body::Leases { .. }
+            | Body::Lease { .. }
+            | Body::Status
+            | Body::Members
+            | Body::ChangeMembers { .. }
+            | Body::MoveLeader { .. }
+            | Body::ChangeAccess(_)
+            | Body::Access => Self::Admin,
+        }
+    }
+}
+
+/// The labels for the reasons of refusals.
+const REASONS: [&str; 9] = [
+    "not_leader",
+    "no_leader",
+    "busy",
+    "not_applied",
+    "unknown_outcome",
+    "no_room",
+    "compacted",
+    "invalid",
+    "access",
+];
+
+/// What the service has measured since the node started.
+#[derive(Debug, Default)]
+pub(crate) struct Requests {
+    /// The time from the request to its answer, for each kind.
+    durations: [Histogram; Kind::ALL.len()],
+    refused: [Counter; REASONS.len()],
+}
+
+impl Requests {
+    /// The durations of the reads and of the writes.
+    pub(crate) const fn reads_and_writes(&self) -> [&Histogram; 2] {
+        [&self.durations[Kind::Read as usize], &self.durations[Kind::Write as usize]]
+    }
+
+    /// Counts an answered request, which began at the given time.
+    pub(crate) fn answered(&self, kind: Kind, began: Instant, refusal: Option<&Refusal>) {
+        let duration = if kind == Kind::Watch { Duration::ZERO } else { began.elapsed() };
+        self.durations[kind as usize].record(duration);
+        if let Some(refusal) = refusal {
+            self.refused[reason(refusal)].add(1);
+        }
+    }
+}
+
+/// The position of a refusal's label in [`REASONS`].
+const fn reason(refusal: &Refusal) -> usize {
+    match refusal {
+        Refusal::NotLeader { .. } => 0,
+        Refusal::NoLeader => 1,
+        Refusal::Busy => 2,
+        Refusal::NotApplied(_) | Refusal::RevisionNotReached { .. } => 3,
+        Refusal::Unknown(_) => 4,
+        Refusal::NoRoom => 5,
+        Refusal::Compacted { .. } => 6,
+        Refusal::Access(_) => 8,
+        // The request is invalid, or not possible now.
+        _ => 7,
+    }
+}
+
+/// The node whose write times are on the page.
+type Node = NodeHandle<Store>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_kind_has_its_own_place() {
+        for (at, (kind, _)) in Kind::ALL.into_iter().enumerate() {
+            assert_eq!(kind as usize, at);
+        }
+    }
+}

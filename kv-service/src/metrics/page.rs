@@ -1,0 +1,183 @@
+//! The metrics of a node at one moment.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use kv_client::protocol::{MemberStatus, NodeStatus, Role};
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, text};
+use prometheus_client::registry::Registry;
+use raft_log::LogStats;
+use raft_net::Statistics;
+
+use super::process::Usage;
+use super::writer::Writer;
+use super::{Kind, Node, REASONS, Requests};
+
+/// What the page shows.
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(crate) status: NodeStatus,
+    pub(crate) node: Node,
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) log: Arc<LogStats>,
+    pub(crate) traffic: Arc<Statistics>,
+    /// The end of the validity of the node's certificate.
+    pub(crate) certificate_ends: Option<SystemTime>,
+    /// Whether members have different data after the same log entry.
+    pub(crate) has_diverged: bool,
+}
+
+impl Page {
+    /// Writes the page in the text format of OpenMetrics.
+    pub(crate) fn text(self) -> String {
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(self));
+        let mut page = String::new();
+        text::encode(&mut page, &registry).expect("writing to memory cannot fail");
+        page
+    }
+
+    fn consensus(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let (status, metrics) = (&self.status, self.node.metrics());
+        let (log, leads) = (&status.log, status.role == Role::Leader);
+        let learns = status.members.iter().any(|member| member.node_id == status.node_id && !member.voter);
+        let has_leader = status.leader_id.is_some();
+        let waiting = log.last_index.saturating_sub(log.applied_index);
+        let changes = metrics.leader_changes.get();
+        to.gauge("kv_raft_term", "The current term", status.term)?;
+        to.gauge("kv_raft_is_leader", "1 if the node is the leader", leads)?;
+        to.gauge("kv_raft_has_leader", "1 if the node knows the leader", has_leader)?;
+        let is_member = status.members.iter().any(|member| member.node_id == status.node_id);
+        to.gauge("kv_node_is_member", "1 if the node is a member of its cluster", is_member)?;
+        to.counter("kv_raft_leader_changes", "Leaders that the node has seen since it started", changes)?;
+        to.gauge("kv_raft_first_index", "The first entry of the log", log.first_index)?;
+        to.gauge("kv_raft_last_index", "The last entry of the log", log.last_index)?;
+        to.gauge("kv_raft_commit_index", "The last committed entry", log.commit_index)?;
+        to.gauge("kv_raft_applied_index", "The last applied entry", log.applied_index)?;
+        to.gauge("kv_raft_snapshot_index", "The last entry of the newest snapshot", log.snapshot_index)?;
+        let stages = [
+            ("queue", &metrics.queue),
+            ("disk", &metrics.disk),
+            ("quorum", &metrics.quorum),
+            ("apply", &metrics.apply),
+        ];
+        let help = "How late the node's task ran; long if the process gets too little CPU time";
+        to.histogram("kv_task_delay_seconds", help, &metrics.delay)?;
+        let help = "The time of the writes of this leader in each stage";
+        to.histograms(("kv_write_stage_seconds", "stage"), help, stages)?;
+
+        to.gauge("etcd_server_has_leader", "The same as kv_raft_has_leader", has_leader)?;
+        to.gauge("etcd_server_is_leader", "The same as kv_raft_is_leader", leads)?;
+        to.gauge("etcd_server_is_learner", "1 if the node does not vote", learns)?;
+        to.counter("etcd_server_leader_changes_seen", "The same as kv_raft_leader_changes_total", changes)?;
+        let help = "The same as kv_raft_commit_index";
+        to.gauge("etcd_server_proposals_committed_total", help, log.commit_index)?;
+        let help = "The same as kv_raft_applied_index";
+        to.gauge("etcd_server_proposals_applied_total", help, log.applied_index)?;
+        to.gauge("etcd_server_proposals_pending", "Entries that are not applied yet", waiting)
+    }
+
+    /// Writes what only the leader knows about the other members.
+    fn members(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let others = || self.status.members.iter().filter(|member| member.node_id != self.status.node_id);
+        let name = |member: &MemberStatus| member.name.clone();
+        let lags = others().filter_map(|member| Some((name(member), member.lag?)));
+        to.gauges(("kv_peer_lag_entries", "peer"), "Entries that the member still lacks", lags)?;
+        let silences =
+            others().filter_map(|member| Some((name(member), Duration::from_millis(member.silent_ms?))));
+        to.gauges(("kv_peer_silent_seconds", "peer"), "The time since the member's last answer", silences)?;
+        let help = "1 if a member has other data than this node after the same log entry";
+        to.gauge("kv_state_diverged", help, self.has_diverged)?;
+        let trips = others()
+            .filter_map(|member| Some((name(member), Duration::from_micros(member.round_trip_micros?))));
+        to.gauges(
+            ("kv_peer_round_trip_seconds", "peer"),
+            "The time until the last heartbeat was answered",
+            trips,
+        )
+    }
+
+    fn disk(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let (log, disk) = (&self.log, &self.status.disk);
+        to.histogram("kv_log_sync_seconds", "The duration of the syncs of the log", &log.syncs)?;
+        to.counter("kv_log_entries", "Entries that have become durable", log.entries.get())?;
+        to.counter("kv_log_written_bytes", "Bytes written to the log", log.bytes_written.get())?;
+        to.counter("kv_log_damaged_reads", "Reads of damaged entries", log.damaged_reads.get())?;
+        to.gauge("kv_disk_free_bytes", "The free space of the disk with the data folder", disk.free_bytes)?;
+        to.gauge("kv_disk_size_bytes", "The size of the disk with the data folder", disk.size_bytes)?;
+        to.histogram("etcd_disk_wal_fsync_duration_seconds", "The same as kv_log_sync_seconds", &log.syncs)
+    }
+
+    fn store(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let store = &self.status.store;
+        to.gauge("kv_store_revision", "The revision of the store", store.revision)?;
+        to.gauge("kv_store_oldest_revision", "The oldest revision that can be read", store.oldest_revision)?;
+        to.gauge("kv_store_keys", "The number of keys", store.keys)?;
+        to.gauge("kv_store_bytes", "The size of all keys and values", store.bytes)?;
+        to.gauge("kv_store_history_bytes", "The memory of earlier versions", store.history_bytes)?;
+        to.gauge("kv_store_quota_bytes", "The maximum size of all keys and values", store.quota)?;
+        let help = "The part of the quota that keys and leases use";
+        to.gauge("kv_store_quota_used_bytes", help, store.quota_used)?;
+        let help = "1 if the cluster refuses writes that make the store larger";
+        to.gauge("kv_store_lacks_room", help, store.lacks_room)?;
+        to.gauge("kv_leases", "The number of leases", store.leases)?;
+        to.gauge("kv_sessions", "The number of open sessions", store.sessions)?;
+        to.gauge("kv_watches", "The number of watches that wait for a change", store.watches)?;
+
+        to.gauge("etcd_debugging_mvcc_keys_total", "The same as kv_store_keys", store.keys)?;
+        to.gauge("etcd_debugging_mvcc_current_revision", "The same as kv_store_revision", store.revision)?;
+        let help = "The same as kv_store_oldest_revision";
+        to.gauge("etcd_debugging_mvcc_compact_revision", help, store.oldest_revision)?;
+        let all = store.bytes + store.history_bytes;
+        to.gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store with its history", all)?;
+        to.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The same as kv_store_bytes", store.bytes)?;
+        to.gauge("etcd_server_quota_backend_bytes", "The same as kv_store_quota_bytes", store.quota)
+    }
+
+    fn network(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let traffic = &self.traffic;
+        let help = "Messages to other members that were dropped, for example because a connection ended";
+        to.counter("kv_peer_dropped_messages", help, traffic.messages_dropped.get())?;
+        let (sent, received) = (traffic.bytes_sent.get(), traffic.bytes_received.get());
+        to.counter("kv_peer_sent_bytes", "Bytes sent to other members", sent)?;
+        to.counter("kv_peer_received_bytes", "Bytes received from other members", received)
+    }
+
+    fn requests(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let requests = &self.requests;
+        let durations = Kind::ALL.iter().zip(&requests.durations).map(|((_, kind), times)| (*kind, times));
+        let help = "The time from a request to its answer on this node";
+        to.histograms(("kv_request_seconds", "kind"), help, durations)?;
+        let refused = REASONS.into_iter().zip(&requests.refused);
+        to.counters(("kv_requests_refused", "reason"), "Requests that were not executed", refused)
+    }
+
+    fn process(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let usage = Usage::now();
+        if let Some(ends) = self.certificate_ends.and_then(|ends| ends.duration_since(UNIX_EPOCH).ok()) {
+            let help = "The end of the validity of the node's certificate";
+            to.gauge("kv_certificate_expiry_timestamp_seconds", help, ends.as_secs())?;
+        }
+        let version = [(&*self.status.program_version, 1_u64)];
+        to.gauges(("kv_build", "version"), "The version of the program", version)?;
+        let help = "The processor time of the process";
+        to.counter("process_cpu_seconds", help, usage.cpu.as_secs_f64())?;
+        to.gauge("process_resident_memory_bytes", "The memory of the process", usage.memory_bytes)?;
+        to.gauge("process_open_fds", "The open files and connections of the process", usage.open_files)
+    }
+}
+
+impl Collector for Page {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let to = &mut Writer(encoder);
+        self.consensus(to)?;
+        self.members(to)?;
+        self.requests(to)?;
+        self.store(to)?;
+        self.disk(to)?;
+        self.network(to)?;
+        self.process(to)
+    }
+}

@@ -1,0 +1,52 @@
+//! Reads what this process uses.
+
+use std::fs;
+use std::time::Duration;
+
+use rustix::param::{clock_ticks_per_second, page_size};
+
+/// What this process uses. A value is 0 if the system does not report it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage {
+    /// The processor time, in user and system mode.
+    pub(crate) cpu: Duration,
+    /// The resident memory in bytes.
+    pub(crate) memory_bytes: u64,
+    pub(crate) open_files: u64,
+}
+
+impl Usage {
+    pub(crate) fn now() -> Self {
+        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+        let memory = fs::read_to_string("/proc/self/statm").unwrap_or_default();
+        let pages = memory.split_ascii_whitespace().nth(1).and_then(|pages| pages.parse().ok());
+        Self {
+            cpu: cpu(&stat).unwrap_or_default(),
+            memory_bytes: pages.unwrap_or(0) * page_size() as u64,
+            open_files: fs::read_dir("/proc/self/fd").map_or(0, |files| files.count() as u64),
+        }
+    }
+}
+
+/// Adds the fields `utime` and `stime` of `/proc/self/stat`. The second field contains the name of
+/// the program in parentheses, which can contain spaces.
+fn cpu(stat: &str) -> Option<Duration> {
+    let (_, fields) = stat.rsplit_once(')')?;
+    let mut times = fields.split_ascii_whitespace().skip(11);
+    let mut next = || times.next()?.parse::<u64>().ok();
+    let ticks = next()? + next()?;
+    Some(Duration::from_secs_f64(ticks as f64 / clock_ticks_per_second() as f64))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_uses_memory_and_files() {
+        let usage = Usage::now();
+        assert!(usage.memory_bytes > 1 << 20 && usage.open_files >= 3, "{usage:?}");
+        let line = "7 (a ) b) S 1 7 7 0 -1 4194304 500 0 0 0 150 50 0 0 20 0 8 0 100";
+        assert_eq!(cpu(line), Some(Duration::from_secs_f64(200.0 / clock_ticks_per_second() as f64)));
+    }
+}

@@ -1,0 +1,103 @@
+//! Writes metrics in the text format of OpenMetrics, which Prometheus reads.
+
+use std::fmt;
+use std::time::Duration;
+
+use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use raft_core::metrics::{Counter, Durations, Histogram};
+
+/// Writes one metric after the other. The names of counters get the suffix `_total`.
+pub(super) struct Writer<'a>(pub(super) DescriptorEncoder<'a>);
+
+impl Writer<'_> {
+    /// Writes a number that can increase and decrease.
+    pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Into<Number>) -> fmt::Result {
+        self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value.into().0)
+    }
+
+    /// Writes several gauges with the same name. Each has its own value for the label.
+    pub(super) fn gauges<V: Into<Number>>(
+        &mut self,
+        (name, label): (&str, &str),
+        help: &str,
+        values: impl IntoIterator<Item = (impl AsRef<str>, V)>,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (value, number) in values {
+            metric.encode_family(&[(label, value.as_ref())])?.encode_gauge(&number.into().0)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a number that only increases while the process runs.
+    pub(super) fn counter(&mut self, name: &str, help: &str, value: impl EncodeCounterValue) -> fmt::Result {
+        count(&mut self.0.encode_descriptor(name, help, None, MetricType::Counter)?, value)
+    }
+
+    /// Writes several counters with the same name. Each has its own value for the label.
+    pub(super) fn counters<'c>(
+        &mut self,
+        (name, label): (&str, &str),
+        help: &str,
+        values: impl IntoIterator<Item = (&'static str, &'c Counter)>,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Counter)?;
+        for (value, counter) in values {
+            count(&mut metric.encode_family(&[(label, value)])?, counter.get())?;
+        }
+        Ok(())
+    }
+
+    /// Writes the distribution of durations, in seconds.
+    pub(super) fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        distribution(&mut metric, &histogram.read())
+    }
+
+    /// Writes several histograms with the same name. Each has its own value for the label.
+    pub(super) fn histograms<'h>(
+        &mut self,
+        (name, label): (&str, &str),
+        help: &str,
+        values: impl IntoIterator<Item = (&'static str, &'h Histogram)>,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (value, histogram) in values {
+            distribution(&mut metric.encode_family(&[(label, value)])?, &histogram.read())?;
+        }
+        Ok(())
+    }
+}
+
+fn count(metric: &mut MetricEncoder<'_>, value: impl EncodeCounterValue) -> fmt::Result {
+    metric.encode_counter::<NoLabelSet, _, f64>(&value, None)
+}
+
+fn distribution(metric: &mut MetricEncoder<'_>, durations: &Durations) -> fmt::Result {
+    let seconds = |bound: Option<Duration>| bound.map_or(f64::INFINITY, |bound| bound.as_secs_f64());
+    let buckets: Vec<_> = durations.buckets().map(|(bound, count)| (seconds(bound), count)).collect();
+    metric.encode_histogram::<NoLabelSet>(durations.total.as_secs_f64(), durations.count(), &buckets, None)
+}
+
+/// The value of a gauge.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Number(f64);
+
+impl From<u64> for Number {
+    fn from(value: u64) -> Self {
+        Self(value as f64)
+    }
+}
+
+impl From<bool> for Number {
+    fn from(value: bool) -> Self {
+        Self(f64::from(u8::from(value)))
+    }
+}
+
+impl From<Duration> for Number {
+    fn from(value: Duration) -> Self {
+        Self(value.as_secs_f64())
+    }
+}

@@ -1,0 +1,64 @@
+//! How this node reaches others, and how they reach it: with TLS, or without.
+
+use std::io;
+use std::sync::Arc;
+
+use raft_net::connector::{Connector, Listener, PeerConnector, TcpListener};
+use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsListener};
+
+use crate::config::{Address, Encryption};
+
+/// Opens and accepts connections. Clones share the same certificates.
+#[derive(Clone)]
+pub(crate) struct Network {
+    connector: Arc<dyn Connector>,
+    encryption: Option<(Arc<Tls>, Callers)>,
+}
+
+impl Network {
+    /// Reads the certificates, if the node uses TLS.
+    pub(crate) fn new(encryption: Option<&Encryption>) -> Result<Self, TlsError> {
+        let Some(Encryption { files, clients }) = encryption else { return Ok(Self::plain()) };
+        let tls = Arc::new(Tls::load(files.clone())?);
+        let connector = Arc::new(TlsConnector::new(PeerConnector, Arc::clone(&tls)));
+        Ok(Self { connector, encryption: Some((tls, *clients)) })
+    }
+
+    /// The certificates of the node, if it uses TLS.
+    pub(crate) fn tls(&self) -> Option<Arc<Tls>> {
+        self.encryption.as_ref().map(|(tls, _)| Arc::clone(tls))
+    }
+
+    /// Uses TCP without encryption.
+    pub(crate) fn plain() -> Self {
+        Self { connector: Arc::new(PeerConnector), encryption: None }
+    }
+
+    /// Connects to the peer port or the client port of a node.
+    pub(crate) fn connector(&self) -> Arc<dyn Connector> {
+        Arc::clone(&self.connector)
+    }
+
+    /// Listens for clients, and for other nodes.
+    pub(crate) async fn listen_for_clients(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
+        self.protect(TcpListener::bind(address.as_str()).await?, |clients| clients)
+    }
+
+    /// Listens for other nodes only.
+    pub(crate) async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
+        self.protect(TcpListener::bind_for_peers(address.as_str()).await?, |_clients| Callers::Nodes)
+    }
+
+    /// Adds TLS to a listener, if the node uses TLS.
+    fn protect(
+        &self,
+        listener: TcpListener,
+        callers: impl FnOnce(Callers) -> Callers,
+    ) -> io::Result<Box<dyn Listener>> {
+        let listener = Box::new(listener);
+        Ok(match &self.encryption {
+            Some((tls, clients)) => Box::new(TlsListener::new(listener, Arc::clone(tls), callers(*clients))),
+            None => listener,
+        })
+    }
+}

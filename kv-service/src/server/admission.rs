@@ -1,0 +1,120 @@
+//! Requests memory for each frame before its body is read.
+//!
+//! The memory is released when the node no longer needs the request. If not enough memory is free,
+//! the connection waits and reads nothing more from its client.
+//!
+//! Invariant (no hold and wait): a connection that waits for a share holds only shares of complete
+//! requests. Complete requests are always answered, so their shares are always released.
+
+use std::future::{Future, pending};
+use std::pin::Pin;
+
+use raft_net::frame::HEADER_BYTES;
+use tokio::time::Instant;
+
+use super::limits::LARGEST_FRAME;
+use crate::service::{Budget, Share};
+
+/// Requests memory for the frames of one connection, one frame after the other.
+pub(crate) struct Admission {
+    budget: Budget,
+    state: State,
+}
+
+enum State {
+    /// No frame has started.
+    Idle,
+    /// The length of the frame is known, but the budget does not have enough free memory for the
+    /// frame yet.
+    Waiting(Pin<Box<dyn Future<Output = Share> + Send>>),
+    /// The frame has its share, and can be read. The second field is the time at which the frame
+    /// got the share.
+    Admitted(Share, Instant),
+}
+
+impl Admission {
+    pub(crate) const fn new(budget: Budget) -> Self {
+        Self { budget, state: State::Idle }
+    }
+
+    /// Whether the first frame in `inbox` can be read and decoded. If not, the caller must wait for
+    /// [`granted`](Self::granted).
+    pub(crate) fn admits(&mut self, inbox: &[u8]) -> bool {
+        if let State::Idle = self.state {
+            // Without a complete header, the frame needs no memory yet. If the frame is too long,
+            // the decoder refuses it because of its header.
+            let Some(bytes) = announced(inbox).filter(|bytes| *bytes <= LARGEST_FRAME) else { return true };
+            let bytes = u32::try_from(bytes).expect("the limits are a few MiB");
+            self.state = match self.budget.try_take(bytes) {
+                Some(share) => State::Admitted(share, Instant::now()),
+                None => State::Waiting(Box::pin(self.budget.clone().take(bytes))),
+            };
+        }
+        !self.is_waiting()
+    }
+
+    /// Whether a frame waits for memory.
+    pub(crate) const fn is_waiting(&self) -> bool {
+        matches!(self.state, State::Waiting(_))
+    }
+
+    /// Returns when the waiting frame has its share. Never returns if no frame waits. After a
+    /// cancelled call, the frame keeps its place in the queue.
+    pub(crate) async fn granted(&mut self) {
+        match &mut self.state {
+            State::Waiting(share) => self.state = State::Admitted(share.await, Instant::now()),
+            State::Idle | State::Admitted(..) => pending().await,
+        }
+    }
+
+    /// The time at which the current frame got its share.
+    pub(crate) const fn since(&self) -> Option<Instant> {
+        match self.state {
+            State::Admitted(_, since) => Some(since),
+            State::Idle | State::Waiting(_) => None,
+        }
+    }
+
+    /// Restarts the time limit of the current frame, because the connection has not read for some
+    /// time.
+    pub(crate) fn begin_again(&mut self) {
+        if let State::Admitted(_, since) = &mut self.state {
+            *since = Instant::now();
+        }
+    }
+
+    /// Returns the share of the frame that was just decoded.
+    pub(crate) fn take(&mut self) -> Share {
+        match std::mem::replace(&mut self.state, State::Idle) {
+            State::Admitted(share, _) => share,
+            State::Idle | State::Waiting(_) => unreachable!("a frame is decoded only after it has a share"),
+        }
+    }
+}
+
+/// The length of the first frame in `inbox`, if its header is complete. The module
+/// [`raft_net::frame`] documents the format.
+fn announced(inbox: &[u8]) -> Option<usize> {
+    let header = inbox.first_chunk::<HEADER_BYTES>()?;
+    let length = |at: usize| header[at..].first_chunk().map(|bytes| u32::from_le_bytes(*bytes) as usize);
+    Some(HEADER_BYTES + length(0)? + length(4)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::{Buf, Bytes};
+    use raft_net::frame::WriteBuffer;
+
+    use super::super::limits::REQUEST_LIMITS;
+    use super::*;
+
+    #[test]
+    fn the_header_contains_the_length_of_the_frame() {
+        let mut out = WriteBuffer::new(REQUEST_LIMITS);
+        out.push(b"head", [&Bytes::from_static(b"a tail")]).unwrap();
+        let frame = out.copy_to_bytes(out.remaining());
+        assert_eq!(announced(&frame), Some(frame.len()));
+        assert_eq!(announced(&frame[..HEADER_BYTES]), Some(frame.len()));
+        assert_eq!(announced(&frame[..HEADER_BYTES - 1]), None);
+    }
+}

@@ -1,0 +1,54 @@
+//! Decodes the requests of the native protocol.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::command::UserId;
+use kv_client::protocol::{self, BadRequest, HeadError, ProtocolRange, Refusal, decode_head};
+use raft_net::frame::Frame;
+
+use super::error::ConnectionError;
+use super::outbox::Outbox;
+use super::waiting::Waiter;
+use crate::service::{Caller, Reply, Request, Service, Share, Terms};
+
+/// Decodes a request and passes it to the service. `outbox` gets the answer, at the latest when the
+/// time limit of the request has passed.
+///
+/// # Errors
+/// Fails if the frame does not contain the id of a request, because the node cannot answer such a
+/// frame.
+pub(super) async fn take(
+    service: &Arc<Service>,
+    mut caller: Caller,
+    frame: Frame,
+    share: Share,
+    outbox: &Arc<Outbox>,
+) -> Result<(), ConnectionError> {
+    let refuse = |id, bad| outbox.answer_now(id, service.refused(Refusal::BadRequest(bad)));
+    let protocol::Request { id, deadline_ms, user, body } = match decode_head(&frame.head) {
+        Ok(request) => request,
+        Err(error) => {
+            refuse(id_of(&frame.head, error)?, BadRequest::Undecodable { protocol: ProtocolRange::OURS });
+            return Ok(());
+        }
+    };
+    // Only a node can name another user, because it has already checked the user.
+    if caller.user == UserId::CLUSTER {
+        caller.user = user.unwrap_or(UserId::CLUSTER);
+    }
+    let deadline = service.deadline(deadline_ms);
+    match Request::new(body, frame.tail, Terms { deadline, caller, share }) {
+        Err(error) => refuse(id, BadRequest::Command(error)),
+        Ok(request) => {
+            let call = outbox.add(Waiter { id, deadline, then: request.late_refusal() });
+            service.perform(request, Reply::new(Arc::clone(outbox) as _, call)).await;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the id at the start of a request that cannot be decoded completely.
+fn id_of(head: &Bytes, error: HeadError) -> Result<u64, HeadError> {
+    postcard::take_from_bytes(head).map(|(id, _rest)| id).map_err(|_no_id| error)
+}

@@ -1,0 +1,379 @@
+//! Executes the requests of clients.
+//!
+//! ```text
+//!  protocol: decode ─► Service ─► node          (a write, or a read of the store)
+//!            encode ◄─ Reply ◄─────┘
+//! ```
+//! The service does not depend on a protocol. A protocol checks and decodes the requests, and its
+//! [`Outlet`] encodes the answers. The node's task calls the outlet with each result, so no other
+//! task has to run for a request.
+
+mod admin;
+mod budget;
+mod call;
+mod changes;
+mod comparison;
+mod forward;
+mod leases;
+mod login;
+mod newcomer;
+mod reads;
+mod reply;
+mod request;
+mod status;
+mod unsent;
+mod watches;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::Client;
+use kv_client::command::{Envelope, SessionTag, UserId};
+use kv_client::protocol::{Answer, Body, Consistency, Credentials, Leader, Member, Reason, Refusal};
+use raft_core::RoleName;
+use raft_core::configuration::Configuration;
+use raft_core::driver::Applied;
+use raft_core::error::{ProposeError, ReadError};
+use raft_core::node::{self, NodeHandle, Observation, Submitted};
+use raft_core::types::{ClusterId, LogIndex, NodeId};
+use raft_log::LogStats;
+use raft_net::connector::Connector;
+use raft_net::tls::Tls;
+use raft_net::{Local, Statistics};
+use smallvec::SmallVec;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+
+use admin::Wish;
+pub(crate) use budget::{Budget, Share};
+use login::Logins;
+pub(crate) use login::{own_credentials, token, user_of};
+use reads::{Read, Subject};
+pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
+use request::Effect;
+pub(crate) use request::{Caller, Request, Terms};
+pub(crate) use status::member_status;
+pub(crate) use unsent::Unsent;
+pub(crate) use watches::Watches;
+
+use crate::clock::ClusterClock;
+use crate::leases::LeaseTimes;
+use crate::metrics::{Kind, Requests};
+use crate::retention::Quota;
+use crate::store::{self, SharedAccess, Store};
+
+/// The maximum time limit that a client can set for a request, unless the default time limit is
+/// longer.
+const LONGEST_WAIT: Duration = Duration::from_secs(60);
+
+/// The maximum number of long reads that run at the same time. Each long read uses its own thread.
+const LONG_READS_AT_ONCE: usize = 2;
+
+/// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
+const DOWNLOADS_AT_ONCE: usize = 2;
+
+/// Executes the requests of all clients of a node.
+pub(crate) struct Service {
+    parts: Parts,
+    observed: watch::Receiver<Observation>,
+    started: Instant,
+    seen: Seen,
+    requests: Arc<Requests>,
+    leader: Mutex<Option<Others>>,
+    logins: Logins,
+    /// Whether members have different data after the same log entry.
+    has_diverged: AtomicBool,
+    /// Limits the number of long reads, so that they do not slow down writes.
+    long_reads: Arc<Semaphore>,
+    /// Limits the number of backups that the node sends at the same time.
+    pub(crate) downloads: Arc<Semaphore>,
+}
+
+/// The client that forwards requests to the leader.
+struct Others {
+    client: Client,
+    /// The configuration whose members the client knows.
+    members: Arc<Configuration>,
+    /// With which the client logs in.
+    credentials: Option<Credentials>,
+}
+
+/// The parts of a node that a [`Service`] uses.
+pub(crate) struct Parts {
+    pub(crate) node: NodeHandle<Store>,
+    pub(crate) local: Local,
+    /// Connects to the other nodes.
+    pub(crate) connector: Arc<dyn Connector>,
+    pub(crate) log: Arc<LogStats>,
+    pub(crate) traffic: Arc<Statistics>,
+    /// The data folder.
+    pub(crate) dir: PathBuf,
+    /// The ids of the clusters to which this node belonged before `kvd recover`.
+    pub(crate) ancestors: Vec<ClusterId>,
+    /// The reason why this node does not serve requests, or `None` if it does.
+    pub(crate) note: watch::Receiver<Option<String>>,
+    pub(crate) shared: Shared,
+    /// The time limit for a request whose client sets no time limit.
+    pub(crate) request_timeout: Duration,
+    /// The maximum size of the store in bytes.
+    pub(crate) quota: u64,
+    /// See [`NodeStatus::shared_settings`](kv_client::protocol::NodeStatus::shared_settings).
+    pub(crate) shared_settings: BTreeMap<String, String>,
+    /// The time without a message from a member after which the member counts as unreachable.
+    pub(crate) election_timeout: Duration,
+    pub(crate) stopping: watch::Receiver<bool>,
+    /// The certificates of the node, if the nodes use TLS.
+    pub(crate) tls: Option<Arc<Tls>>,
+}
+
+/// The state that the service shares with the other tasks of the node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Shared {
+    pub(crate) clock: ClusterClock,
+    pub(crate) quota: Quota,
+    pub(crate) leases: LeaseTimes,
+    pub(crate) watches: Watches,
+    pub(crate) access: SharedAccess,
+}
+
+/// The newest revision and index that the answers of this node have contained. Answers to requests
+/// that do not read the store contain this revision and this index again.
+#[derive(Debug, Default)]
+struct Seen {
+    revision: AtomicU64,
+    index: AtomicU64,
+}
+
+impl Service {
+    pub(crate) fn new(parts: Parts) -> Self {
+        Self {
+            observed: parts.node.observe(),
+            parts,
+            started: Instant::now(),
+            seen: Seen::default(),
+            requests: Arc::default(),
+            leader: Mutex::default(),
+            logins: Logins::default(),
+            has_diverged: AtomicBool::new(false),
+            long_reads: Arc::new(Semaphore::new(LONG_READS_AT_ONCE)),
+            downloads: Arc::new(Semaphore::new(DOWNLOADS_AT_ONCE)),
+        }
+    }
+
+    /// The name and the addresses of this node.
+    pub(crate) const fn local(&self) -> &Local {
+        &self.parts.local
+    }
+
+    /// Whether the nodes use TLS.
+    pub(crate) const fn is_encrypted(&self) -> bool {
+        self.parts.tls.is_some()
+    }
+
+    /// See [`NodeHandle::observe`].
+    pub(crate) fn observe(&self) -> watch::Receiver<Observation> {
+        self.parts.node.observe()
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.observed.borrow().cluster_id
+    }
+
+    /// Returns the time at which a request expires. The client waits for `millis` milliseconds, or
+    /// for the default time limit if `millis` is 0.
+    pub(crate) fn deadline(&self, millis: u32) -> Instant {
+        let usual = self.parts.request_timeout;
+        let wait = if millis == 0 { usual } else { Duration::from_millis(millis.into()) };
+        Instant::now() + wait.min(usual.max(LONGEST_WAIT))
+    }
+
+    /// Executes one request. The result completes when the node has accepted the request. The
+    /// service sends the answer through `reply`.
+    pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
+        let reply = reply.measured(&self.requests, Kind::of(&request.body));
+        let user = request.terms.caller.user;
+        if let Err(error) = self.admit(user, &request.body) {
+            reply.send(self.refused(Refusal::Access(error)));
+            return Submitted::done();
+        }
+        if request.effect == Effect::Grows && !self.follows() && self.lacks_room() {
+            reply.send(self.refused(Refusal::NoRoom));
+            return Submitted::done();
+        }
+        let (needed, found) = (request.needed_version, self.cluster_version());
+        if needed > found {
+            reply.send(self.refused(Refusal::NotSupportedYet { needed, found }));
+            return Submitted::done();
+        }
+        if request.terms.caller.forwards && request.needs_leader() && self.follows() {
+            self.forward(request, reply);
+            return Submitted::done();
+        }
+        let Request { body, command, effect, terms: Terms { deadline, share, caller }, .. } = request;
+        match body {
+            Body::Write { .. } if effect == Effect::None => {
+                return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));
+            }
+            Body::Write { tag } => return self.write(tag, user, command, share, reply),
+            Body::Read { consistency, min_revision, query } => {
+                let read = Read::new(Subject::Query(query), user, deadline, share, reply);
+                let waits = !caller.needs_revision_now;
+                return self.read(read.with(consistency, min_revision).waiting(waits));
+            }
+            Body::Watch(query) => self.watch(query, user, deadline, share, reply),
+            Body::RenewLease { lease } => self.renew_lease(lease, reply),
+            Body::Lease { lease, after } => self.show_lease(lease, after, user, reply),
+            Body::Leases { after } => self.list_leases(after, user, reply),
+            Body::Hash { revision } => {
+                let read = Read::new(Subject::Hash(revision), user, deadline, share, reply);
+                return self.read(read.with(Consistency::Serializable, 0));
+            }
+            Body::Status => {
+                let service = Arc::clone(self);
+                tokio::spawn(async move { reply.send(service.answer_status().await) });
+            }
+            Body::ChangeMembers { changes, force } => {
+                self.administer(Wish::Members { changes, force }, user, deadline, reply);
+            }
+            Body::ChangeAccess(change) => self.change_access(change, user, reply),
+            Body::Access => self.show_access(user, reply),
+            Body::MoveLeader { to } => self.administer(Wish::Leader { to }, user, deadline, reply),
+            Body::Members => {
+                let members = Answer::Members(self.members());
+                reply.send(self.answered(Ok(members), Bytes::new()));
+            }
+        }
+        Submitted::done()
+    }
+
+    /// Returns the cluster version, see [`crate::upgrade`]. A node without a cluster returns the
+    /// maximum version, because such a node proposes no commands.
+    fn cluster_version(&self) -> u32 {
+        let observation = self.observed.borrow();
+        observation.configuration.as_ref().map_or(u32::MAX, |configuration| configuration.cluster_version())
+    }
+
+    /// Whether the cluster refuses writes that make the store larger.
+    fn lacks_room(&self) -> bool {
+        self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
+    }
+
+    fn write(
+        self: &Arc<Self>,
+        tag: Option<SessionTag>,
+        user: UserId,
+        body: Bytes,
+        share: Share,
+        reply: Reply,
+    ) -> Submitted {
+        let envelope = Envelope { tag, user, cluster_time_micros: self.cluster_time() };
+        let command = node::Command { head: SmallVec::from_slice(&envelope.to_bytes()), body };
+        let service = Arc::clone(self);
+        let done = move |result: Result<_, _>| {
+            reply.send(service.written(result));
+            drop(share);
+        };
+        self.parts.node.submit(command, done)
+    }
+
+    fn cluster_time(&self) -> u64 {
+        let observation = self.observed.borrow();
+        if observation.role == RoleName::Leader {
+            self.parts.shared.clock.micros(observation.term)
+        } else {
+            0
+        }
+    }
+
+    fn written(&self, result: Result<Applied<store::Applied>, ProposeError>) -> Answered {
+        match result {
+            Ok(Applied { id, reply }) => {
+                self.seen.note(reply.revision, id.index);
+                Answered {
+                    revision: reply.revision,
+                    term: id.term.0,
+                    index: id.index.0,
+                    result: Self::access_refusal(reply.outcome),
+                    data: reply.results,
+                }
+            }
+            Err(error) => self.refused(self.write_refusal(error)),
+        }
+    }
+
+    /// Creates the answer to a refused request.
+    pub(crate) fn refused(&self, refusal: Refusal) -> Answered {
+        self.answered(Err(refusal), Bytes::new())
+    }
+
+    /// Creates the answer to a request that neither reads nor changes the store.
+    fn answered(&self, result: Result<Answer, Refusal>, data: Bytes) -> Answered {
+        Answered {
+            revision: self.seen.revision.load(Ordering::Relaxed),
+            term: self.observed.borrow().term.0,
+            index: self.seen.index.load(Ordering::Relaxed),
+            result,
+            data,
+        }
+    }
+
+    fn write_refusal(&self, error: ProposeError) -> Refusal {
+        match error {
+            ProposeError::NotLeader { leader } => self.not_leader(leader),
+            ProposeError::Busy { .. } => Refusal::Busy,
+            ProposeError::HandingOver { .. } => Refusal::NotApplied(Reason::HandingOver),
+            ProposeError::NotApplied { .. } => Refusal::NotApplied(Reason::LeadershipLost),
+            ProposeError::Stopped => Refusal::NotApplied(Reason::Stopping),
+            _ if *self.parts.stopping.borrow() => Refusal::Unknown(Reason::Stopping),
+            _ => Refusal::Unknown(Reason::LeadershipLost),
+        }
+    }
+
+    fn read_refusal(&self, error: ReadError) -> Refusal {
+        match error {
+            ReadError::NotLeader { leader } => self.not_leader(leader),
+            ReadError::Busy { .. } => Refusal::Busy,
+            ReadError::Stopped => Refusal::NotApplied(Reason::Stopping),
+            _ => Refusal::NotApplied(Reason::LeadershipLost),
+        }
+    }
+
+    /// Creates the refusal for a request that this node cannot serve because it does not lead. If
+    /// `leader` is this node, the node has just stopped leading and does not know the new leader.
+    fn not_leader(&self, leader: Option<NodeId>) -> Refusal {
+        match leader.filter(|leader| *leader != self.parts.local.node_id) {
+            Some(leader) => Refusal::NotLeader { leader: self.address_of(leader) },
+            None => Refusal::NoLeader,
+        }
+    }
+
+    fn address_of(&self, leader: NodeId) -> Option<Leader> {
+        let observation = self.observed.borrow();
+        let member = observation.configuration.as_ref()?.member(leader)?;
+        Some(Leader { id: leader.get(), client_address: member.client_address.clone() })
+    }
+
+    fn members(&self) -> Vec<Member> {
+        let observation = self.observed.borrow();
+        let Some(configuration) = &observation.configuration else { return Vec::new() };
+        let members = configuration.members().iter().map(|member| Member {
+            id: member.id.get(),
+            name: member.name.clone(),
+            voter: configuration.quorum().contains(member.id),
+            peer_address: member.peer_address.clone(),
+            client_address: member.client_address.clone(),
+        });
+        members.collect()
+    }
+}
+
+impl Seen {
+    fn note(&self, revision: u64, index: LogIndex) {
+        self.revision.fetch_max(revision, Ordering::Relaxed);
+        self.index.fetch_max(index.0, Ordering::Relaxed);
+    }
+}

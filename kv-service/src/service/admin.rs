@@ -1,0 +1,231 @@
+//! Requests to change the members or the leader.
+//!
+//! The consensus module checks whether a change is valid. This module also checks whether enough
+//! voters would be reachable after the change. Without enough reachable voters, the cluster could
+//! no longer commit entries, and could not undo the change. The server refuses such a change unless
+//! the client forces it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::command::UserId;
+use kv_client::protocol::{
+    self, Answer, ChangeRefusal, MoveRefusal, Reason, Refusal, WishedMember, WishedRole,
+};
+use raft_core::RoleName;
+use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
+use raft_core::error::{ProposeError, TransferError};
+use raft_core::node::{Consistency, HandOverError, Observation};
+use raft_core::types::{EntryId, NodeId};
+use tokio::time::{Instant, timeout_at};
+
+use super::Service;
+use super::reply::{Answered, Reply};
+use crate::store::Rights;
+
+/// A request of an operator.
+pub(super) enum Wish {
+    Members { changes: Vec<protocol::MemberChange>, force: bool },
+    Leader { to: Option<u64> },
+}
+
+impl Service {
+    /// Executes the request in its own task. If the request is not complete at `deadline`, the
+    /// client gets an error.
+    pub(super) fn administer(self: &Arc<Self>, wish: Wish, user: UserId, deadline: Instant, reply: Reply) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            if let Ok(answered) = timeout_at(deadline, service.fulfil(wish, user)).await {
+                reply.send(answered);
+            }
+        });
+    }
+
+    async fn fulfil(&self, wish: Wish, user: UserId) -> Answered {
+        if let Err(refusal) = self.check_operator(user).await {
+            return self.refused(refusal);
+        }
+        match wish {
+            Wish::Members { changes, force } => match self.change_members(changes, force).await {
+                Ok(EntryId { term, index }) => {
+                    let done = self.answered(Ok(Answer::MembersChanged), Bytes::new());
+                    Answered { term: term.0, index: index.0, ..done }
+                }
+                Err(refusal) => self.refused(refusal),
+            },
+            Wish::Leader { to } => self.answered(self.move_leader(to).await, Bytes::new()),
+        }
+    }
+
+    /// Checks that a user may do everything. A new leader first applies all entries of earlier terms,
+    /// which can contain changes of the users.
+    async fn check_operator(&self, user: UserId) -> Result<(), Refusal> {
+        if !self.parts.shared.clock.is_anchored(self.own_term()?) {
+            let caught_up = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
+            caught_up.map_err(|error| self.read_refusal(error))?;
+        }
+        self.access().rights(user).and_then(Rights::everything).map_err(Refusal::Access)
+    }
+
+    async fn change_members(
+        &self,
+        changes: Vec<protocol::MemberChange>,
+        force: bool,
+    ) -> Result<EntryId, Refusal> {
+        let (role, leader) = {
+            let observation = self.observed.borrow();
+            (observation.role, observation.leader)
+        };
+        if role != RoleName::Leader {
+            return Err(self.not_leader(leader));
+        }
+        let wishes: Result<Vec<_>, _> = changes.into_iter().map(wish).collect();
+        let wishes = wishes.map_err(Refusal::MembersUnchanged)?;
+        tracing::info!(?wishes, force, "a client requests a change of the members");
+        if !force {
+            self.check_quorum(&wishes).await?;
+        }
+        match self.parts.node.change_members(wishes).await {
+            Ok(id) => {
+                tracing::info!(entry = %id, "the members have changed");
+                self.left_if_removed().await;
+                Ok(id)
+            }
+            Err(ProposeError::Change(error)) => {
+                // If a client repeats a request, the first request may already have changed the
+                // members.
+                self.left_if_removed().await;
+                Err(Refusal::MembersUnchanged(unchanged(error)))
+            }
+            Err(error) => Err(self.write_refusal(error)),
+        }
+    }
+
+    /// If this node is the leader but no longer a voter, waits until the node has stopped leading.
+    /// Such a leader first transfers leadership to another voter. If an operator stopped the node
+    /// before the transfer, the cluster would need an election.
+    async fn left_if_removed(&self) {
+        let votes = |members: &Arc<Configuration>| members.quorum().contains(self.parts.local.node_id);
+        let has_left = |seen: &Observation| {
+            seen.role != RoleName::Leader || seen.configuration.as_ref().is_none_or(votes)
+        };
+        // The wait fails only if the node has stopped.
+        drop(self.parts.node.observe().wait_for(has_left).await);
+    }
+
+    /// Checks whether enough voters are reachable to commit the change and later entries.
+    async fn check_quorum(&self, wishes: &[MemberChange]) -> Result<(), Refusal> {
+        let status = self.parts.node.status().await.ok_or(Refusal::NotApplied(Reason::Stopping))?;
+        let configuration = self.observed.borrow().configuration.clone();
+        // Invalid changes are accepted here, because the consensus module refuses them later.
+        let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(wishes)) else {
+            return Ok(());
+        };
+        let heard = status.raft.peers.iter().filter(|peer| peer.silent_for < self.parts.election_timeout);
+        let own = [self.parts.local.node_id];
+        // New members have not sent anything yet, so they count as unreachable.
+        let reachable: BTreeSet<_> = heard.map(|peer| peer.id).chain(own).collect();
+        let quorum = next.quorum();
+        // Without a joint configuration, the list of outgoing voters is empty.
+        let mut halves = [&quorum.incoming, &quorum.outgoing].into_iter().filter(|voters| !voters.is_empty());
+        let at_risk = halves.find_map(|voters| at_risk(&next, voters, &reachable));
+        at_risk.map_or(Ok(()), |risk| Err(Refusal::MembersUnchanged(risk)))
+    }
+
+    async fn move_leader(&self, to: Option<u64>) -> Result<Answer, Refusal> {
+        let to = match to {
+            None => None,
+            Some(to) => Some(NodeId::new(to).ok_or(not_moved(MoveRefusal::NotVoter { id: to }))?),
+        };
+        let refusal = match self.parts.node.transfer_leadership(to).await {
+            Ok(leader) => return Ok(Answer::LeaderMoved { to: leader.get() }),
+            Err(HandOverError::Refused(error)) => match error {
+                TransferError::NotLeader { leader } => return Err(self.not_leader(leader)),
+                TransferError::NotVoter { to } => MoveRefusal::NotVoter { id: to.get() },
+                TransferError::LeadsAlready { id } => MoveRefusal::LeadsAlready { id: id.get() },
+                TransferError::InProgress { to } => MoveRefusal::InProgress { to: to.get() },
+                _ if self.votes_alone() => MoveRefusal::OnlyVoter,
+                _ => MoveRefusal::Nobody,
+            },
+            Err(HandOverError::NotElected { to, .. }) => MoveRefusal::NotTaken { to: to.get() },
+            Err(_) => return Err(Refusal::Unknown(Reason::Stopping)),
+        };
+        Err(not_moved(refusal))
+    }
+
+    /// Whether this node is the only voter.
+    fn votes_alone(&self) -> bool {
+        let observation = self.observed.borrow();
+        observation.configuration.as_ref().is_some_and(|members| members.quorum().incoming.len() == 1)
+    }
+}
+
+const fn not_moved(refusal: MoveRefusal) -> Refusal {
+    Refusal::LeaderNotMoved(refusal)
+}
+
+/// Returns an error if fewer than a majority of `voters` are reachable.
+fn at_risk(next: &Configuration, voters: &[NodeId], reachable: &BTreeSet<NodeId>) -> Option<ChangeRefusal> {
+    let silent: Vec<_> = voters.iter().filter(|voter| !reachable.contains(voter)).collect();
+    let answering = voters.len() - silent.len();
+    let needed = voters.len() / 2 + 1;
+    let name = |id: &&NodeId| next.member(**id).map_or_else(|| id.to_string(), |member| member.name.clone());
+    (answering < needed).then(|| ChangeRefusal::QuorumAtRisk {
+        voters: count(voters.len()),
+        needed: count(needed),
+        reachable: count(answering),
+        silent: silent.iter().map(name).collect(),
+    })
+}
+
+/// Converts a number of members, which is always less than 2¹⁶.
+fn count(members: usize) -> u32 {
+    u32::try_from(members).unwrap_or(u32::MAX)
+}
+
+/// Converts a change to the type of the consensus module.
+fn wish(change: protocol::MemberChange) -> Result<MemberChange, ChangeRefusal> {
+    let node = |id| NodeId::new(id).ok_or(ChangeRefusal::NoId);
+    Ok(match change {
+        protocol::MemberChange::Remove { id } => MemberChange::Remove(node(id)?),
+        protocol::MemberChange::Upgrade { id, newest_version } => {
+            MemberChange::Upgrade { id: node(id)?, newest_version }
+        }
+        protocol::MemberChange::Put(wished) => {
+            let WishedMember { id, name, peer_address, client_address, newest_version, role } = wished;
+            if peer_address.is_empty() || client_address.is_empty() {
+                return Err(ChangeRefusal::BadText);
+            }
+            let role = match role {
+                WishedRole::Voter => MemberRole::Voter,
+                WishedRole::Learner => MemberRole::Learner,
+                WishedRole::Promotable => MemberRole::Promotable,
+            };
+            let id = node(id)?;
+            MemberChange::Put(Member { id, role, newest_version, name, peer_address, client_address })
+        }
+    })
+}
+
+/// Converts an error of the consensus module to the type of the protocol.
+const fn unchanged(error: ChangeError) -> ChangeRefusal {
+    match error {
+        ChangeError::Unchanged => ChangeRefusal::Unchanged,
+        ChangeError::UnknownMember { id } => ChangeRefusal::UnknownMember { id: id.get() },
+        ChangeError::NamedTwice { id } => ChangeRefusal::NamedTwice { id: id.get() },
+        // A client cannot choose a role that exists only during a change, such as a voter that leaves.
+        ChangeError::Role { id, .. } => ChangeRefusal::VotesAlready { id: id.get() },
+        ChangeError::NoVoter => ChangeRefusal::NoVoter,
+        ChangeError::BadText { .. } => ChangeRefusal::BadText,
+        ChangeError::TooOld { id, found, needed } => ChangeRefusal::TooOld { id: id.get(), found, needed },
+        ChangeError::InProgress { index } => ChangeRefusal::InProgress { index: index.0 },
+        ChangeError::TooManyMembers { found, limit } => {
+            ChangeRefusal::TooManyMembers { found: found as u64, limit: limit as u64 }
+        }
+        ChangeError::TooLarge { found, limit } => {
+            ChangeRefusal::TooLarge { found: found as u64, limit: limit as u64 }
+        }
+        _ => ChangeRefusal::TooEarly,
+    }
+}

@@ -1,0 +1,76 @@
+//! Limits the memory that the requests of all clients use at the same time.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The maximum length of a short request, in bytes.
+const SHORT: u32 = 4 << 10;
+
+/// The limit for the memory that the requests of all clients use. All clones share the same limit.
+///
+/// Short requests have a separate limit. So clients that send long requests slowly cannot delay
+/// short requests.
+#[derive(Clone, Debug)]
+pub(crate) struct Budget {
+    short: Arc<Semaphore>,
+    long: Arc<Semaphore>,
+}
+
+/// The memory of one request as a part of the [`Budget`]. Other requests can use this memory after
+/// the share is dropped.
+#[derive(Debug)]
+pub(crate) struct Share {
+    _bytes: Option<OwnedSemaphorePermit>,
+}
+
+impl Share {
+    /// Creates an empty share, for a small request of the node itself.
+    pub(crate) const fn none() -> Self {
+        Self { _bytes: None }
+    }
+}
+
+impl Budget {
+    /// Creates a budget of `bytes` bytes for long requests, and of a quarter of `bytes` for short
+    /// requests. `bytes` must be at least the length of the longest request.
+    pub(crate) fn new(bytes: usize) -> Self {
+        let [short, long] =
+            [bytes / 4, bytes].map(|bytes| Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))));
+        Self { short, long }
+    }
+
+    fn part(&self, bytes: u32) -> Arc<Semaphore> {
+        Arc::clone(if bytes <= SHORT { &self.short } else { &self.long })
+    }
+
+    /// Returns a share if enough memory is free and no other connection waits.
+    pub(crate) fn try_take(&self, bytes: u32) -> Option<Share> {
+        self.part(bytes).try_acquire_many_owned(bytes).ok().map(|bytes| Share { _bytes: Some(bytes) })
+    }
+
+    /// Waits for a share. Shares are granted in the order of the calls.
+    pub(crate) async fn take(self, bytes: u32) -> Share {
+        let bytes = self.part(bytes).acquire_many_owned(bytes).await;
+        Share { _bytes: Some(bytes.expect("the semaphore is never closed")) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn shares_are_granted_in_order_and_released() {
+        let budget = Budget::new(100_000);
+        let first = budget.try_take(70_000).unwrap();
+        assert!(budget.try_take(30_001).is_none());
+        let second = tokio::spawn(budget.clone().take(30_001));
+        tokio::task::yield_now().await;
+        assert!(budget.try_take(SHORT + 1).is_none(), "the second request must be served first");
+        assert!(budget.try_take(SHORT).is_some(), "short requests do not wait for long ones");
+        drop(first);
+        drop(second.await.unwrap());
+        assert!(budget.try_take(100_000).is_some());
+    }
+}

@@ -1,0 +1,83 @@
+//! Executes single requests of the node itself.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use kv_client::protocol::Refusal;
+use tokio::sync::oneshot;
+use tokio::time::timeout_at;
+
+use super::Service;
+use super::reply::{Answered, CallId, Demand, Outlet, Reply};
+use super::request::Request;
+use super::unsent::Unsent;
+
+/// Receives the answer to a single request.
+struct Call {
+    state: Mutex<State>,
+    unsent: Unsent,
+}
+
+struct State {
+    answer: Option<oneshot::Sender<Answered>>,
+    late_refusal: Refusal,
+}
+
+impl Call {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Outlet for Call {
+    fn demand(&self, _call: CallId) -> Demand {
+        let is_over = self.state().answer.as_ref().is_none_or(oneshot::Sender::is_closed);
+        match () {
+            () if is_over => Demand::Over,
+            () if self.unsent.has_room() => Demand::Wanted,
+            () => Demand::Full,
+        }
+    }
+
+    fn answer(&self, _call: CallId, mut answered: Answered) {
+        answered.data = self.unsent.count(answered.data);
+        if let Some(answer) = self.state().answer.take() {
+            // The caller may have stopped waiting.
+            drop(answer.send(answered));
+        }
+    }
+
+    fn set_late_refusal(&self, _call: CallId, refusal: Refusal) {
+        self.state().late_refusal = refusal;
+    }
+}
+
+impl Service {
+    /// Executes a request. The returned future waits for the answer until the time limit of the
+    /// request. `unsent` counts the answer until the client has read it. If `unsent` has no room, the
+    /// service refuses reads with [`Refusal::Busy`].
+    pub(crate) fn call(
+        self: &Arc<Self>,
+        request: Request,
+        unsent: &Unsent,
+    ) -> impl Future<Output = Answered> + use<> {
+        let (answer, answered) = oneshot::channel();
+        let (deadline, late_refusal) = (request.terms.deadline, request.late_refusal());
+        let call = Arc::new(Call {
+            state: Mutex::new(State { answer: Some(answer), late_refusal }),
+            unsent: unsent.clone(),
+        });
+        let submitted = self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)));
+        let service = Arc::clone(self);
+        async move {
+            let answered = async {
+                submitted.await;
+                answered.await
+            };
+            match timeout_at(deadline, answered).await {
+                Ok(Ok(answered)) => answered,
+                _ => service.refused(call.state().late_refusal.clone()),
+            }
+        }
+    }
+}

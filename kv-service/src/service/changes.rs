@@ -1,0 +1,207 @@
+//! Answers the requests of watches.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::command::{KeyRange, Keys, UserId};
+use kv_client::protocol::{Answer, Reason, Refusal, WatchQuery};
+use raft_core::error::ReadError;
+use raft_core::node::Consistency;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Service;
+use super::budget::Share;
+use super::reply::{Answered, Demand, Reply};
+use super::watches::Registration;
+use crate::store::{Changed, Position, Store};
+
+/// The first and the longest pause between two checks whether a client reads its answers again.
+const LEAST_PAUSE: Duration = Duration::from_millis(20);
+const MOST_PAUSE: Duration = Duration::from_secs(1);
+
+/// The interval at which a waiting watch checks whether its client is still connected.
+const CHECK: Duration = Duration::from_secs(5);
+
+/// The result of reading the next changes.
+enum Look {
+    /// The request is already answered, or its client is no longer connected.
+    Over,
+    /// The client does not read its earlier answers.
+    Full,
+    /// No change before this position matches. The flag is true if the history already contains
+    /// later changes.
+    Nothing(Position, bool),
+}
+
+impl Service {
+    /// Answers the request as soon as a change matches, or shortly before the time limit with an
+    /// empty answer.
+    pub(super) fn watch(
+        self: &Arc<Self>,
+        query: WatchQuery,
+        user: UserId,
+        deadline: Instant,
+        share: Share,
+        reply: Reply,
+    ) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let _until_answered = share;
+            let now = Instant::now();
+            // The answer must be ready before the request expires.
+            let until = now + deadline.saturating_duration_since(now) * 9 / 10;
+            let mut stopping = service.parts.stopping.clone();
+            let answered = tokio::select! {
+                answered = service.next_changes(query, user, until, &reply) => answered,
+                // The node refuses the watch when it stops, so that the client can continue at
+                // another node.
+                _ = stopping.wait_for(|stops| *stops) => Some(service.refused(Refusal::NotApplied(Reason::Stopping))),
+            };
+            if let Some(answered) = answered {
+                reply.send(answered);
+            }
+        });
+    }
+
+    /// Returns a revision before which the watches `waiters` have sent all changes. Returns `None`
+    /// if one of these watches still has changes to send. The ids in `waiters` are those that
+    /// [`Outlet::waits`](super::Outlet::waits) has received.
+    pub(crate) fn unchanged_before(&self, waiters: impl Iterator<Item = u64>) -> Option<u64> {
+        self.parts.shared.watches.unchanged_before(waiters)
+    }
+
+    /// Waits for the next changes, at most until the time `until`. Returns the answer, or `None` if
+    /// the request no longer needs one.
+    pub(crate) async fn next_changes(
+        self: &Arc<Self>,
+        mut query: WatchQuery,
+        user: UserId,
+        until: Instant,
+        reply: &Reply,
+    ) -> Option<Answered> {
+        // A client returns the changes of a revision only when it has received all of them. So the
+        // client needs an answer at the end of the revision.
+        let continues = !query.after.is_empty();
+        let mut pause = LEAST_PAUSE;
+        loop {
+            let mut registration = match query.single() {
+                Some(key) => self.parts.shared.watches.register_key(key).await,
+                None => self.parts.shared.watches.register_range(&query.start, &query.end).await,
+            };
+            let starts = query.revision == 0;
+            let more = match self.look_for_changes(query.clone(), user, reply).await {
+                Ok(Look::Over) => return None,
+                Ok(Look::Full) => {
+                    sleep(pause).await;
+                    pause = MOST_PAUSE.min(2 * pause);
+                    continue;
+                }
+                Ok(Look::Nothing(Position { revision, after }, more)) => {
+                    (query.revision, query.after) = (revision, after);
+                    more
+                }
+                Err(refusal) => return Some(self.refused(refusal)),
+            };
+            let is_complete = starts || (continues && query.after.is_empty());
+            if !is_complete && !more {
+                reply.waits(registration.id());
+                match self.wait(&mut registration, until, reply).await {
+                    Ok(revision) if revision > query.revision => {
+                        (query.revision, query.after) = (revision, Vec::new());
+                    }
+                    Ok(_) => {}
+                    Err(refusal) => return Some(self.refused(refusal)),
+                }
+            }
+            if is_complete || Instant::now() >= until {
+                let (next, after) = (query.revision, query.after);
+                return Some(self.answered(Ok(Answer::Changes { count: 0, next, after }), Bytes::new()));
+            }
+        }
+    }
+
+    /// Waits for a change of the watched keys, but at most until the time `until`. Returns a
+    /// revision before which no watched key has changed.
+    async fn wait(
+        &self,
+        registration: &mut Registration,
+        until: Instant,
+        reply: &Reply,
+    ) -> Result<u64, Refusal> {
+        loop {
+            let check_at = until.min(Instant::now() + CHECK);
+            match timeout_at(check_at, registration.woken()).await {
+                Ok(Some(revision)) => return Ok(revision),
+                Ok(None) => return Err(Refusal::NoLeader),
+                Err(_elapsed) if check_at == until || reply.demand() == Demand::Over => {
+                    return Ok(registration.unchanged_before().unwrap_or(0));
+                }
+                Err(_elapsed) => {}
+            }
+        }
+    }
+
+    /// Reads the next changes, and answers the request with these changes. The node's task reads
+    /// and answers in one call. So the next watch of the same client already counts the bytes of
+    /// this answer as unsent.
+    async fn look_for_changes(
+        self: &Arc<Self>,
+        query: WatchQuery,
+        user: UserId,
+        reply: &Reply,
+    ) -> Result<Look, Refusal> {
+        let (done, looked) = oneshot::channel();
+        let (service, reply) = (Arc::clone(self), reply.clone());
+        // A new watch starts after all writes that were acknowledged before its request.
+        let starts = query.revision == 0;
+        let consistency = if starts { Consistency::Linearizable } else { Consistency::Serializable };
+        let look = move |state: Result<(&Store, _), ReadError>| {
+            let found = match state {
+                Ok((store, _)) => service.changes(&query, user, store, &reply),
+                Err(error) => Err(service.read_refusal(error)),
+            };
+            // The receiver may be dropped, because the watch has ended.
+            drop(done.send(found));
+        };
+        self.parts.node.submit_read(consistency, look).await;
+        looked.await.unwrap_or(Ok(Look::Over))
+    }
+
+    fn changes(
+        &self,
+        query: &WatchQuery,
+        user: UserId,
+        store: &Store,
+        reply: &Reply,
+    ) -> Result<Look, Refusal> {
+        let stats = store.stats();
+        if let Some(reason) = self.nothing_to_read(stats.applied_index) {
+            return Err(Refusal::NotApplied(reason));
+        }
+        let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
+        store.access().rights(user).and_then(|rights| rights.read(keys)).map_err(Refusal::Access)?;
+        if query.revision == 0 {
+            self.seen.note(stats.revision, stats.applied_index);
+            let next = Position { revision: stats.revision + 1, after: Vec::new() };
+            return Ok(Look::Nothing(next, false));
+        }
+        self.seen.note(stats.revision, stats.applied_index);
+        match reply.demand() {
+            Demand::Over => return Ok(Look::Over),
+            Demand::Full => return Ok(Look::Full),
+            Demand::Wanted => {}
+        }
+        let Some(Changed { records, count, next }) = store.changes(query) else {
+            return Err(Refusal::Compacted { wanted: query.revision, oldest: stats.oldest_revision + 1 });
+        };
+        if count == 0 {
+            let more = next.revision <= stats.revision;
+            return Ok(Look::Nothing(next, more));
+        }
+        let Position { revision: next, after } = next;
+        reply.send(self.answered(Ok(Answer::Changes { count, next, after }), records.into()));
+        Ok(Look::Over)
+    }
+}

@@ -1,0 +1,147 @@
+//! Answers requests about leases, on the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::command::{Keys, Outcome, UserId};
+use kv_client::protocol::{Answer, LeaseStatus, Refusal, encode_head};
+use raft_core::RoleName;
+use raft_core::node::Consistency;
+use raft_core::types::Term;
+use tokio::time::sleep;
+
+use super::reply::Reply;
+use super::{Service, Shared};
+use crate::leases::{LeaseTimes, Renewal};
+use crate::store::{Lease, Store};
+
+/// The pause before the next attempt to renew a lease, while the leader records a deadline for the
+/// lease or ends the lease.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// The length of the keys in an answer, in bytes, after which the answer contains no more keys.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// The maximum number of leases in an answer.
+const MOST_LISTED: usize = 30_000;
+
+impl Service {
+    pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, reply: Reply) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let answered = service.renewed(lease).await;
+            reply.send(service.answered(answered, Bytes::new()));
+        });
+    }
+
+    async fn renewed(&self, lease: u64) -> Result<Answer, Refusal> {
+        loop {
+            let term = self.own_term()?;
+            let Shared { clock, leases, .. } = self.parts.shared.clone();
+            let renew = move |store: &Store| (leases.renew(term, &clock, lease, store), store.stats());
+            let renewal = self.parts.node.read(Consistency::Linearizable, renew).await;
+            let (renewal, stats) = renewal.map_err(|error| self.read_refusal(error))?;
+            self.seen.note(stats.revision, stats.applied_index);
+            if self.own_term()? != term {
+                continue;
+            }
+            match renewal {
+                Renewal::Done { ttl_ms } => return Ok(Answer::LeaseRenewed { ttl_ms }),
+                Renewal::Unknown => return Ok(Answer::Applied(Outcome::LeaseUnknown { lease })),
+                Renewal::Waits => sleep(PAUSE).await,
+                Renewal::IsRecorded(removal) => {
+                    let removed = self.parts.shared.clock.propose(&self.parts.node, term, &removal).await;
+                    removed.map_err(|error| self.write_refusal(error))?;
+                }
+            }
+        }
+    }
+
+    /// Returns the status of a lease, and some of its keys.
+    pub(super) fn show_lease(self: &Arc<Self>, lease: u64, after: Vec<u8>, user: UserId, reply: Reply) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let answered = match service.lease(lease, after, user).await {
+                Ok((answer, keys)) => service.answered(Ok(answer), keys.into()),
+                Err(refusal) => service.refused(refusal),
+            };
+            reply.send(answered);
+        });
+    }
+
+    async fn lease(&self, id: u64, after: Vec<u8>, user: UserId) -> Result<(Answer, Vec<u8>), Refusal> {
+        let (store, now) = self.store_of_leader().await?;
+        let times = self.parts.shared.leases.clone();
+        let show = move || {
+            let rights = store.access().rights(user)?;
+            let Some(lease) = store.lease(id) else {
+                return Ok((Answer::Applied(Outcome::LeaseUnknown { lease: id }), Vec::new()));
+            };
+            let (mut page, mut more) = (Vec::new(), false);
+            for key in store.keys_of_lease(id).filter(|key| after.is_empty() || *key > &after[..]) {
+                if page.len() >= PAGE_BYTES {
+                    more = true;
+                    break;
+                }
+                rights.read(Keys::One(key))?;
+                let length = u16::try_from(key.len()).expect("keys are within their limit");
+                page.extend_from_slice(&length.to_le_bytes());
+                page.extend_from_slice(key);
+            }
+            Ok((Answer::Lease { status: status(&store, &times, now, lease), more }, page))
+        };
+        // The count of the keys can take long, so another thread calculates it.
+        tokio::task::spawn_blocking(show).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)
+    }
+
+    /// Lists up to [`MOST_LISTED`] leases whose ids are greater than `after`, in ascending order.
+    pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, reply: Reply) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let answered = match service.leases(after, user).await {
+                Ok(leases) => service.answered(Ok(Answer::Leases), encode_head(&leases).into()),
+                Err(refusal) => service.refused(refusal),
+            };
+            reply.send(answered);
+        });
+    }
+
+    async fn leases(&self, after: u64, user: UserId) -> Result<Vec<LeaseStatus>, Refusal> {
+        let (store, now) = self.store_of_leader().await?;
+        let times = self.parts.shared.leases.clone();
+        let list = move || {
+            store.access().rights(user)?;
+            let following = store.leases().skip_while(|lease| after != 0 && lease.id <= after);
+            Ok(following.take(MOST_LISTED).map(|lease| status(&store, &times, now, lease)).collect())
+        };
+        // The count of the keys can take long, so another thread calculates it.
+        tokio::task::spawn_blocking(list).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)
+    }
+
+    /// Returns a copy of the leader's store, and the cluster time in microseconds.
+    async fn store_of_leader(&self) -> Result<(Store, u64), Refusal> {
+        let term = self.own_term()?;
+        let store = self.parts.node.read(Consistency::Linearizable, Store::clone).await;
+        let store = store.map_err(|error| self.read_refusal(error))?;
+        self.seen.note(store.stats().revision, store.stats().applied_index);
+        Ok((store, self.parts.shared.clock.micros(term)))
+    }
+
+    /// Returns the term in which this node leads, or a refusal that names the leader.
+    pub(super) fn own_term(&self) -> Result<Term, Refusal> {
+        let observation = self.observed.borrow();
+        if observation.role == RoleName::Leader {
+            return Ok(observation.term);
+        }
+        let leader = observation.leader;
+        drop(observation);
+        Err(self.not_leader(leader))
+    }
+}
+
+fn status(store: &Store, times: &LeaseTimes, now: u64, Lease { id, ttl_ms, .. }: Lease) -> LeaseStatus {
+    let left = times.end(id).map(|end| end.saturating_sub(now) / 1000);
+    let keys = store.keys_of_lease(id).count() as u64;
+    LeaseStatus { lease: id, ttl_ms, left_ms: left.unwrap_or(ttl_ms), keys }
+}

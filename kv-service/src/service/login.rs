@@ -1,0 +1,291 @@
+//! Logs clients in, checks whether a user may send a request, and changes the users and roles.
+//!
+//! The service refuses a request early if its client has not logged in. The store checks the
+//! permissions for keys, because only the store knows the users and roles at each log entry.
+
+use std::collections::HashMap;
+use std::num::NonZeroU32;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use kv_client::command::{AccessChange, AccessError, Command, Outcome, PasswordHash, Secret, UserId};
+use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
+use raft_core::node::Consistency;
+use ring::{hmac, pbkdf2};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::Service;
+use super::reply::Reply;
+use crate::store::{Access, SharedAccess};
+
+/// The number of iterations for the hash of a password. One login takes some tenths of a second.
+const ITERATIONS: u32 = 600_000;
+
+/// The maximum number of clients that wait until their password is checked.
+const MOST_WAITING: usize = 32;
+
+/// The maximum number of remembered logins.
+const MOST_LOGINS: usize = 10_000;
+
+/// The maximum time for which a request waits until a node that has just started knows the users.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The successful logins of this node. A client that connects again with the same password needs no
+/// new calculation.
+#[derive(Debug)]
+pub(super) struct Logins {
+    /// The user of each login, by a hash of the name and the password.
+    known: Mutex<HashMap<[u8; 32], UserId>>,
+    /// Allows one calculation at a time, so that wrong passwords cannot overload the node.
+    turn: Semaphore,
+    waiting: Semaphore,
+    /// Whether this node has applied all entries that were committed before its start. Until then, it
+    /// may not know that the cluster has users.
+    is_up_to_date: AtomicBool,
+}
+
+impl Default for Logins {
+    fn default() -> Self {
+        Self {
+            known: Mutex::default(),
+            turn: Semaphore::new(1),
+            waiting: Semaphore::new(MOST_WAITING),
+            is_up_to_date: AtomicBool::new(false),
+        }
+    }
+}
+
+impl Service {
+    /// The users and roles after the last entry that this node has applied.
+    pub(crate) fn access(&self) -> Arc<Access> {
+        self.parts.shared.access.get()
+    }
+
+    /// Whether this node knows if the cluster has users.
+    pub(crate) fn knows_access(&self) -> bool {
+        self.logins.is_up_to_date.load(Ordering::Relaxed) || self.access().is_enabled()
+    }
+
+    /// Like [`access`](Self::access), but after a start, this node first applies the entries that were
+    /// committed before.
+    ///
+    /// # Errors
+    /// No node leads, or this node still needs more than [`PATIENCE`].
+    pub(crate) async fn sure_access(&self) -> Result<Arc<Access>, Refusal> {
+        if !self.knows_access() {
+            let late = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
+            timeout(PATIENCE, self.catch_up()).await.map_err(late)??;
+        }
+        Ok(self.access())
+    }
+
+    async fn catch_up(&self) -> Result<(), Refusal> {
+        let read = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
+        read.map_err(|error| self.read_refusal(error))?;
+        self.logins.is_up_to_date.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns the user with these credentials. If access control is disabled, a client with wrong
+    /// credentials is a client without a user.
+    ///
+    /// # Errors
+    /// The credentials are wrong, or this node could not check whether they are new.
+    pub(crate) async fn log_in(&self, credentials: &Credentials) -> Result<UserId, Refusal> {
+        // An operator must be able to request the status of this node at any time.
+        let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
+        if let Some(user) = self.identify(&access, credentials).await? {
+            return Ok(user);
+        }
+        // This node may not have applied the entry yet that has added the user.
+        if access.is_enabled() {
+            self.catch_up().await?;
+        }
+        let newer = self.access();
+        let user = match newer.revision() == access.revision() {
+            true => None,
+            false => self.identify(&newer, credentials).await?,
+        };
+        match user {
+            Some(user) => Ok(user),
+            None if !newer.is_enabled() => Ok(UserId::NONE),
+            None => Err(Refusal::Access(AccessError::WrongPassword)),
+        }
+    }
+
+    /// Returns the user with these credentials, or `None` if they are wrong.
+    ///
+    /// # Errors
+    /// [`Refusal::Busy`]: too many clients wait until their password is checked.
+    async fn identify(&self, access: &Access, credentials: &Credentials) -> Result<Option<UserId>, Refusal> {
+        let Some(key) = access.secret() else { return Ok(None) };
+        let (name, password) = match credentials {
+            Credentials::Token(Secret(token)) => return Ok(user_of(access, token)),
+            Credentials::Password { user, password } => (user, password),
+        };
+        let Some((user, Some(hash))) = access.find(name) else { return Ok(None) };
+        let login = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &encode_head(&(name, password)));
+        let login: [u8; 32] = login.as_ref().try_into().expect("SHA-256 has 32 bytes");
+        let is_known = || self.logins.user(&login) == Some(user);
+        if is_known() {
+            return Ok(Some(user));
+        }
+        let _waiting = self.logins.waiting.try_acquire().map_err(|_all_taken| Refusal::Busy)?;
+        let _turn = self.logins.turn.acquire().await.map_err(|_never_closed| Refusal::Busy)?;
+        // Another client with the same password may have logged in during the wait.
+        if is_known() {
+            return Ok(Some(user));
+        }
+        let (hash, password) = (hash.clone(), password.clone());
+        let is_right = tokio::task::spawn_blocking(move || verify(&hash, &password)).await;
+        if !is_right.map_err(|_stopping| Refusal::Busy)? {
+            return Ok(None);
+        }
+        self.logins.remember(login, user);
+        Ok(Some(user))
+    }
+
+    /// Refuses a request whose user may certainly not send it. Requests for keys pass, because the
+    /// store checks them.
+    pub(super) fn admit(&self, user: UserId, body: &Body) -> Result<(), AccessError> {
+        let access = self.access();
+        if !access.is_enabled() {
+            return Ok(());
+        }
+        match body {
+            Body::ChangeMembers { .. }
+            | Body::MoveLeader { .. }
+            | Body::ChangeAccess(_)
+            | Body::Hash { .. } => access.rights(user)?.everything(),
+            // A node that has not applied all entries may not know a new user yet.
+            Body::Write { .. } | Body::Read { .. } | Body::Watch(_) | Body::Lease { .. }
+                if user != UserId::NONE =>
+            {
+                Ok(())
+            }
+            _ => access.rights(user).map(drop),
+        }
+    }
+
+    /// Changes the users and roles. Calculates the hash of a password first, because the log must
+    /// not contain the password itself.
+    pub(super) fn change_access(self: &Arc<Self>, change: AccessChange, user: UserId, reply: Reply) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let hashed = tokio::task::spawn_blocking(|| change.map_password(|password| hash(&password)));
+            let Ok(change) = hashed.await else { return reply.send(service.refused(Refusal::Busy)) };
+            let command =
+                Command::ChangeAccess { secret: Box::new(rand::random()), change: Box::new(change) };
+            let mut body = Vec::new();
+            command.encode(&mut body).expect("names and keys are within their limits");
+            service.write(None, user, body.into(), super::Share::none(), reply).await;
+        });
+    }
+
+    /// Answers with the users and roles that the user may see.
+    pub(super) fn show_access(self: &Arc<Self>, user: UserId, reply: Reply) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let list =
+                service.parts.node.read(Consistency::Linearizable, move |store| store.access().list(user));
+            let answered = match list.await {
+                Ok(Ok(list)) => service.answered(Ok(Answer::Access), encode_head(&list).into()),
+                Ok(Err(error)) => service.refused(Refusal::Access(error)),
+                Err(error) => service.refused(service.read_refusal(error)),
+            };
+            reply.send(answered);
+        });
+    }
+
+    /// Converts the outcome of a command that the store has refused because of its user.
+    pub(super) const fn access_refusal(outcome: Outcome) -> Result<Answer, Refusal> {
+        match outcome {
+            Outcome::Access(error) => Err(Refusal::Access(error)),
+            other => Ok(Answer::Applied(other)),
+        }
+    }
+}
+
+impl Logins {
+    fn user(&self, login: &[u8; 32]) -> Option<UserId> {
+        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(login).copied()
+    }
+
+    fn remember(&self, login: [u8; 32], user: UserId) {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.len() >= MOST_LOGINS {
+            known.clear();
+        }
+        known.insert(login, user);
+    }
+}
+
+/// The credentials with which this node connects to others, or `None` if the cluster never had
+/// users.
+pub(crate) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
+    token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
+}
+
+/// Creates a token for a user. The token is valid on all nodes until the user gets a new password.
+pub(crate) fn token(access: &Access, user: UserId) -> Option<Secret> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
+    let signature = hmac::sign(&key, &signed(access, user)?);
+    let signature: String = signature.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    Some(Secret(format!("{:x}.{signature}", user.0)))
+}
+
+/// Returns the user of a valid token.
+pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
+    let (user, signature) = text.split_once('.')?;
+    let user = UserId(u64::from_str_radix(user, 16).ok()?);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
+    let signature: Option<Vec<u8>> = signature
+        .as_bytes()
+        .chunks(2)
+        .map(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok())
+        .collect();
+    // The comparison takes the same time for all wrong signatures.
+    hmac::verify(&key, &signed(access, user)?, &signature?).ok()?;
+    Some(user)
+}
+
+/// Returns what a token proves: the id and the name of its user. After `kvd recover`, another user can
+/// get the same id.
+fn signed(access: &Access, user: UserId) -> Option<Vec<u8>> {
+    let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
+    Some(encode_head(&(user, name)))
+}
+
+fn verify(PasswordHash { iterations, salt, hash }: &PasswordHash, Secret(password): &Secret) -> bool {
+    let Some(iterations) = NonZeroU32::new(*iterations) else { return false };
+    pbkdf2::verify(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, password.as_bytes(), hash).is_ok()
+}
+
+fn hash(Secret(password): &Secret) -> PasswordHash {
+    let mut made = PasswordHash { iterations: ITERATIONS, salt: rand::random(), hash: [0; 32] };
+    let iterations = NonZeroU32::new(ITERATIONS).expect("it is not 0");
+    let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+    pbkdf2::derive(algorithm, iterations, &made.salt, password.as_bytes(), &mut made.hash);
+    made
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::access_with_user;
+
+    #[test]
+    fn a_token_is_valid_until_its_user_is_removed() {
+        let (access, ann) = access_with_user("ann");
+        let Secret(token) = token(&access, ann).unwrap();
+        assert_eq!(user_of(&access, &token), Some(ann));
+        assert_eq!(user_of(&access_with_user("bob").0, &token), None, "the token of another cluster");
+        assert_eq!(user_of(&access, &token.replacen(&format!("{:x}", ann.0), "ffffffffffffffff", 1)), None);
+        for wrong in ["", ".", "1.", &token[1..], &token[..token.len() - 2], "1.é"] {
+            assert_eq!(user_of(&access, wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Reads the store.
+//!
+//! Short reads run on the node's task. A long read waits for one of
+//! [`LONG_READS_AT_ONCE`](super::LONG_READS_AT_ONCE) permits, and then runs on another thread with
+//! a copy of the store. The service copies the store only after this wait, so waiting reads do not
+//! keep old versions of the store in memory.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::command::{AccessError, Command, Outcome, Query, UserId};
+use kv_client::protocol::{Answer, Consistency, Reason, Refusal};
+use raft_core::configuration::Configuration;
+use raft_core::error::ReadError;
+use raft_core::node::{self, Submitted};
+use raft_core::snapshot::SnapshotView;
+use raft_core::state_machine::StateMachine;
+use raft_core::types::{EntryId, LogIndex};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Service;
+use super::budget::Share;
+use super::reply::{Answered, Demand, Reply};
+use crate::store::{self, Rights, Store};
+
+/// A read of the store.
+pub(super) struct Read {
+    subject: Subject,
+    user: UserId,
+    consistency: Consistency,
+    /// The lowest revision that the node must have applied.
+    min_revision: u64,
+    /// Whether a serializable read waits until the node has applied the revision.
+    waits: bool,
+    deadline: Instant,
+    /// The memory of the request, which is released after the read.
+    _share: Share,
+    reply: Reply,
+    /// The permit for a long read, or `None` if the read has no permit yet.
+    permit: Option<OwnedSemaphorePermit>,
+    /// The pause before the next attempt, if the node has not applied the revision yet.
+    pause: Duration,
+}
+
+/// The keys to read.
+pub(super) enum Subject {
+    Query(Query),
+    /// An encoded transaction that changes nothing, and therefore needs no log entry.
+    Transaction(Bytes),
+    /// The hash of all keys at this revision.
+    Hash(u64),
+}
+
+impl Read {
+    pub(super) const fn new(
+        subject: Subject,
+        user: UserId,
+        deadline: Instant,
+        share: Share,
+        reply: Reply,
+    ) -> Self {
+        let (consistency, min_revision, waits) = (Consistency::Linearizable, 0, true);
+        let (permit, pause) = (None, Duration::ZERO);
+        Self {
+            subject,
+            user,
+            consistency,
+            min_revision,
+            waits,
+            deadline,
+            _share: share,
+            reply,
+            permit,
+            pause,
+        }
+    }
+
+    /// Returns this read with another consistency, and with another minimum revision.
+    pub(super) fn with(self, consistency: Consistency, min_revision: u64) -> Self {
+        Self { consistency, min_revision, ..self }
+    }
+
+    /// Returns this read with the choice whether it waits for its revision.
+    pub(super) fn waiting(self, waits: bool) -> Self {
+        Self { waits, ..self }
+    }
+}
+
+impl Service {
+    pub(super) fn read(self: &Arc<Self>, read: Read) -> Submitted {
+        let service = Arc::clone(self);
+        let consistency = match read.consistency {
+            Consistency::Linearizable => node::Consistency::Linearizable,
+            Consistency::Serializable => node::Consistency::Serializable,
+            Consistency::Lease => node::Consistency::Lease,
+        };
+        self.parts.node.submit_read(consistency, move |state| service.look(read, state))
+    }
+
+    /// Executes a short read on the node's task. A long read first waits for a permit, and then
+    /// runs on another thread.
+    fn look(self: &Arc<Self>, read: Read, state: Result<(&Store, EntryId), ReadError>) {
+        let Some((store, applied)) = self.readable(&read.reply, state) else { return };
+        let rights = store.access().rights(read.user);
+        if let Err(error) = rights.and_then(|rights| read.subject.check(rights)) {
+            return read.reply.send(self.refused(Refusal::Access(error)));
+        }
+        let store::Stats { revision, oldest_revision: oldest, .. } = store.stats();
+        let wanted = read.subject.revision();
+        if wanted != 0 && wanted < oldest {
+            return read.reply.send(self.refused(Refusal::Compacted { wanted, oldest }));
+        }
+        let min_revision = read.min_revision.max(wanted);
+        if revision < min_revision {
+            let refusal = Refusal::RevisionNotReached { wanted: min_revision, found: revision };
+            return match read.consistency {
+                // A linearizable read sees all acknowledged writes, so the requested revision does
+                // not exist yet.
+                Consistency::Linearizable | Consistency::Lease => read.reply.send(self.refused(refusal)),
+                Consistency::Serializable if !read.waits => read.reply.send(self.refused(refusal)),
+                Consistency::Serializable => {
+                    read.reply.set_late_refusal(refusal);
+                    self.read_later(read, applied.index);
+                }
+            };
+        }
+        let answered = move |(answer, data)| {
+            let (term, index) = (applied.term.0, applied.index.0);
+            Answered { revision, term, index, result: Ok(answer), data }
+        };
+        if let Some(found) = read.subject.look_up(store) {
+            read.reply.send(answered(found));
+        } else if read.permit.is_some() {
+            let store = store.clone();
+            tokio::task::spawn_blocking(move || read.reply.send(answered(read.subject.look_through(&store))));
+        } else {
+            self.read_with_permit(read);
+        }
+    }
+
+    /// Repeats a read when the node has applied an entry after `seen`. The pauses between the
+    /// attempts increase, so that many reads of a future revision cannot overload the node.
+    fn read_later(self: &Arc<Self>, mut read: Read, seen: LogIndex) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let applied = async {
+                sleep(read.pause).await;
+                service.parts.node.wait_applied(seen.next()).await
+            };
+            if let Ok(Ok(())) = timeout_at(read.deadline, applied).await {
+                read.pause = read.pause * 5 / 4 + Duration::from_millis(1);
+                service.read(read).await;
+            }
+        });
+    }
+
+    /// Waits for a permit for a long read, and then repeats the read. The first attempt has already
+    /// proved that the node's state is recent, and this state never goes back. So the repeated read
+    /// needs no new proof.
+    fn read_with_permit(self: &Arc<Self>, read: Read) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let permit = Arc::clone(&service.long_reads).acquire_owned().await.ok();
+            if read.reply.demand() != Demand::Over {
+                service.read(Read { permit, consistency: Consistency::Serializable, ..read }).await;
+            }
+        });
+    }
+
+    /// Returns a view of the whole store, which contains all writes that were acknowledged before
+    /// this call.
+    ///
+    /// # Errors
+    /// Only a user who may do everything gets this view.
+    pub(crate) async fn freeze(&self, user: UserId) -> Result<Box<dyn SnapshotView>, Refusal> {
+        let freeze = move |store: &Store| {
+            store.access().rights(user)?.everything()?;
+            Ok(store.freeze())
+        };
+        let frozen = self.parts.node.read(node::Consistency::Linearizable, freeze).await;
+        frozen.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)
+    }
+
+    /// Waits for the permission to read many keys on another thread.
+    pub(crate) async fn long_read(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.long_reads).acquire_owned().await.ok()
+    }
+
+    /// Returns a copy of the store, in constant time. The copy does not change.
+    pub(crate) async fn copy(&self) -> Result<Store, Refusal> {
+        let copied = self.parts.node.read(node::Consistency::Serializable, Store::clone).await;
+        copied.map_err(|error| self.read_refusal(error))
+    }
+
+    /// Returns the state for a read, or refuses the read.
+    fn readable<'a>(
+        &self,
+        reply: &Reply,
+        state: Result<(&'a Store, EntryId), ReadError>,
+    ) -> Option<(&'a Store, EntryId)> {
+        let refusal = match state {
+            Err(error) => self.read_refusal(error),
+            Ok((store, applied)) => match (self.nothing_to_read(applied.index), reply.demand()) {
+                (Some(reason), _) => Refusal::NotApplied(reason),
+                (None, Demand::Full) => Refusal::Busy,
+                (None, Demand::Over) => return None,
+                (None, Demand::Wanted) => {
+                    self.seen.note(store.stats().revision, applied.index);
+                    return Some((store, applied));
+                }
+            },
+        };
+        reply.send(self.refused(refusal));
+        None
+    }
+
+    /// Returns the reason why clients must not read the store, or `None` if they can read it.
+    /// Clients must not read the store of a node that has never applied an entry, or that was
+    /// removed from the cluster. Such a node would answer that a key does not exist, although the
+    /// key may exist in the cluster.
+    pub(super) fn nothing_to_read(&self, applied: LogIndex) -> Option<Reason> {
+        let observation = self.observed.borrow();
+        let own = |members: &Arc<Configuration>| members.member(self.parts.local.node_id).is_some();
+        match applied == LogIndex::ZERO {
+            true if observation.cluster_id.is_none() => Some(Reason::NoCluster),
+            true => Some(Reason::NothingApplied),
+            false => (!observation.configuration.as_ref().is_some_and(own)).then_some(Reason::NoMember),
+        }
+    }
+}
+
+impl Subject {
+    /// Checks whether a user with these rights may make the read.
+    fn check(&self, rights: Rights<'_>) -> Result<(), AccessError> {
+        match self {
+            _ if rights.everything().is_ok() => Ok(()),
+            Self::Query(query) => rights.query(query),
+            Self::Transaction(command) => match Command::parse(command) {
+                Ok(Command::Transaction(transaction)) => rights.reads(&transaction),
+                _ => Err(AccessError::Denied),
+            },
+            Self::Hash(_) => Err(AccessError::Denied),
+        }
+    }
+
+    /// The revision to read, or 0 for the newest revision. For a transaction, the store itself
+    /// checks the revisions.
+    const fn revision(&self) -> u64 {
+        match self {
+            Self::Query(query) => query.revision(),
+            Self::Transaction(_) => 0,
+            Self::Hash(revision) => *revision,
+        }
+    }
+
+    /// Reads the store. Returns `None` if the read takes too long for the node's task.
+    fn look_up(&self, store: &Store) -> Option<(Answer, Bytes)> {
+        match self {
+            Self::Query(Query::Get { key, revision }) => Some(match store.get_at(key, *revision) {
+                Some(found) => (Answer::Value(Some(found.meta)), found.value),
+                None => (Answer::Value(None), Bytes::new()),
+            }),
+            Self::Query(Query::Range(range)) => store.quick_range(range).map(page),
+            Self::Transaction(command) => match Command::parse(command) {
+                Ok(Command::Transaction(transaction)) => store.quick_read(&transaction).map(applied),
+                _ => Some((Answer::Applied(Outcome::Malformed), Bytes::new())),
+            },
+            Self::Hash(revision) => (*revision == 0).then(|| hash(store, 0)),
+        }
+    }
+
+    /// Reads the store without a time limit.
+    fn look_through(&self, store: &Store) -> (Answer, Bytes) {
+        match self {
+            Self::Query(Query::Range(range)) => return page(store.range(range)),
+            Self::Transaction(command) => {
+                if let Ok(Command::Transaction(transaction)) = Command::parse(command) {
+                    return applied(store.read(&transaction));
+                }
+            }
+            Self::Hash(revision) => return hash(store, *revision),
+            Self::Query(Query::Get { .. }) => {}
+        }
+        self.look_up(store).expect("the other reads are short")
+    }
+}
+
+fn applied(done: store::Applied) -> (Answer, Bytes) {
+    (Answer::Applied(done.outcome), done.results)
+}
+
+fn hash(store: &Store, revision: u64) -> (Answer, Bytes) {
+    let store::Stats { revision: newest, oldest_revision: oldest, .. } = store.stats();
+    let (hash, revision) = (store.hash_at(revision), if revision == 0 { newest } else { revision });
+    (Answer::Hash { hash, revision, oldest }, Bytes::new())
+}
+
+fn page(page: store::Page) -> (Answer, Bytes) {
+    (Answer::Page { count: page.count, more: page.more, total: page.total }, page.records.into())
+}

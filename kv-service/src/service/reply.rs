@@ -1,0 +1,98 @@
+//! Defines the answers of the service, and how a protocol sends them to its clients.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::protocol::{Answer, Refusal};
+use tokio::time::Instant;
+
+use crate::metrics::{Kind, Requests};
+
+/// The answer to a request.
+#[derive(Clone, Debug)]
+pub(crate) struct Answered {
+    /// The revision of the store after the write, or at the time of the read.
+    pub(crate) revision: u64,
+    /// The term of the applied entry, or the current term of the node.
+    pub(crate) term: u64,
+    /// The index of the applied entry, or of the last entry that the node had applied.
+    pub(crate) index: u64,
+    pub(crate) result: Result<Answer, Refusal>,
+    /// The data that belongs to the answer, for example the value of a key.
+    pub(crate) data: Bytes,
+}
+
+/// Whether a read should still be executed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Demand {
+    /// The read should be executed.
+    Wanted,
+    /// The client does not read its earlier answers, so the read is refused.
+    Full,
+    /// The time limit of the read has passed, or the client has closed the connection.
+    Over,
+}
+
+/// Identifies a request of an [`Outlet`]. No two requests of the same outlet have the same id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct CallId(pub(crate) u64);
+
+/// Sends answers to a client. Each protocol has its own implementation.
+pub(crate) trait Outlet: Send + Sync + 'static {
+    /// Whether a read should still be executed.
+    fn demand(&self, call: CallId) -> Demand;
+
+    /// Answers a request. Does nothing if the request is already answered, or if its time limit has
+    /// passed.
+    fn answer(&self, call: CallId, answered: Answered);
+
+    /// Changes the answer that the client gets when the time limit passes.
+    fn set_late_refusal(&self, call: CallId, refusal: Refusal);
+
+    /// Records that a watch has sent all changes and waits for the next change. `waiter` is the id
+    /// of this watch. See [`unchanged_before`](super::Service::unchanged_before).
+    fn waits(&self, _call: CallId, _waiter: u64) {}
+}
+
+/// Answers one request. All clones answer the same request, and the client gets only the first
+/// answer.
+#[derive(Clone)]
+pub(crate) struct Reply {
+    outlet: Arc<dyn Outlet>,
+    call: CallId,
+    measured: Option<(Arc<Requests>, Kind, Instant)>,
+}
+
+impl Reply {
+    pub(crate) fn new(outlet: Arc<dyn Outlet>, call: CallId) -> Self {
+        Self { outlet, call, measured: None }
+    }
+
+    /// Measures the time from now until the answer.
+    pub(super) fn measured(self, requests: &Arc<Requests>, kind: Kind) -> Self {
+        Self { measured: Some((Arc::clone(requests), kind, Instant::now())), ..self }
+    }
+
+    /// See [`Outlet::demand`].
+    pub(super) fn demand(&self) -> Demand {
+        self.outlet.demand(self.call)
+    }
+
+    /// See [`Outlet::answer`].
+    pub(super) fn send(&self, answered: Answered) {
+        if let Some((requests, kind, began)) = &self.measured {
+            requests.answered(*kind, *began, answered.result.as_ref().err());
+        }
+        self.outlet.answer(self.call, answered);
+    }
+
+    /// See [`Outlet::waits`].
+    pub(super) fn waits(&self, waiter: u64) {
+        self.outlet.waits(self.call, waiter);
+    }
+
+    /// See [`Outlet::set_late_refusal`].
+    pub(super) fn set_late_refusal(&self, refusal: Refusal) {
+        self.outlet.set_late_refusal(self.call, refusal);
+    }
+}

@@ -1,0 +1,306 @@
+//! Creates the status of the node for clients.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use kv_client::protocol::{
+    Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeStatus, Reason, Refusal, Role,
+    StateHash, StoreStatus, times,
+};
+use raft_core::RoleName;
+use raft_core::configuration::{self, Configuration, Member};
+use raft_core::metrics::Histogram;
+use raft_core::node::{self, Consistency, Observation};
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::Service;
+use super::reply::Answered;
+use crate::CLUSTER_VERSION;
+use crate::advice::REPLACE;
+use crate::metrics::{Page, Usage};
+use crate::retention::live_bytes;
+use crate::store::{Checkpoint, Store};
+
+/// The time limit for the status of each other member.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The time limit for reading the store. The store is not available while another thread loads a
+/// snapshot, or applies an entry that takes long. After this time limit, the service sends the
+/// status without the data of the store.
+const STATE_TIMEOUT: Duration = Duration::from_millis(500);
+
+impl Service {
+    /// Returns the answer to a request for the node's status.
+    pub(super) async fn answer_status(&self) -> Answered {
+        match self.status().await {
+            Some(status) => self.answered(Ok(Answer::Status), Bytes::from(status.encode())),
+            None => self.refused(Refusal::NotApplied(Reason::Stopping)),
+        }
+    }
+
+    /// Returns the metrics of the node in the text format of OpenMetrics, or `None` if the node has
+    /// stopped.
+    pub(crate) async fn metrics(&self) -> Option<String> {
+        let page = Page {
+            status: self.status().await?,
+            node: self.parts.node.clone(),
+            requests: Arc::clone(&self.requests),
+            log: Arc::clone(&self.parts.log),
+            traffic: Arc::clone(&self.parts.traffic),
+            certificate_ends: self.parts.tls.as_ref().and_then(|tls| tls.expires_at()),
+            has_diverged: self.has_diverged.load(Ordering::Relaxed),
+        };
+        Some(page.text())
+    }
+
+    /// Returns the status of each member that answers within a second, in the order of the members.
+    /// Returns `None` if the node has stopped.
+    pub(super) async fn statuses(&self) -> Option<Vec<Option<NodeStatus>>> {
+        let own = self.status().await?;
+        let client = self.client_of_others().map(|client| client.with_deadline(OTHERS_TIMEOUT));
+        let mut asking = JoinSet::new();
+        let mut statuses = vec![None; own.members.len()];
+        for (at, member) in own.members.iter().enumerate() {
+            if member.node_id == own.node_id {
+                statuses[at] = Some(own.clone());
+            } else {
+                let (client, address) = (client.clone(), member.client_address.clone());
+                asking.spawn(async move { Some((at, client?.status(&address).await.ok())) });
+            }
+        }
+        while let Some(answered) = asking.join_next().await {
+            if let Ok(Some((at, status))) = answered {
+                statuses[at] = status;
+            }
+        }
+        // A node that is not a member is after the members.
+        if !own.members.iter().any(|member| member.node_id == own.node_id) {
+            statuses.push(Some(own));
+        }
+        Some(statuses)
+    }
+
+    /// Returns the status of all members as JSON for the page `/ui`.
+    pub(crate) async fn cluster(&self) -> Option<Value> {
+        let statuses = self.statuses().await?;
+        let id = self.parts.local.node_id.to_string();
+        let own = statuses.iter().flatten().find(|status| status.node_id == id)?.clone();
+        let place = |at: usize| own.members.get(at).map(|member| (&member.name, &member.client_address));
+        let member = |(at, status): (usize, Option<NodeStatus>)| {
+            let (name, address) = place(at).unwrap_or((&own.name, &own.client_address));
+            json!({ "name": name, "client_address": address, "status": status })
+        };
+        let members: Vec<_> = statuses.into_iter().enumerate().map(member).collect();
+        Some(json!({ "node": own.name, "now_ms": own.clock_ms, "members": members }))
+    }
+
+    /// Returns the status of the node, or `None` if the node has stopped.
+    async fn status(&self) -> Option<NodeStatus> {
+        let status = self.parts.node.status().await?;
+        let look = self.parts.node.read(Consistency::Serializable, store_status);
+        let (store, loading) = match timeout(STATE_TIMEOUT, look).await {
+            Ok(Ok(store)) => (store, None),
+            Ok(Err(_)) => return None,
+            Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),
+        };
+        let note = self.parts.note.borrow().clone().or_else(|| ailment(&status.raft)).or(loading);
+        let observation = self.observed.borrow().clone();
+        let (lacks_room, quota) = (self.lacks_room(), self.parts.quota);
+        let store = StoreStatus { lacks_room, quota, watches: self.parts.shared.watches.count(), ..store };
+        let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Some(NodeStatus {
+            note,
+            store,
+            disk: disk(&self.parts.dir),
+            memory_bytes: Usage::now().memory_bytes,
+            clock_ms: u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX),
+            durations: self.durations(),
+            shared_settings: self.parts.shared_settings.clone(),
+            ..self.node_status(&status, &observation)
+        })
+    }
+
+    /// Returns all durations that the node has measured.
+    fn durations(&self) -> BTreeMap<String, Durations> {
+        let node = self.parts.node.metrics();
+        let [reads, writes] = self.requests.reads_and_writes();
+        let all = [
+            (times::READ, reads),
+            (times::WRITE, writes),
+            (times::SYNC, &self.parts.log.syncs),
+            (times::DELAY, &node.delay),
+            (times::QUEUE, &node.queue),
+            (times::DISK, &node.disk),
+            (times::QUORUM, &node.quorum),
+            (times::APPLY, &node.apply),
+        ];
+        let counts =
+            |histogram: &Histogram| histogram.read().buckets().map(|(_bound, count)| count).collect();
+        all.map(|(name, histogram)| (name.to_owned(), Durations { counts: counts(histogram) })).into()
+    }
+
+    /// Returns the status without the data of the store.
+    fn node_status(&self, status: &node::NodeStatus, observation: &Observation) -> NodeStatus {
+        let raft = &status.raft;
+        let configuration = observation.configuration.as_ref();
+        NodeStatus {
+            cluster_id: observation.cluster_id.map(|cluster_id| cluster_id.to_string()),
+            ancestors: self.parts.ancestors.iter().map(ToString::to_string).collect(),
+            node_id: self.parts.local.node_id.to_string(),
+            name: self.parts.local.name.clone(),
+            program_version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_version: configuration.map_or(0, |configuration| configuration.cluster_version()),
+            newest_version: CLUSTER_VERSION,
+            peer_address: self.parts.local.peer_address.clone(),
+            client_address: self.parts.local.client_address.clone(),
+            uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            role: role(raft.role),
+            term: raft.hard_state.current_term.0,
+            leader_id: raft.leader.map(|leader| leader.to_string()),
+            log: LogStatus {
+                first_index: raft.base.index.next().0,
+                last_index: raft.last.index.0,
+                commit_index: raft.commit_index.0,
+                applied_index: status.applied.index.0,
+                snapshot_index: raft.snapshot.index.0,
+                syncs: self.parts.log.syncs.read().count() + self.parts.log.metadata_syncs.get(),
+                entries_written: self.parts.log.entries.get(),
+                bytes_written: self.parts.log.bytes_written.get(),
+            },
+            members: configuration.map_or_else(Vec::new, |members| member_statuses(members, raft)),
+            ..NodeStatus::default()
+        }
+    }
+}
+
+/// Returns the reason why the node runs but cannot lead or vote, or `None` if it can do both.
+fn ailment(raft: &raft_core::Status) -> Option<String> {
+    if !raft.may_vote {
+        return Some(format!("the end of its log is lost, so the node never votes again: {REPLACE}"));
+    }
+    if let Some(index) = raft.first_hole {
+        return Some(format!(
+            "entry {index} of its log is damaged or missing: the node cannot lead until another member has sent it again"
+        ));
+    }
+    let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk works";
+    raft.disk_is_blocked.then(|| stuck.to_owned())
+}
+
+/// Returns the status of a member without the progress of its log.
+pub(crate) fn member_status(configuration: &Configuration, member: &Member) -> MemberStatus {
+    MemberStatus {
+        node_id: member.id.to_string(),
+        name: member.name.clone(),
+        voter: configuration.quorum().contains(member.id),
+        role: member_role(member.role),
+        newest_version: member.newest_version,
+        peer_address: member.peer_address.clone(),
+        client_address: member.client_address.clone(),
+        ..MemberStatus::default()
+    }
+}
+
+/// Returns the status of all members. Only the status of a leader contains how many entries the
+/// other members have stored.
+fn member_statuses(configuration: &Configuration, raft: &raft_core::Status) -> Vec<MemberStatus> {
+    let status = |member: &Member| {
+        let peer = raft.peers.iter().find(|peer| peer.id == member.id);
+        let leads = raft.role == RoleName::Leader && raft.id == member.id;
+        let match_index = peer.map(|peer| peer.match_index).or(leads.then_some(raft.durable_index));
+        MemberStatus {
+            match_index: match_index.map(|index| index.0),
+            lag: match_index.map(|index| raft.last.index.since(index)),
+            silent_ms: peer.map(|peer| u64::try_from(peer.silent_for.as_millis()).unwrap_or(u64::MAX)),
+            has_answered: peer.is_some_and(|peer| peer.was_heard),
+            round_trip_micros: peer
+                .and_then(|peer| peer.round_trip)
+                .map(|trip| u64::try_from(trip.as_micros()).unwrap_or(u64::MAX)),
+            feeding: peer.map(|peer| peer.state.to_owned()),
+            lost_acknowledged: peer.is_some_and(|peer| peer.lost_acknowledged),
+            ..member_status(configuration, member)
+        }
+    };
+    configuration.members().iter().map(status).collect()
+}
+
+const fn member_role(role: configuration::MemberRole) -> MemberRole {
+    match role {
+        configuration::MemberRole::Voter => MemberRole::Voter,
+        configuration::MemberRole::Learner => MemberRole::Learner,
+        configuration::MemberRole::Promotable => MemberRole::Promotable,
+        configuration::MemberRole::Incoming => MemberRole::Incoming,
+        configuration::MemberRole::Outgoing => MemberRole::Outgoing,
+        configuration::MemberRole::Demoting => MemberRole::Demoting,
+        configuration::MemberRole::Leaving => MemberRole::Leaving,
+    }
+}
+
+/// Measures the disk with the data folder.
+fn disk(dir: &Path) -> DiskStatus {
+    let measured = rustix::fs::statvfs(dir);
+    measured.map_or(DiskStatus::default(), |disk| DiskStatus {
+        free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        size_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+    })
+}
+
+const fn role(role: RoleName) -> Role {
+    match role {
+        RoleName::Follower => Role::Follower,
+        RoleName::PreCandidate => Role::PreCandidate,
+        RoleName::Candidate => Role::Candidate,
+        RoleName::Leader => Role::Leader,
+    }
+}
+
+fn store_status(store: &Store) -> StoreStatus {
+    let stats = store.stats();
+    StoreStatus {
+        revision: stats.revision,
+        oldest_revision: stats.oldest_revision,
+        keys: stats.keys,
+        bytes: stats.bytes,
+        history_bytes: stats.history_bytes,
+        leases: stats.leases,
+        sessions: stats.sessions,
+        quota_used: live_bytes(&stats),
+        cluster_time_micros: stats.cluster_time_micros,
+        state_hash: hash(store.checkpoint()),
+        checkpoints: store.checkpoints().map(hash).collect(),
+        ..StoreStatus::default()
+    }
+}
+
+fn hash(checkpoint: Checkpoint) -> StateHash {
+    StateHash { index: checkpoint.index.0, hash: format!("{:032x}", checkpoint.hash) }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::snapshot::SnapshotMeta;
+    use raft_core::storage::Recovered;
+    use raft_core::{LogIndex, NodeId, Options, Raft, Time};
+
+    use super::ailment;
+
+    #[test]
+    fn the_status_contains_the_reason_why_a_node_cannot_lead() {
+        let id = NodeId::new(1).expect("1 is not 0");
+        let raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE);
+        let mut status = raft.expect("nothing is amiss").status();
+        assert_eq!(ailment(&status), None);
+        status.disk_is_blocked = true;
+        assert!(ailment(&status).unwrap().contains("disk is full"));
+        status.first_hole = Some(LogIndex(7));
+        assert!(ailment(&status).unwrap().starts_with("entry 7 of its log"));
+        status.may_vote = false;
+        assert!(ailment(&status).unwrap().contains("kvctl member replace"));
+    }
+}

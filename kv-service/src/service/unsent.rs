@@ -1,0 +1,116 @@
+//! Counts the bytes of the answers that a client has not read.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+/// The node reads nothing more from the store while more than this number of bytes waits for the
+/// client.
+const MOST: usize = 4 << 20;
+
+/// Shorter answers are not counted. The maximum number of concurrent calls limits their total size.
+const COUNTED: usize = 16 << 10;
+
+/// The number of bytes that wait for a client. All clones share the same counter.
+///
+/// Invariant (bounded answers): the node's task compares the counter with the limit before each
+/// read of the store, and counts the answer directly after the read. So at most one answer exceeds
+/// the limit, even if the client sends many requests at once.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Unsent(Arc<Counter>);
+
+#[derive(Debug, Default)]
+struct Counter {
+    bytes: AtomicUsize,
+    fewer: Notify,
+}
+
+/// Counted bytes. The counter decreases when the last part of the bytes is dropped, for example
+/// after it was written to the socket.
+struct Counted<T: AsRef<[u8]>> {
+    data: T,
+    unsent: Unsent,
+}
+
+impl Unsent {
+    /// Whether the node may read more from the store.
+    pub(crate) fn has_room(&self) -> bool {
+        self.0.bytes.load(Ordering::Relaxed) <= MOST
+    }
+
+    /// Waits until the client has read enough of its earlier answers.
+    pub(crate) async fn room(&self) {
+        loop {
+            let fewer = self.0.fewer.notified();
+            if self.has_room() {
+                return;
+            }
+            fewer.await;
+        }
+    }
+
+    /// Counts the bytes of an answer until they are dropped.
+    pub(crate) fn count<T: AsRef<[u8]> + Into<Bytes> + Send + 'static>(&self, data: T) -> Bytes {
+        if data.as_ref().len() < COUNTED {
+            return data.into();
+        }
+        self.add(data.as_ref().len());
+        self.counted(data)
+    }
+
+    /// Counts bytes that the caller adds to a buffer. The caller passes the buffer to
+    /// [`counted`](Self::counted), or calls [`remove`](Self::remove).
+    pub(crate) fn add(&self, bytes: usize) {
+        self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Removes counted bytes.
+    pub(crate) fn remove(&self, bytes: usize) {
+        if self.0.bytes.fetch_sub(bytes, Ordering::Relaxed) > MOST {
+            self.0.fewer.notify_waiters();
+        }
+    }
+
+    /// Removes bytes from the counter when they are dropped. The caller has counted them with
+    /// [`add`](Self::add).
+    pub(crate) fn counted<T: AsRef<[u8]> + Send + 'static>(&self, data: T) -> Bytes {
+        Bytes::from_owner(Counted { data, unsent: self.clone() })
+    }
+}
+
+impl<T: AsRef<[u8]>> AsRef<[u8]> for Counted<T> {
+    fn as_ref(&self) -> &[u8] {
+        self.data.as_ref()
+    }
+}
+
+impl<T: AsRef<[u8]>> Drop for Counted<T> {
+    fn drop(&mut self) {
+        self.unsent.remove(self.data.as_ref().len());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Duration, timeout};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_waits_until_the_client_has_read_enough() {
+        let unsent = Unsent::default();
+        let first = unsent.count(vec![0; MOST]);
+        unsent.room().await;
+        let second = unsent.count(vec![0; COUNTED]);
+        assert!(timeout(Duration::from_millis(1), unsent.room()).await.is_err());
+        let waiting = unsent.clone();
+        let waiting = tokio::spawn(async move { waiting.room().await });
+        tokio::task::yield_now().await;
+        drop(first);
+        waiting.await.unwrap();
+        drop(second);
+        assert_eq!(unsent.0.bytes.load(Ordering::Relaxed), 0);
+    }
+}

@@ -1,0 +1,248 @@
+//! Notifies the waiting watches when one of their keys changes.
+//!
+//! A watch reads its changes from the history of the store. When a watch has read all existing
+//! changes, it waits until this module notifies it. One task compares each new change with the
+//! registered watches. So a change needs processing time only for the watches that match it. The
+//! node stores no changes for slow watches in addition to the history.
+//!
+//! Invariant (no missed change): a watch registers before it reads the store. So each change is
+//! either in the state that the watch reads, or the task compares it with the watch later.
+
+mod ranges;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use raft_core::error::ReadError;
+use raft_core::node::{Consistency, NodeHandle};
+use raft_core::types::LogIndex;
+use smallvec::SmallVec;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::store::{Position, Store};
+use ranges::Ranges;
+
+/// The time without a waiting watch after which the task stops comparing changes.
+const IDLE: Duration = Duration::from_secs(5);
+
+/// The maximum time between two checks whether the node has a leader.
+const CHECK: Duration = Duration::from_millis(500);
+
+/// The pause before the next attempt to read the store, while the store loads a snapshot.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The registered watches of a node. Clones share the same data.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Watches(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// The notification from a new watch that the task must compare changes again.
+    wanted: Notify,
+    started: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Whether the task compares changes.
+    is_running: bool,
+    /// The position of the first change that the task has not compared yet.
+    next: Position,
+    last_id: u64,
+    waiting: HashMap<u64, oneshot::Sender<u64>>,
+    by_key: HashMap<Vec<u8>, SmallVec<[u64; 2]>>,
+    ranges: Ranges,
+}
+
+/// A registered watch.
+#[derive(Debug)]
+pub(crate) struct Registration {
+    watches: Watches,
+    id: u64,
+    /// The watched key, or `None` if the watch is for a range of keys.
+    key: Option<Vec<u8>>,
+    woken: oneshot::Receiver<u64>,
+}
+
+impl Watches {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The number of registered watches.
+    pub(crate) fn count(&self) -> u64 {
+        self.state().waiting.len() as u64
+    }
+
+    pub(crate) async fn register_key(&self, key: &[u8]) -> Registration {
+        self.register(Some(key), |state, id| state.by_key.entry(key.to_vec()).or_default().push(id)).await
+    }
+
+    /// Registers a watch for a range. If `end` is empty, the range contains all keys from `start`
+    /// on.
+    pub(crate) async fn register_range(&self, start: &[u8], end: &[u8]) -> Registration {
+        let add = |state: &mut State, id| {
+            let State { ranges, waiting, .. } = state;
+            ranges.add(start.to_vec(), end.to_vec(), id, |id| waiting.contains_key(&id));
+        };
+        self.register(None, add).await
+    }
+
+    async fn register(&self, key: Option<&[u8]>, add: impl FnOnce(&mut State, u64)) -> Registration {
+        loop {
+            // This future is created before the check of the state, so that no notification is
+            // missed.
+            let started = self.0.started.notified();
+            {
+                let mut state = self.state();
+                if state.is_running {
+                    state.last_id += 1;
+                    let (id, (wake, woken)) = (state.last_id, oneshot::channel());
+                    state.waiting.insert(id, wake);
+                    add(&mut state, id);
+                    return Registration { watches: self.clone(), id, key: key.map(<[u8]>::to_vec), woken };
+                }
+            }
+            self.0.wanted.notify_one();
+            started.await;
+        }
+    }
+
+    /// Returns the first revision whose changes are not completely compared with the watches `ids`.
+    /// Returns `None` if one of these watches was notified.
+    pub(super) fn unchanged_before(&self, mut ids: impl Iterator<Item = u64>) -> Option<u64> {
+        let state = self.state();
+        ids.all(|id| state.waiting.contains_key(&id)).then_some(state.next.revision)
+    }
+
+    /// Compares the changes of the store with the registered watches. Returns when the node has
+    /// stopped.
+    pub(crate) async fn keep(self, node: NodeHandle<Store>, patience: Duration) {
+        loop {
+            self.0.wanted.notified().await;
+            let Some(revision) = read(&node, |store| store.stats().revision).await else { return };
+            {
+                let mut state = self.state();
+                state.next = Position { revision: revision + 1, after: Vec::new() };
+                state.is_running = true;
+            }
+            self.0.started.notify_waiters();
+            if self.run(&node, patience).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Compares changes until no watch has waited for the time [`IDLE`]. Returns `None` if the node
+    /// has stopped.
+    async fn run(&self, node: &NodeHandle<Store>, patience: Duration) -> Option<()> {
+        let observed = node.observe();
+        let (mut busy_at, mut led_at) = (Instant::now(), Instant::now());
+        loop {
+            let watches = self.clone();
+            let (applied, is_done) = read(node, move |store| watches.compare(store)).await?;
+            let now = Instant::now();
+            if observed.borrow().leader.is_some() {
+                led_at = now;
+            }
+            {
+                let mut state = self.state();
+                if led_at + patience <= now {
+                    // A node without a leader may be separated from the cluster. The clients can
+                    // continue their watches at another node.
+                    state.waiting.clear();
+                }
+                if !state.waiting.is_empty() {
+                    busy_at = now;
+                }
+                if busy_at + IDLE <= now {
+                    *state = State { last_id: state.last_id, ..State::default() };
+                    return Some(());
+                }
+            }
+            if is_done
+                && let Ok(Err(ReadError::Stopped)) = timeout(CHECK, node.wait_applied(applied.next())).await
+            {
+                return None;
+            }
+        }
+    }
+
+    /// Compares the next changes with the registered watches. Returns the index of the last applied
+    /// entry, and whether all changes were compared.
+    fn compare(&self, store: &Store) -> (LogIndex, bool) {
+        let mut state = self.state();
+        let State { next, waiting, by_key, ranges, .. } = &mut *state;
+        let stats = store.stats();
+        if next.revision <= stats.oldest_revision {
+            // The next changes are no longer in the history. So the task notifies all watches, and
+            // each watch reads the store again.
+            for (_, wake) in waiting.drain() {
+                _ = wake.send(next.revision);
+            }
+            by_key.clear();
+            *next = Position { revision: stats.revision + 1, after: Vec::new() };
+        }
+        *next = store.visit_changes(next, |revision, key| {
+            let mut wake = |id| {
+                if let Some(wake) = waiting.remove(&id) {
+                    _ = wake.send(revision);
+                }
+            };
+            by_key.remove(key).into_iter().flatten().for_each(&mut wake);
+            ranges.find(key, wake);
+        });
+        (stats.applied_index, next.revision > stats.revision)
+    }
+}
+
+/// Reads the applied state. Returns `None` if the node has stopped.
+async fn read<R: Send + 'static>(
+    node: &NodeHandle<Store>,
+    look: impl FnOnce(&Store) -> R + Clone + Send + 'static,
+) -> Option<R> {
+    loop {
+        match node.read(Consistency::Serializable, look.clone()).await {
+            Ok(found) => return Some(found),
+            Err(ReadError::Stopped) => return None,
+            Err(_loading) => sleep(PAUSE).await,
+        }
+    }
+}
+
+impl Registration {
+    /// Waits for a change of the watched keys. Returns the revision of the change, or `None` if the
+    /// node has had no leader for too long.
+    pub(crate) async fn woken(&mut self) -> Option<u64> {
+        (&mut self.woken).await.ok()
+    }
+
+    pub(super) const fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the first revision that may contain a change of the watched keys. The task has
+    /// compared all earlier revisions. Returns `None` if the watch was notified.
+    pub(crate) fn unchanged_before(&self) -> Option<u64> {
+        self.watches.unchanged_before([self.id].into_iter())
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut state = self.watches.state();
+        state.waiting.remove(&self.id);
+        if let Some(key) = &self.key
+            && let Some(ids) = state.by_key.get_mut(key)
+        {
+            ids.retain(|id| *id != self.id);
+            if ids.is_empty() {
+                state.by_key.remove(key);
+            }
+        }
+    }
+}

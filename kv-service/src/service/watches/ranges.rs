@@ -1,0 +1,133 @@
+//! Finds the ranges that contain a key.
+//!
+//! The ranges are sorted by their start. The list is also a binary search tree, whose root is the
+//! middle element. Each element refers to the greatest end in its subtree, so a search skips
+//! subtrees that end before the key. A search takes O((k + 1) log n) steps for n ranges and k
+//! results.
+//!
+//! New ranges are in a short separate list until the tree is rebuilt. Removed ranges stay in the
+//! tree until the next rebuild, and the caller ignores them.
+
+/// The minimum number of new ranges for a rebuild of the tree. A rebuild also requires that the
+/// number of new ranges is at least an eighth of the number of ranges in the tree. So the time of
+/// all rebuilds is proportional to the number of added ranges.
+const NEW: usize = 128;
+
+/// The end of a range. The derived order puts a range without an end last.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Before(Vec<u8>),
+    Never,
+}
+
+#[derive(Clone, Debug)]
+struct Range {
+    start: Vec<u8>,
+    end: End,
+    id: u64,
+}
+
+/// A set of ranges with ids.
+#[derive(Debug, Default)]
+pub(super) struct Ranges {
+    sorted: Vec<Range>,
+    /// For each position in `sorted`, the position of the range with the greatest end in the
+    /// subtree of this position.
+    last_end: Vec<usize>,
+    new: Vec<Range>,
+}
+
+impl Range {
+    fn contains(&self, key: &[u8]) -> bool {
+        &self.start[..] <= key && self.end.is_after(key)
+    }
+}
+
+impl End {
+    fn is_after(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Before(end) => key < &end[..],
+            Self::Never => true,
+        }
+    }
+}
+
+impl Ranges {
+    /// Adds a range. If `end` is empty, the range contains all keys from `start` on. `is_wanted`
+    /// returns false for the id of a removed range.
+    pub(super) fn add(&mut self, start: Vec<u8>, end: Vec<u8>, id: u64, is_wanted: impl Fn(u64) -> bool) {
+        let end = if end.is_empty() { End::Never } else { End::Before(end) };
+        self.new.push(Range { start, end, id });
+        if self.new.len() < NEW.max(self.sorted.len() / 8) {
+            return;
+        }
+        self.sorted.append(&mut self.new);
+        self.sorted.retain(|range| is_wanted(range.id));
+        self.sorted.sort_by(|left, right| left.start.cmp(&right.start));
+        self.last_end = vec![0; self.sorted.len()];
+        self.build(0, self.sorted.len());
+    }
+
+    /// Builds the subtree of the positions `from..to`. Returns the position of the range with the
+    /// greatest end in this subtree.
+    fn build(&mut self, from: usize, to: usize) -> Option<usize> {
+        let root = from.midpoint(to);
+        if from == to {
+            return None;
+        }
+        let places = [Some(root), self.build(from, root), self.build(root + 1, to)];
+        let last = places.into_iter().flatten().max_by_key(|place| &self.sorted[*place].end)?;
+        self.last_end[root] = last;
+        Some(last)
+    }
+
+    /// Calls `found` with the id of each range that contains the key. Some of these ranges may
+    /// already be removed.
+    pub(super) fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
+        self.new.iter().filter(|range| range.contains(key)).for_each(|range| found(range.id));
+        let mut subtrees = vec![(0_usize, self.sorted.len())];
+        while let Some((from, to)) = subtrees.pop() {
+            let root = from.midpoint(to);
+            if from == to || !self.sorted[self.last_end[root]].end.is_after(key) {
+                continue;
+            }
+            subtrees.push((from, root));
+            let range = &self.sorted[root];
+            if &range.start[..] <= key {
+                if range.end.is_after(key) {
+                    found(range.id);
+                }
+                subtrees.push((root + 1, to));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn exactly_the_ranges_that_contain_a_key_are_found(
+            ranges in prop::collection::vec((prop::collection::vec(0..4_u8, 0..3), prop::collection::vec(0..4_u8, 0..3)), 0..600),
+            keys in prop::collection::vec(prop::collection::vec(0..4_u8, 1..4), 20),
+        ) {
+            let mut tree = Ranges::default();
+            for (id, (start, end)) in (0..).zip(&ranges) {
+                tree.add(start.clone(), end.clone(), id, |id| id % 3 != 0);
+            }
+            for key in keys {
+                let contains = |(start, end): &(Vec<u8>, Vec<u8>)| *start <= key && (end.is_empty() || key < *end);
+                let wanted = (0..).zip(&ranges).filter(|(id, range)| id % 3 != 0 && contains(range));
+                let mut found = Vec::new();
+                tree.find(&key, |id| found.push(id));
+                found.retain(|id| id % 3 != 0);
+                found.sort_unstable();
+                prop_assert_eq!(found, wanted.map(|(id, _)| id).collect::<Vec<u64>>());
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests the store in simulated clusters, under all faults of the simulator. The simulated nodes
+//! also run the parts of the service that depend on time: the cluster clock and the end of leases.
+//!
+//! Clients run transactions on several keys, through any node (`commands`). Owners renew their
+//! leases through the leader (`server`), and watches read the changes from all nodes. A simple
+//! model of the store executes the same log, and the module `witness` compares the nodes with this
+//! model.
+//!
+//! The environment variable `KV_SEEDS` sets the number of simulated clusters (default 500), or the
+//! range of seeds to repeat, for example `42..43`.
+
+mod commands;
+mod server;
+mod witness;
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use kv_client::command::Outcome;
+use raft_core::Options;
+use raft_core::block::{Block, EntryRef};
+use raft_core::snapshot::SnapshotView;
+use raft_core::state_machine::{ApplyError, StateMachine};
+use raft_core::testing::cluster::{Application, REFUSED, Started};
+use raft_core::testing::hash::TraceHash;
+use raft_core::testing::world::{Plan, run_seed};
+
+use crate::store::{Applied, Store};
+use server::Server;
+use witness::Witness;
+
+/// The reply to a command that opens a session.
+const SESSION_OPENED: u64 = 1;
+
+/// The application that all nodes of one simulated cluster run.
+#[derive(Debug)]
+struct Simulated {
+    witness: Arc<Mutex<Witness>>,
+    election_timeout: Duration,
+}
+
+impl Simulated {
+    fn new(options: &Options) -> Self {
+        // Without Raft's leases, the simulated clocks jump, and their rates have no limit.
+        let drift = options.lease.map(|lease| lease.max_drift_permille);
+        Self {
+            witness: Arc::new(Mutex::new(Witness::new(drift))),
+            election_timeout: options.election_timeout,
+        }
+    }
+}
+
+impl Application for Simulated {
+    fn start(&self) -> Started {
+        let store = Arc::default();
+        let machine = Machine { store: Arc::clone(&store), witness: Arc::clone(&self.witness) };
+        let server = Server::new(store, Arc::clone(&self.witness), self.election_timeout);
+        Started { machine: Box::new(machine), service: Box::new(server) }
+    }
+}
+
+/// The store of a simulated process, which returns the hash of each reply instead of the reply.
+struct Machine {
+    store: Arc<Mutex<Store>>,
+    witness: Arc<Mutex<Witness>>,
+}
+
+impl StateMachine for Machine {
+    type Reply = u64;
+
+    fn apply(&mut self, batch: &[Block], replies: &mut Vec<u64>) -> Result<(), ApplyError> {
+        let mut applied = Vec::new();
+        lock(&self.store).apply(batch, &mut applied)?;
+        for (entry, applied) in batch.iter().flat_map(Block::entries).zip(&applied) {
+            lock(&self.witness).check_reply(&entry, applied)?;
+        }
+        replies.extend(applied.iter().map(hash));
+        Ok(())
+    }
+
+    fn takes_long(&self, entry: &EntryRef<'_>) -> bool {
+        lock(&self.store).takes_long(entry)
+    }
+
+    fn freeze(&self) -> Box<dyn SnapshotView> {
+        lock(&self.store).freeze()
+    }
+
+    fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
+        lock(&self.store).restore(reader)
+    }
+}
+
+/// Locks a shared value. The lock is always free, because all parts of a simulated cluster run on
+/// one thread.
+fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.try_lock().expect("one part runs at a time")
+}
+
+fn hash(applied: &Applied) -> u64 {
+    match applied.outcome {
+        Outcome::SessionOpened { .. } => SESSION_OPENED,
+        Outcome::SequenceStale { .. } | Outcome::SessionUnknown { .. } | Outcome::Malformed => REFUSED,
+        _ => {
+            let mut hash = TraceHash::default();
+            hash.add(applied.revision);
+            format!("{:?} {:?}", applied.outcome, applied.results)
+                .bytes()
+                .for_each(|byte| hash.add(byte.into()));
+            hash.value().max(2)
+        }
+    }
+}
+
+/// Returns the seeds of the clusters from `KV_SEEDS`, whose value is `COUNT` or `FIRST..END`.
+fn seeds() -> Range<u64> {
+    let text = std::env::var("KV_SEEDS").unwrap_or_else(|_| "500".to_owned());
+    let (first, end) = text.split_once("..").unwrap_or(("0", &text));
+    let number = |text: &str| text.parse().expect("KV_SEEDS is COUNT or FIRST..END");
+    number(first)..number(end)
+}
+
+fn plan(seed: u64) -> Plan {
+    let plan = Plan::draw(seed);
+    let mut plan = if seed.is_multiple_of(2) { plan } else { plan.small() };
+    plan.setup.application = Some(Arc::new(Simulated::new(&plan.setup.options)));
+    plan
+}
+
+#[test]
+fn transactions_watches_and_leases_are_exact_in_simulated_clusters_under_all_faults() {
+    let seeds = seeds();
+    let next = AtomicU64::new(seeds.start);
+    let work = || {
+        while let seed = next.fetch_add(1, Ordering::Relaxed)
+            && seed < seeds.end
+        {
+            run_seed(seed, &plan(seed)).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+}

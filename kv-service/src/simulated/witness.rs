@@ -1,0 +1,260 @@
+//! Compares the results of all nodes of a simulated cluster with a simple model of the store, which
+//! executes the same log.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::command::{ChangeRecord, Command, Envelope, KeyRange, KeyValue, Outcome, SessionTag};
+use kv_client::model::{Model, Reply};
+use kv_client::protocol::WatchQuery;
+use raft_core::block::{EntryKind, EntryRef};
+use raft_core::testing::draw::Dice;
+use raft_core::time::Time;
+
+use crate::store::{Applied, Changed, Position, Store};
+
+/// The maximum number of times that an owner renews its lease before it stops.
+const MAX_RENEWALS: u64 = 2;
+
+/// The expected state of a simulated cluster, with which the results of all nodes must agree.
+#[derive(Debug)]
+pub(super) struct Witness {
+    model: Model,
+    /// The next query of each watch. Each watch can continue on any node.
+    watches: Vec<WatchQuery>,
+    /// The owners of all leases, by the index of the entry that granted the lease.
+    owners: BTreeMap<u64, Owner>,
+    /// The leases that have expired in the current step, as the indexes of the entries that granted
+    /// them.
+    expired: Vec<u64>,
+    /// The simulated time without the errors of the nodes' clocks.
+    now: Time,
+    /// The maximum difference between the rate of a clock and the rate of the true time, in
+    /// thousandths. `None` means that clocks have no limits.
+    drift: Option<u32>,
+    processes: u64,
+}
+
+/// The owner of a lease.
+#[derive(Debug)]
+struct Owner {
+    lease: u64,
+    ttl: Duration,
+    /// The time at which the owner renews its lease, or `None` if the owner has stopped.
+    renews_at: Option<Time>,
+    renewals: u64,
+    /// The time before which the lease must not end.
+    promised: Time,
+    expired_at: Option<Time>,
+}
+
+impl Witness {
+    pub(super) fn new(drift: Option<u32>) -> Self {
+        let range = |start: &[u8], end: &[u8]| WatchQuery {
+            start: start.to_vec(),
+            end: end.to_vec(),
+            revision: 1,
+            ..WatchQuery::default()
+        };
+        let watches = vec![
+            WatchQuery { previous: true, ..range(b"", b"") },
+            range(b"a", b"b"),
+            WatchQuery { skip_puts: true, ..range(b"l", b"m") },
+            WatchQuery { revision: 1, ..WatchQuery::key(b"l1") },
+        ];
+        let (owners, expired) = (BTreeMap::new(), Vec::new());
+        Self { model: Model::default(), watches, owners, expired, now: Time::ZERO, drift, processes: 0 }
+    }
+
+    /// Returns the number of a new process.
+    pub(super) const fn next_process(&mut self) -> u64 {
+        self.processes += 1;
+        self.processes
+    }
+
+    /// Compares the reply of the first node that applies an entry with the model. The simulator
+    /// compares the replies of the other nodes.
+    pub(super) fn check_reply(&mut self, entry: &EntryRef<'_>, applied: &Applied) -> Result<(), String> {
+        if entry.id.index.0 <= self.model.applied {
+            return Ok(());
+        }
+        let expected = self.execute(entry);
+        let Applied { outcome, results, revision } = applied.clone();
+        let found = Reply { outcome, results, revision };
+        if found == expected {
+            return Ok(());
+        }
+        Err(format!("the reply to entry {} is {found:?}, expected {expected:?}", entry.id))
+    }
+
+    fn execute(&mut self, entry: &EntryRef<'_>) -> Reply {
+        let parsed = Envelope::split(entry.payload)
+            .and_then(|(envelope, command)| Ok((envelope, Command::parse(command)?)));
+        let (Envelope { tag, cluster_time_micros: time, .. }, command) = match (entry.kind, parsed) {
+            (EntryKind::Normal, Ok(parsed)) => parsed,
+            (kind, _) => {
+                self.model.applied += 1;
+                let outcome = if kind == EntryKind::Normal { Outcome::Malformed } else { Outcome::Done };
+                return Reply { outcome, results: Bytes::new(), revision: self.model.revision };
+            }
+        };
+        // The model gives each entry the term 1, so the terms in the commands must be converted.
+        let term = |decided| u64::from(decided == entry.id.term.0);
+        match command {
+            Command::GrantLease { ttl_ms, .. } => self.grant(tag, time, &command, ttl_ms),
+            Command::ExpireLeases { term: decided, leases } => {
+                let granted = |lease| self.model.leases.get(lease).map(|lease| lease.granted);
+                let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
+                let same = same.filter(|_| term(decided) == 1).map(|(_, entry)| *entry);
+                self.expired.extend(same);
+                self.model.apply(tag, time, &Command::ExpireLeases { term: term(decided), leases })
+            }
+            Command::SetDeadlines { term: decided, deadlines } => {
+                self.model.apply(tag, time, &Command::SetDeadlines { term: term(decided), deadlines })
+            }
+            command => self.model.apply(tag, time, &command),
+        }
+    }
+
+    fn grant(&mut self, tag: Option<SessionTag>, time: u64, command: &Command<'_>, ttl_ms: u64) -> Reply {
+        let reply = self.model.apply(tag, time, command);
+        let granted = self.model.applied;
+        if let Outcome::LeaseGranted { lease } = reply.outcome
+            && self.model.leases.get(&lease).is_some_and(|lease| lease.granted == granted)
+        {
+            let ttl = Duration::from_millis(ttl_ms);
+            let mut owner = Owner {
+                lease,
+                ttl,
+                renews_at: None,
+                renewals: Dice::new(granted, 0).below(MAX_RENEWALS + 1),
+                promised: promised(self.drift, self.now, ttl),
+                expired_at: None,
+            };
+            owner.plan_renewal(granted, self.now);
+            self.owners.insert(granted, owner);
+        }
+        reply
+    }
+
+    /// Ends a step of a node at the true time `now`, and checks that no lease expired too early.
+    pub(super) fn advance(&mut self, now: Time) -> Result<(), String> {
+        self.now = now;
+        for granted in std::mem::take(&mut self.expired) {
+            if let Some(owner) = self.owners.get_mut(&granted) {
+                owner.expired_at = Some(now);
+                owner.check()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a lease whose owner renews it now, and the index of the entry that granted the
+    /// lease.
+    pub(super) fn next_renewal(&mut self) -> Option<(u64, u64)> {
+        let is_due = |owner: &Owner| owner.renews_at.is_some_and(|at| at <= self.now);
+        let (granted, owner) = self.owners.iter_mut().find(|(_, owner)| is_due(owner))?;
+        owner.plan_renewal(*granted, self.now);
+        Some((owner.lease, *granted))
+    }
+
+    /// Records that the leader has answered a renewal that began at the true time `asked`.
+    pub(super) fn renewed(&mut self, granted: u64, asked: Time) -> Result<(), String> {
+        let Some(owner) = self.owners.get_mut(&granted) else { return Ok(()) };
+        owner.promised = owner.promised.max(promised(self.drift, asked, owner.ttl));
+        owner.check()
+    }
+
+    /// Reads the next changes of some watches from this node, and compares them with the model.
+    pub(super) fn watch(&mut self, store: &Store, dice: &mut Dice) -> Result<(), String> {
+        let stats = store.stats();
+        for query in &mut self.watches {
+            if query.revision > stats.revision || dice.chance(700) {
+                continue;
+            }
+            let Some(Changed { records, count, next }) = store.changes(query) else {
+                if query.revision > self.model.oldest {
+                    return Err(format!("the changes of {query:?} are gone, but they were not compacted"));
+                }
+                (query.revision, query.after) = (stats.oldest_revision + 1, Vec::new());
+                continue;
+            };
+            let expected = changes(&self.model, query, &next);
+            let is_ahead = (next.revision, &next.after) > (query.revision, &query.after);
+            if !is_ahead || records != encode(&expected) || count as usize != expected.len() {
+                let found = records.escape_ascii();
+                return Err(format!(
+                    "{query:?} returns {count} changes until {next:?}: {found}, expected {expected:?}"
+                ));
+            }
+            (query.revision, query.after) = (next.revision, next.after);
+        }
+        Ok(())
+    }
+
+    /// Whether all watches have received all changes of this node.
+    pub(super) fn has_seen_all(&self, store: &Store) -> bool {
+        self.watches.iter().all(|query| query.revision > store.stats().revision)
+    }
+}
+
+impl Owner {
+    /// Chooses the time of the next renewal. Some renewals are too late.
+    fn plan_renewal(&mut self, granted: u64, now: Time) {
+        self.renews_at = self.renewals.checked_sub(1).map(|left| {
+            self.renewals = left;
+            now + Dice::new(granted, left + 1).between(self.ttl / 10, self.ttl)
+        });
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let Self { lease, promised, expired_at, .. } = self;
+        match expired_at {
+            Some(expired) if expired < promised => Err(format!(
+                "lease {lease} expired at {expired:?}, but its owner had renewed it until {promised:?}"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The time before which a lease must not end. At this time, the time to live of the lease has
+/// passed on the fastest clock.
+fn promised(drift: Option<u32>, from: Time, ttl: Duration) -> Time {
+    drift.map_or(Time::ZERO, |drift| from + ttl * 1000 / (1000 + drift))
+}
+
+/// Returns the changes in the model from the position of a query to the position `end`.
+fn changes<'a>(model: &'a Model, query: &WatchQuery, end: &Position) -> Vec<ChangeRecord<'a>> {
+    let range = KeyRange { start: &query.start, end: &query.end };
+    let mut found = Vec::new();
+    for (key, versions) in model.versions.iter().filter(|(key, _)| range.contains(key)) {
+        let first = versions.partition_point(|(revision, _)| *revision < query.revision);
+        for at in first..versions.len() {
+            let (revision, new) = &versions[at];
+            let is_before = *revision == query.revision && *key <= query.after;
+            let is_after = *revision > end.revision || (*revision == end.revision && *key > end.after);
+            let is_skipped = if new.is_some() { query.skip_puts } else { query.skip_deletes };
+            if is_before || is_after || is_skipped {
+                continue;
+            }
+            let mut change = ChangeRecord::deletion(*revision, key);
+            if let Some((meta, value)) = new {
+                change.new = KeyValue { meta: *meta, key, value };
+            }
+            let previous = at.checked_sub(1).and_then(|before| versions[before].1.as_ref());
+            let previous = previous.filter(|_| query.previous);
+            change.previous = previous.map(|(meta, value)| KeyValue { meta: *meta, key, value });
+            found.push(change);
+        }
+    }
+    found.sort_by_key(|change| (change.new.meta.mod_revision, change.new.key));
+    found
+}
+
+fn encode(changes: &[ChangeRecord<'_>]) -> Vec<u8> {
+    let mut records = Vec::new();
+    changes.iter().for_each(|change| change.encode(&mut records));
+    records
+}

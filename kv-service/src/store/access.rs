@@ -1,0 +1,507 @@
+//! The users and roles, and the rules about what each user may do.
+//!
+//! The store checks the permissions of a user when it applies a command, and again for each read.
+//! So a permission ends for all commands after the entry that removes it, on every node.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use kv_client::command::{
+    AccessChange, AccessError, AccessList, Command, Delete, KeyRange, Keys, Operation, PasswordHash,
+    Permission, Put, Query, ROOT, Transaction, UserId,
+};
+use serde::{Deserialize, Serialize};
+
+/// The users and roles of a cluster.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Access {
+    enabled: bool,
+    /// The number of changes.
+    revision: u64,
+    /// The key with which the nodes sign tokens. The first change sets it, and each `Enable` replaces it.
+    secret: Option<[u8; 32]>,
+    users: BTreeMap<UserId, User>,
+    roles: BTreeMap<String, Vec<Permission>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct User {
+    name: String,
+    password: Option<PasswordHash>,
+    roles: BTreeSet<String>,
+}
+
+/// What a user may do.
+#[derive(Clone, Copy)]
+pub struct Rights<'a>(Option<(&'a Access, &'a User)>);
+
+/// How a request uses keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Use {
+    Read,
+    Write,
+}
+
+impl Access {
+    /// Whether each request needs a user.
+    #[must_use]
+    pub const fn is_enabled(&self) -> bool {
+        self.enabled
+    }
+
+    /// The number of changes of the users and roles.
+    #[must_use]
+    pub const fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The key with which the nodes sign tokens, or `None` if there was never a user.
+    #[must_use]
+    pub const fn secret(&self) -> Option<&[u8; 32]> {
+        self.secret.as_ref()
+    }
+
+    /// Returns the id and the password of the user with this name.
+    #[must_use]
+    pub fn find(&self, name: &str) -> Option<(UserId, Option<&PasswordHash>)> {
+        let (id, user) = self.users.iter().find(|(_, user)| user.name == name)?;
+        Some((*id, user.password.as_ref()))
+    }
+
+    /// Returns the name of the user with this id.
+    #[must_use]
+    pub fn name(&self, user: UserId) -> Option<&str> {
+        self.users.get(&user).map(|user| &*user.name)
+    }
+
+    /// Replaces the secret, so that the tokens of another cluster are not valid in this one.
+    pub(super) const fn replace_secret(&mut self, secret: [u8; 32]) {
+        self.secret = Some(secret);
+    }
+
+    /// Returns what a user may do.
+    ///
+    /// # Errors
+    /// [`AccessError::NoUser`] or [`AccessError::LoggedOut`]: the user must log in first.
+    pub fn rights(&self, user: UserId) -> Result<Rights<'_>, AccessError> {
+        match user {
+            _ if !self.enabled => Ok(Rights(None)),
+            UserId::CLUSTER => Ok(Rights(None)),
+            UserId::NONE => Err(AccessError::NoUser),
+            _ => match self.users.get(&user) {
+                Some(known) if known.roles.contains(ROOT) => Ok(Rights(None)),
+                Some(known) => Ok(Rights(Some((self, known)))),
+                None => Err(AccessError::LoggedOut),
+            },
+        }
+    }
+
+    /// Returns the users and roles that a user may see: all of them, or only its own.
+    ///
+    /// # Errors
+    /// See [`rights`](Self::rights).
+    pub fn list(&self, user: UserId) -> Result<AccessList, AccessError> {
+        let own = self.rights(user)?.0.map(|(_, user)| user);
+        let users = self.users.values().filter(|user| own.is_none_or(|own| own.name == user.name));
+        let mut users: Vec<_> =
+            users.map(|user| (user.name.clone(), user.roles.iter().cloned().collect())).collect();
+        users.sort_unstable();
+        let roles = self.roles.iter().filter(|(role, _)| own.is_none_or(|own| own.roles.contains(*role)));
+        let roles = roles.map(|(role, permissions)| (role.clone(), permissions.clone())).collect();
+        Ok(AccessList { enabled: self.enabled, revision: self.revision, users, roles })
+    }
+
+    /// Makes a change. `entry` is the index of the log entry with the change.
+    ///
+    /// # Errors
+    /// The change is not possible, and changes nothing.
+    pub(super) fn change(
+        &mut self,
+        entry: u64,
+        secret: &[u8; 32],
+        change: &AccessChange<PasswordHash>,
+    ) -> Result<(), AccessError> {
+        match change {
+            AccessChange::Enable => self.enable(secret)?,
+            AccessChange::Disable => self.enabled = false,
+            AccessChange::AddUser { name, password } => {
+                if self.find(name).is_some() {
+                    return Err(AccessError::UserExists);
+                }
+                let user = User { name: name.clone(), password: password.clone(), roles: BTreeSet::new() };
+                self.users.insert(UserId(entry), user);
+            }
+            AccessChange::SetPassword { name, password } => {
+                let (id, _) = self.find(name).ok_or(AccessError::UserUnknown)?;
+                let user = self.users.remove(&id).ok_or(AccessError::UserUnknown)?;
+                self.users.insert(UserId(entry), User { password: Some(password.clone()), ..user });
+            }
+            AccessChange::RemoveUser { name } => {
+                let (id, _) = self.find(name).ok_or(AccessError::UserUnknown)?;
+                self.keep_root(name, ROOT)?;
+                self.users.remove(&id);
+            }
+            AccessChange::GrantRole { user, role } => {
+                // The role `root` always exists, because it needs no permissions.
+                if role != ROOT && !self.roles.contains_key(role) {
+                    return Err(AccessError::RoleUnknown);
+                }
+                self.user(user)?.roles.insert(role.clone());
+            }
+            AccessChange::RevokeRole { user, role } => {
+                self.keep_root(user, role)?;
+                if !self.user(user)?.roles.remove(role) {
+                    return Err(AccessError::RoleNotGranted);
+                }
+            }
+            AccessChange::AddRole { name } => {
+                if self.roles.contains_key(name) {
+                    return Err(AccessError::RoleExists);
+                }
+                self.roles.insert(name.clone(), Vec::new());
+            }
+            AccessChange::RemoveRole { name } => {
+                self.keep_root(ROOT, name)?;
+                self.roles.remove(name).ok_or(AccessError::RoleUnknown)?;
+                for user in self.users.values_mut() {
+                    user.roles.remove(name);
+                }
+            }
+            AccessChange::Permit { role, permission } => {
+                permit(self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?, permission);
+            }
+            AccessChange::Forbid { role, start, end } => {
+                let permissions = self.roles.get_mut(role).ok_or(AccessError::RoleUnknown)?;
+                let keys = KeyRange { start, end };
+                let found = permissions.iter().position(|known| known.keys() == keys);
+                permissions.remove(found.ok_or(AccessError::PermissionUnknown)?);
+            }
+        }
+        self.secret.get_or_insert(*secret);
+        self.revision += 1;
+        Ok(())
+    }
+
+    fn enable(&mut self, secret: &[u8; 32]) -> Result<(), AccessError> {
+        let root = self.user(ROOT).map_err(|_unknown| AccessError::NoRootUser)?;
+        if !root.roles.contains(ROOT) {
+            return Err(AccessError::NoRootRole);
+        }
+        if root.password.is_none() {
+            return Err(AccessError::NoRootPassword);
+        }
+        // Every client could read the earlier secret.
+        (self.enabled, self.secret) = (true, Some(*secret));
+        Ok(())
+    }
+
+    fn user(&mut self, name: &str) -> Result<&mut User, AccessError> {
+        self.users.values_mut().find(|user| user.name == name).ok_or(AccessError::UserUnknown)
+    }
+
+    /// Refuses to take the role `root` from the user `root` while access control is enabled.
+    /// Otherwise, no user could change the users and roles any more.
+    fn keep_root(&self, user: &str, role: &str) -> Result<(), AccessError> {
+        if self.enabled && user == ROOT && role == ROOT { Err(AccessError::RootNeeded) } else { Ok(()) }
+    }
+}
+
+/// Adds a permission in the order of the ranges, and replaces an earlier one for the same range.
+fn permit(permissions: &mut Vec<Permission>, added: &Permission) {
+    permissions.retain(|known| known.keys() != added.keys());
+    let at = permissions.partition_point(|known| (&known.start, &known.end) < (&added.start, &added.end));
+    permissions.insert(at, added.clone());
+}
+
+/// The debug output contains no secrets.
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> = self.users.values().map(|user| &user.name).collect();
+        let Self { enabled, revision, roles, .. } = self;
+        let mut text = f.debug_struct("Access");
+        text.field("enabled", enabled).field("revision", revision).field("users", &names);
+        text.field("roles", roles).finish_non_exhaustive()
+    }
+}
+
+impl Rights<'_> {
+    /// Whether the user may do everything.
+    ///
+    /// # Errors
+    /// [`AccessError::Denied`]: the user does not have the role `root`.
+    pub const fn everything(self) -> Result<(), AccessError> {
+        if self.0.is_none() { Ok(()) } else { Err(AccessError::Denied) }
+    }
+
+    /// Whether the user may read and watch these keys.
+    ///
+    /// # Errors
+    /// [`AccessError::Denied`]: the user may not read all of them.
+    pub fn read(self, keys: Keys<'_>) -> Result<(), AccessError> {
+        self.check(Use::Read, keys)
+    }
+
+    /// Whether the user may run this query.
+    ///
+    /// # Errors
+    /// [`AccessError::Denied`]: the user may not read all of its keys.
+    pub fn query(self, query: &Query) -> Result<(), AccessError> {
+        self.read(match query {
+            Query::Get { key, .. } => Keys::One(key),
+            Query::Range(range) => Keys::Range(KeyRange { start: &range.start, end: &range.end }),
+        })
+    }
+
+    /// Whether the user may run this transaction, which changes nothing.
+    ///
+    /// # Errors
+    /// [`AccessError::Denied`]: the user may not read all of its keys.
+    pub fn reads(self, transaction: &Transaction<'_>) -> Result<(), AccessError> {
+        self.transaction(transaction, &|_lease| Ok(()))
+    }
+
+    /// Whether the user may run this transaction. The user needs the permissions for both branches.
+    /// `lease` checks whether the user may change the keys of a lease.
+    fn transaction(
+        self,
+        transaction: &Transaction<'_>,
+        lease: &dyn Fn(u64) -> Result<(), AccessError>,
+    ) -> Result<(), AccessError> {
+        transaction.compare.iter().try_for_each(|comparison| self.read(comparison.keys))?;
+        transaction.then.iter().chain(&transaction.or_else).try_for_each(|operation| match operation {
+            Operation::Put(Put { key, previous, lease: id, .. }) => {
+                // With a key of its own, the user could keep the keys of other users alive.
+                id.map_or(Ok(()), lease)?;
+                self.write(Keys::One(key), *previous)
+            }
+            Operation::Delete(Delete { keys, previous }) => self.write(*keys, *previous),
+            Operation::Append { key, .. } => self.write(Keys::One(key), false),
+            // The result contains the value.
+            Operation::Increment { key, .. } => self.write(Keys::One(key), true),
+            Operation::Read(query) => self.query(query),
+            Operation::Transaction(nested) => self.transaction(nested, lease),
+        })
+    }
+
+    /// Whether the user may run this command. `leased` returns the keys of a lease.
+    pub(super) fn command<'k, I: Iterator<Item = &'k [u8]>>(
+        self,
+        command: &Command<'_>,
+        leased: impl Fn(u64) -> I,
+    ) -> Result<(), AccessError> {
+        if self.0.is_none() {
+            return Ok(());
+        }
+        // Many keys can have the same lease, and each lease can have many keys.
+        let checked = RefCell::new(BTreeSet::new());
+        let lease = |lease| match checked.borrow_mut().insert(lease) {
+            true => leased(lease).try_for_each(|key| self.check(Use::Write, Keys::One(key))),
+            false => Ok(()),
+        };
+        match command {
+            Command::Transaction(transaction) => self.transaction(transaction, &lease),
+            // A compaction removes the history of all keys.
+            Command::Compact { .. } => self.check(Use::Write, Keys::Range(KeyRange::default())),
+            Command::OpenSession | Command::CloseSession { .. } | Command::GrantLease { .. } => Ok(()),
+            Command::RevokeLease { lease: id } => lease(*id),
+            Command::SkipRevisions { .. }
+            | Command::ExpireLeases { .. }
+            | Command::SetDeadlines { .. }
+            | Command::EndSessions { .. }
+            | Command::ChangeAccess { .. } => self.everything(),
+        }
+    }
+
+    /// Checks a write. If its result contains the previous values, the user must also be allowed to
+    /// read them.
+    fn write(self, keys: Keys<'_>, reads: bool) -> Result<(), AccessError> {
+        self.check(Use::Write, keys)?;
+        if reads { self.read(keys) } else { Ok(()) }
+    }
+
+    fn check(self, wanted: Use, keys: Keys<'_>) -> Result<(), AccessError> {
+        let Some((access, user)) = self.0 else { return Ok(()) };
+        let granted = || {
+            let roles = user.roles.iter().filter_map(|role| access.roles.get(role)).flatten();
+            let permits = move |known: &&Permission| match wanted {
+                Use::Read => known.read,
+                Use::Write => known.write,
+            };
+            roles.filter(permits).map(Permission::keys)
+        };
+        let may = match keys {
+            Keys::One(key) => granted().any(|range| range.contains(key)),
+            Keys::Range(range) => covers(granted, range),
+        };
+        if may { Ok(()) } else { Err(AccessError::Denied) }
+    }
+}
+
+/// Whether several ranges together contain all keys of `wanted`.
+fn covers<'a, I: Iterator<Item = KeyRange<'a>>>(ranges: impl Fn() -> I, wanted: KeyRange<'_>) -> bool {
+    let mut at = wanted.start.to_vec();
+    while wanted.end.is_empty() || &at[..] < wanted.end {
+        // The range that contains the key `at` and ends last. An empty end is the last one.
+        let last = ranges().filter(|range| range.contains(&at)).map(|range| range.end);
+        match last.max_by_key(|end| (end.is_empty(), *end)) {
+            None => return false,
+            Some([]) => return true,
+            Some(end) => at = end.to_vec(),
+        }
+    }
+    true
+}
+
+/// The users and roles of a running node. The store replaces them after each change, so that the
+/// service can check clients without a read of the store.
+#[derive(Clone, Debug, Default)]
+pub struct SharedAccess(Arc<RwLock<Arc<Access>>>);
+
+impl SharedAccess {
+    /// The users and roles after the last applied entry.
+    #[must_use]
+    pub fn get(&self) -> Arc<Access> {
+        // A panic never leaves an incomplete value, so a poisoned lock is safe to use.
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn set(&self, access: &Arc<Access>) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::clone(access);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use kv_client::command::{Comparison, Target};
+
+    use super::*;
+
+    const PASSWORD: PasswordHash = PasswordHash { iterations: 1, salt: [0; 16], hash: [0; 32] };
+
+    fn permission(start: &str, end: &str, rights: &str) -> Permission {
+        let (read, write) = (rights.contains('r'), rights.contains('w'));
+        Permission { start: start.into(), end: end.into(), read, write }
+    }
+
+    /// Access control with the user `root`, and the user `ann` with these permissions.
+    fn access(permissions: &[(&str, &str, &str)]) -> (Access, UserId) {
+        let mut access = Access::default();
+        let name = |name: &str| name.to_owned();
+        let mut changes = vec![
+            AccessChange::AddUser { name: name(ROOT), password: Some(PASSWORD) },
+            AccessChange::GrantRole { user: name(ROOT), role: name(ROOT) },
+            AccessChange::AddUser { name: name("ann"), password: None },
+            AccessChange::AddRole { name: name("role") },
+            AccessChange::GrantRole { user: name("ann"), role: name("role") },
+            AccessChange::Enable,
+        ];
+        changes.extend(permissions.iter().map(|(start, end, rights)| AccessChange::Permit {
+            role: name("role"),
+            permission: permission(start, end, rights),
+        }));
+        for (entry, change) in changes.iter().enumerate() {
+            access.change(entry as u64 + 1, &[7; 32], change).unwrap();
+        }
+        let (ann, _) = access.find("ann").unwrap();
+        (access, ann)
+    }
+
+    fn range<'a>(start: &'a str, end: &'a str) -> Keys<'a> {
+        Keys::Range(KeyRange { start: start.as_bytes(), end: end.as_bytes() })
+    }
+
+    #[test]
+    fn a_user_may_use_the_keys_that_its_roles_permit() {
+        let (access, ann) = access(&[("a", "c", "rw"), ("c", "e", "r"), ("x", "", "r")]);
+        let rights = access.rights(ann).unwrap();
+        for (keys, read, write) in [
+            (Keys::One(b"a"), true, true),
+            (Keys::One(b"d"), true, false),
+            (Keys::One(b"e"), false, false),
+            (Keys::One(b"zz"), true, false),
+            (range("a", "c"), true, true),
+            (range("a", "d"), true, false),
+            (range("b", "e"), true, false),
+            (range("b", "e1"), false, false),
+            (range("y", ""), true, false),
+            (range("", ""), false, false),
+            (range("d", "d"), true, true),
+        ] {
+            assert_eq!(rights.check(Use::Read, keys).is_ok(), read, "{keys:?}");
+            assert_eq!(rights.check(Use::Write, keys).is_ok(), write, "{keys:?}");
+        }
+    }
+
+    #[test]
+    fn the_keys_of_a_lease_are_checked_once_for_all_puts() {
+        let (access, ann) = access(&[("a", "b", "w")]);
+        let put = |key| Operation::Put(Put { key, value: Some(b""), lease: Some(7), previous: false });
+        let then = vec![put(b"a1"), put(b"a2"), put(b"a3")];
+        let command = Command::Transaction(Transaction { then, ..Transaction::default() });
+        let checked = Cell::new(0);
+        let leased = |_lease| [&b"a4"[..], b"a5"].into_iter().inspect(|_key| checked.set(checked.get() + 1));
+        access.rights(ann).unwrap().command(&command, leased).unwrap();
+        assert_eq!(checked.get(), 2);
+    }
+
+    #[test]
+    fn a_transaction_needs_the_permissions_for_all_its_parts() {
+        let (access, ann) = access(&[("a", "b", "r"), ("b", "c", "w"), ("c", "d", "rw")]);
+        let rights = access.rights(ann).unwrap();
+        let may = |transaction: Transaction<'_>| rights.reads(&transaction).is_ok();
+        let put = |key, previous| {
+            Transaction::of(Operation::Put(Put { key, value: Some(b""), lease: Some(0), previous }))
+        };
+        assert!(may(put(b"b", false)) && may(put(b"c", true)));
+        assert!(!may(put(b"a", false)) && !may(put(b"b", true)), "the previous value must be readable");
+        assert!(!may(Transaction::of(Operation::Increment { key: b"b", delta: 1 })));
+        let nested = Operation::Transaction(put(b"a", false));
+        assert!(!may(put(b"c", false).or_else(nested)), "the branch that may run later");
+        assert!(!may(put(b"c", false).when(Comparison::equal(b"b", Target::Value(b"1")))));
+    }
+
+    #[test]
+    fn a_new_password_gives_a_new_id_and_the_old_one_is_invalid() {
+        let (mut access, ann) = access(&[]);
+        let change = AccessChange::SetPassword { name: "ann".to_owned(), password: PASSWORD };
+        access.change(50, &[8; 32], &change).unwrap();
+        assert_eq!(access.rights(ann).err(), Some(AccessError::LoggedOut));
+        assert!(access.rights(UserId(50)).unwrap().everything().is_err());
+        assert_eq!(access.secret(), Some(&[7; 32]), "the tokens of other users stay valid");
+        access.change(51, &[8; 32], &AccessChange::Enable).unwrap();
+        assert_eq!(access.secret(), Some(&[8; 32]), "all users must log in again");
+    }
+
+    #[test]
+    fn at_least_one_user_can_always_change_the_others() {
+        let (mut access, ann) = access(&[]);
+        let root = || ROOT.to_owned();
+        for change in [
+            AccessChange::RemoveUser { name: root() },
+            AccessChange::RevokeRole { user: root(), role: root() },
+            AccessChange::RemoveRole { name: root() },
+        ] {
+            assert_eq!(access.change(9, &[0; 32], &change), Err(AccessError::RootNeeded), "{change:?}");
+        }
+        assert_eq!(access.rights(UserId::NONE).err(), Some(AccessError::NoUser));
+        access.change(9, &[0; 32], &AccessChange::Disable).unwrap();
+        assert!(access.rights(UserId::NONE).unwrap().everything().is_ok());
+        assert!(access.rights(ann).unwrap().everything().is_ok());
+        access.change(9, &[0; 32], &AccessChange::RemoveUser { name: root() }).unwrap();
+        assert_eq!(access.change(9, &[0; 32], &AccessChange::Enable), Err(AccessError::NoRootUser));
+    }
+
+    #[test]
+    fn a_user_sees_only_itself() {
+        let (access, ann) = access(&[("a", "b", "r")]);
+        let own = access.list(ann).unwrap();
+        assert_eq!(own.users, [("ann".to_owned(), vec!["role".to_owned()])]);
+        assert_eq!(own.roles, [("role".to_owned(), vec![permission("a", "b", "r")])]);
+        assert_eq!(access.list(UserId::CLUSTER).unwrap().users.len(), 2);
+        assert!(access.list(UserId::NONE).is_err());
+    }
+}

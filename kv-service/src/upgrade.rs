@@ -1,0 +1,55 @@
+//! Reports to the cluster which versions this program supports.
+//!
+//! The cluster version is a part of the configuration. The cluster version determines which
+//! commands the log may contain. The configuration also contains the newest version that each
+//! member supports. When all members support a newer version, the same configuration entry
+//! increases the cluster version. The cluster version never decreases, and the cluster refuses
+//! members with older programs.
+//!
+//! To upgrade a cluster, the operator restarts one node after the other with the new program. After
+//! the last restart, the cluster accepts the commands of the new version.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::command::UserId;
+use kv_client::protocol::{Body, MemberChange};
+use raft_core::node::Observation;
+use raft_core::types::NodeId;
+use tokio::time::sleep;
+
+use crate::service::{Caller, Request, Service, Share, Terms, Unsent};
+
+/// The pause before the next attempt to report the version, for example while another change of the
+/// members is in progress.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Writes `newest_version` to this node's entry in the configuration, unless the entry already
+/// contains it. Returns when the entry is correct, or when the node has stopped.
+pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u32) {
+    let mut observed = service.observe();
+    let reported = |seen: &Observation| Some(seen.configuration.as_ref()?.member(id)?.newest_version);
+    while observed.wait_for(|seen| seen.leader.is_some() && reported(seen).is_some()).await.is_ok() {
+        if reported(&observed.borrow_and_update()) == Some(newest_version) {
+            return;
+        }
+        let changes = vec![MemberChange::Upgrade { id: id.get(), newest_version }];
+        // The voters stay the same, so the cluster does not have to check whether they are reachable.
+        let body = Body::ChangeMembers { changes, force: true };
+        let terms = Terms {
+            deadline: service.deadline(0),
+            caller: Caller { user: UserId::CLUSTER, forwards: true, ..Caller::default() },
+            share: Share::none(),
+        };
+        let request =
+            Request::new(body, Bytes::new(), terms).expect("a change of the members has no command");
+        match service.call(request, &Unsent::default()).await.result {
+            Ok(_) => tracing::info!(newest_version, "reported the newest cluster version of this program"),
+            Err(refusal) => {
+                tracing::debug!(%refusal, "cannot report the version of this program yet; retrying")
+            }
+        }
+        sleep(PAUSE).await;
+    }
+}

@@ -1,0 +1,96 @@
+//! Saves backups of a running cluster, and creates new clusters from them.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use kv_client::{Cause, Error};
+
+use crate::cluster::{Cluster, kvctl, kvd};
+use crate::operator::Said;
+
+fn run(mut command: Command) -> Said {
+    let began = Instant::now();
+    Said::of(command.output().expect("the program starts"), began.elapsed())
+}
+
+fn save(cluster: &Cluster, file: &Path) -> Said {
+    let mut command = kvctl();
+    command.args(["-e", &cluster.nodes[1].client, "snapshot", "save"]).arg(file);
+    run(command)
+}
+
+fn snapshot(subcommand: &str, file: &Path, flags: &[&str]) -> Said {
+    let mut command = kvd();
+    command.args(["snapshot", subcommand]).arg(file).args(flags);
+    run(command)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_continues_from_a_backup() {
+    let mut cluster = Cluster::start(3);
+    cluster.leader().await;
+    let client = cluster.client();
+    for number in 0..300 {
+        client.put(format!("key/{number:03}"), vec![7; 1000]).await.unwrap();
+    }
+    let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
+    let file = cluster.scratch().join("backup");
+    save(&cluster, &file).succeeds();
+    // The backup does not contain this write, so the new cluster must not use its revision again.
+    let later = client.put("key/later", "lost").await.unwrap().revision;
+
+    let verified = snapshot("verify", &file, &[]).succeeds();
+    assert!(verified.out.contains("keys       300") && verified.out.contains("leases     1"), "{verified:?}");
+    let damaged = cluster.scratch().join("damaged");
+    let mut bytes = fs::read(&file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(&damaged, &bytes).unwrap();
+    snapshot("verify", &damaged, &[]).fails(8, &["damaged", "SHA-256"]);
+
+    // All nodes are lost. The first one starts again from the backup.
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    let node = &cluster.nodes[0];
+    let dir = node.dir.to_str().unwrap().to_owned();
+    let (name, address, peer) = (node.name.clone(), node.client.clone(), node.peer.clone());
+    let flags = ["--dir", &dir, "--name", &name, "--client", &address, "--peer", &peer, "--join", &peer];
+    snapshot("restore", &file, &flags).fails(1, &["contains a node already"]);
+    fs::remove_dir_all(&dir).unwrap();
+    snapshot("restore", &file, &flags).succeeds();
+    snapshot("restore", &file, &flags).fails(1, &["contains a node already"]);
+    cluster.nodes[0].start();
+    let client = cluster.nodes[0].own_client();
+    let found = client.get("key/299").await.unwrap();
+    assert_eq!(found.value.unwrap().bytes, vec![7; 1000]);
+    assert!(found.revision > later, "{} {later}", found.revision);
+    assert_eq!(client.get("key/later").await.unwrap().value, None);
+    client.show_lease(lease).await.unwrap();
+    // A client that continues its watch must learn that it has missed changes.
+    let missed = client.watch("key/later").since(later + 1).next().await;
+    assert!(matches!(missed, Err(Error::NotApplied(Cause::Refused(_)))), "{missed:?}");
+    client.put("key/000", "new").await.unwrap();
+
+    // The other nodes join with empty folders.
+    for at in [1, 2] {
+        fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
+        cluster.nodes[at].start();
+        let node = &cluster.nodes[at];
+        node.serves().await;
+        let mut add = kvctl();
+        add.args([
+            "-e",
+            &address,
+            "member",
+            "add",
+            &node.name,
+            "--peer",
+            &node.peer,
+            "--client",
+            &node.client,
+        ]);
+        run(add).succeeds();
+    }
+    cluster.settle().await;
+}

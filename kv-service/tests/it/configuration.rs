@@ -1,0 +1,125 @@
+//! Tests the sources of the settings of `kvd`: flags, environment variables, a settings file and
+//! defaults.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Child, Command};
+
+use crate::cluster::{Cluster, client, eventually, kvd};
+
+/// Runs `kvd config` with a settings file. Returns its exit code and its output.
+fn config(file: &Path, flags: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, String) {
+    let mut command = kvd();
+    command.args(["config", "--config"]).arg(file).args(flags).envs(variables.iter().copied());
+    output(command)
+}
+
+fn output(mut command: Command) -> (Option<i32>, String) {
+    let output = command.output().expect("kvd starts");
+    let text = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8(text).expect("kvd prints UTF-8"))
+}
+
+/// Checks the value and the origin of a setting in the output of `kvd config`.
+#[track_caller]
+fn assert_setting(text: &str, setting: &str, origin: &str) {
+    let line = text.lines().find(|line| line.starts_with(setting));
+    let line = line.unwrap_or_else(|| panic!("{setting} is missing in: {text}"));
+    assert!(line.ends_with(&format!("  # {origin}")), "{line}");
+}
+
+#[test]
+fn a_flag_has_priority_over_the_environment_the_file_and_the_default() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kvd.toml");
+    fs::write(&file, "# a comment\nquota = \"1GiB\"\nheartbeat = \"50ms\"\nmax-clients = 7\njoin-existing = true\njoin = [\"a:1\", \"b:2\"]\n")
+        .unwrap();
+    let variables = [("KV_QUOTA", "2GiB"), ("KV_HEARTBEAT", "60ms"), ("KV_PEER", "c:3")];
+    let (code, text) = config(&file, &["--quota", "3GiB"], &variables);
+    assert_eq!(code, Some(0), "{text}");
+    let in_file = |line: usize| format!("{}:{line}", file.display());
+    assert_setting(&text, "quota = \"3GiB\"", "flag --quota");
+    assert_setting(&text, "heartbeat = \"60ms\"", "environment variable KV_HEARTBEAT");
+    assert_setting(&text, "max-clients = 7 ", &in_file(4));
+    assert_setting(&text, "join-existing = true", &in_file(5));
+    assert_setting(&text, "join = [\"a:1\", \"b:2\"]", &in_file(6));
+    assert_setting(&text, "snapshot-every = 1024", "default");
+    assert_setting(&text, "# advertise-peer = \"c:3\"", "follows from other settings");
+    assert!(text.contains("# lease-drift is not set\n"), "{text}");
+    let (_, by_variable) = config(&file, &["--join", "a:1,d:4"], &[("KV_JOIN_EXISTING", "false")]);
+    assert_setting(&by_variable, "join = [\"a:1\", \"d:4\"]", "flag --join");
+    assert_setting(&by_variable, "join-existing = false", "environment variable KV_JOIN_EXISTING");
+}
+
+#[test]
+fn the_output_of_kvd_config_is_a_settings_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, second) = (dir.path().join("1.toml"), dir.path().join("2.toml"));
+    fs::write(&first, "name = \"with \\\"quotes\\\"\"\nlease-drift = 10\nlog-segment = 1048576\n").unwrap();
+    let (code, text) = config(&first, &["--log", "warn"], &[("KV_JOIN", "127.0.0.1:7201,127.0.0.1:7202")]);
+    assert_eq!(code, Some(0), "{text}");
+    fs::write(&second, &text).unwrap();
+    let (code, again) = config(&second, &[], &[]);
+    assert_eq!(code, Some(0), "{again}");
+    let settings = |text: &str| -> Vec<String> {
+        text.lines()
+            .map(|line| line.rsplit_once("  # ").map_or(line, |(setting, _)| setting).to_owned())
+            .collect()
+    };
+    assert_eq!(settings(&text), settings(&again));
+}
+
+#[test]
+fn invalid_settings_are_refused_with_their_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("kvd.toml");
+    fs::write(&file, "name = \"n1\"\nelection-timout = \"1s\"\n").unwrap();
+    let mut run = kvd();
+    run.arg("run").env("KV_CONFIG", &file);
+    let (code, text) = output(run);
+    assert_eq!(code, Some(2), "{text}");
+    assert!(
+        text.contains("kvd.toml:2: there is no setting election-timout: did you mean election-timeout?"),
+        "{text}"
+    );
+    // Each setting alone is valid, but the combination is invalid. The output still contains the
+    // origins of the settings.
+    fs::write(&file, "heartbeat = \"1h\"\n").unwrap();
+    let (code, text) = config(&file, &[], &[]);
+    assert_eq!(code, Some(2), "{text}");
+    assert_setting(&text, "heartbeat = \"1h\"", &format!("{}:1", file.display()));
+    assert!(text.contains("error: ") && text.contains("election_timeout"), "{text}");
+    let (code, text) = config(&dir.path().join("missing.toml"), &[], &[]);
+    assert_eq!(code, Some(2), "{text}");
+    assert!(text.contains("missing.toml: cannot read the settings"), "{text}");
+}
+
+/// A process that is killed when the test ends.
+pub(crate) struct Running(pub(crate) Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.kill().expect("a child can be killed");
+        self.0.wait().expect("a killed child ends");
+    }
+}
+
+#[tokio::test]
+async fn without_flags_a_node_serves_alone_and_says_where_its_data_is() {
+    let home = tempfile::tempdir().unwrap();
+    // Other programs may use the default ports, so the test sets free ports with environment
+    // variables.
+    let node = &Cluster::plan(1, &[]).nodes[0];
+    let log = home.path().join("log");
+    let mut command = kvd();
+    command.arg("run").env("HOME", home.path()).env_remove("XDG_DATA_HOME");
+    command.env("KV_CLIENT", &node.client).env("KV_PEER", &node.peer).stderr(File::create(&log).unwrap());
+    let _running = Running(command.spawn().expect("kvd starts"));
+    let client = client([node.client.as_str()]);
+    eventually("an acknowledged write", async || client.put(b"hello", b"world").await.ok()).await;
+    assert_eq!(client.get(b"hello").await.unwrap().value.unwrap().bytes, "world");
+    let data = home.path().join(".local/share/kvd");
+    assert!(data.join("log/meta").is_file());
+    let log = fs::read_to_string(&log).unwrap();
+    assert!(log.contains(&format!("with its data in {}", data.display())), "{log}");
+}

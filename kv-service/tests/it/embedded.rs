@@ -1,0 +1,43 @@
+//! Tests nodes that run inside the process of the test.
+
+use kv_client::Error;
+use kv_service::config::{Address, Config};
+use kv_service::daemon::{FolderError, StartError};
+use kv_service::embedded::Node;
+
+use crate::cluster::{Cluster, eventually};
+
+#[tokio::test]
+async fn an_embedded_node_keeps_its_data_and_its_folder_to_itself() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::alone(dir.path()).await.unwrap();
+    let client = node.client();
+    client.put("key", "value").await.unwrap();
+    let second = Node::alone(dir.path()).await.unwrap_err();
+    assert!(matches!(second, StartError::Folder(FolderError::InUse { .. })), "{second}");
+
+    // After `drop`, the node stops in the background, and then releases its data folder.
+    drop(node);
+    let node = eventually("the folder is free", async || Node::alone(dir.path()).await.ok()).await;
+    assert_eq!(node.client().get("key").await.unwrap().value.unwrap().bytes, "value");
+    assert!(matches!(client.get("key").await, Err(Error::NotApplied(_))), "its node has stopped");
+    node.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn an_embedded_node_can_be_a_member_of_a_cluster() {
+    let mut cluster = Cluster::plan(3, &[]);
+    let (others, own) = cluster.nodes.split_at_mut(2);
+    others.iter_mut().for_each(crate::cluster::Node::start);
+    let address = |text: &String| text.parse::<Address>().unwrap();
+    let join: Vec<_> = others.iter().map(|node| address(&node.peer)).chain([address(&own[0].peer)]).collect();
+    let config = Config::new("n3", &own[0].dir, address(&own[0].client), address(&own[0].peer), join);
+    let node = Node::start(config).await.unwrap();
+    // Any node can be the leader, so the client of the embedded node also connects to the other
+    // nodes.
+    node.client().put("key", "value").await.unwrap();
+    let from_outside = cluster.client_through(&[2]);
+    assert_eq!(from_outside.get("key").await.unwrap().value.unwrap().bytes, "value");
+    node.stop().await.unwrap();
+    cluster.client().put("key", "without the embedded node").await.unwrap();
+}

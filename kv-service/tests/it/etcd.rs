@@ -1,0 +1,31 @@
+//! Tests the etcd API on real clusters. Most tests send their calls to a follower, which must serve
+//! every call.
+
+mod access;
+mod client;
+mod cluster;
+mod gateway;
+mod leases;
+mod limits;
+mod moving;
+mod queues;
+mod rude_clients;
+mod store;
+mod watches;
+
+use client::{Failed, Grpc};
+
+use crate::cluster::{Cluster, eventually};
+
+/// Starts three nodes. Returns the cluster, and a gRPC client that is connected to a follower.
+async fn start() -> (Cluster, Grpc) {
+    let cluster = Cluster::start(3);
+    let follower = cluster.follower().await;
+    let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
+    (cluster, grpc)
+}
+
+/// Returns the result of a call that has failed with this code and text.
+fn failed(code: u16, text: &str) -> Failed {
+    Failed { code, text: text.to_owned() }
+}

@@ -1,0 +1,65 @@
+//! Tests leases of etcd clients.
+
+use kv_client::etcd::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, PutRequest, PutResponse,
+};
+
+use super::store::{put_request, range, range_request};
+use super::{eventually, failed, start};
+
+#[tokio::test]
+async fn a_lease_lives_as_long_as_it_is_renewed() {
+    let (_cluster, grpc) = start().await;
+    let grant = async |id, ttl| {
+        grpc.call::<_, LeaseGrantResponse>("etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest { id, ttl })
+            .await
+    };
+    let id = grant(0, 60).await.unwrap().id;
+    // In the etcd API, lease ids are signed numbers.
+    assert_eq!(grant(-5, 60).await.unwrap().id, -5);
+    assert_eq!(grant(-5, 60).await.unwrap_err(), failed(9, "etcdserver: lease already exists"));
+    assert_eq!(grant(6, 9_000_000_001).await.unwrap_err(), failed(11, "etcdserver: too large lease TTL"));
+    for key in ["a", "b"] {
+        let request = PutRequest { lease: id, ..put_request(key, "1") };
+        grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.unwrap();
+    }
+
+    let mut renewals = grpc
+        .stream::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>("etcdserverpb.Lease/LeaseKeepAlive", &[])
+        .await;
+    for (id, ttl) in [(id, 60), (-5, 60), (9, 0)] {
+        renewals.send(&LeaseKeepAliveRequest { id });
+        let renewed = renewals.expect().await;
+        assert_eq!((renewed.id, renewed.ttl), (id, ttl));
+        assert!(renewed.header.unwrap().revision > 0);
+    }
+
+    let show = async |id| -> LeaseTimeToLiveResponse {
+        let request = LeaseTimeToLiveRequest { id, keys: true };
+        grpc.call("etcdserverpb.Lease/LeaseTimeToLive", request).await.unwrap()
+    };
+    let shown = show(id).await;
+    assert_eq!((shown.granted_ttl, &shown.keys[..]), (60, &["a".into(), "b".into()][..]));
+    assert!((50..=60).contains(&shown.ttl), "{shown:?}");
+    assert_eq!(show(9).await.ttl, -1);
+    let all: LeaseLeasesResponse =
+        grpc.call("etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {}).await.unwrap();
+    assert_eq!(all.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [id, -5]);
+
+    let revoke = async || {
+        grpc.call::<_, LeaseRevokeResponse>("etcdserverpb.Lease/LeaseRevoke", LeaseRevokeRequest { id }).await
+    };
+    revoke().await.unwrap();
+    assert_eq!(range(&grpc, range_request("a", "\0")).await.unwrap().count, 0);
+    assert_eq!(revoke().await.unwrap_err(), failed(5, "etcdserver: requested lease not found"));
+
+    let short = grant(0, 1).await.unwrap().id;
+    let request = PutRequest { lease: short, ..put_request("c", "1") };
+    grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.unwrap();
+    eventually("the end of the lease", async || {
+        (range(&grpc, range_request("c", "")).await.unwrap().count == 0).then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,61 @@
+//! Tests `kvctl import --from-etcd`. The source is a cluster of `kvd`, which serves the same API.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Command;
+
+use crate::cluster::{Cluster, eventually, kvctl};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
+    let mut old = Cluster::start(3);
+    let new = Cluster::start(1);
+    let (source, target) = (old.client(), new.client());
+    let lease = source.grant_lease(77, Duration::from_secs(3)).await.unwrap().value;
+    for number in 0..2500 {
+        source.put(format!("key/{number:04}"), number.to_string()).await.unwrap();
+    }
+    let keep = source.lease(Duration::from_secs(3)).await.unwrap();
+    let renewing = tokio::spawn({
+        let source = source.clone();
+        async move {
+            loop {
+                source.renew_lease(lease).await.unwrap();
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        }
+    });
+    source.put("leased", "1").await.unwrap();
+
+    let endpoints: Vec<_> = old.nodes.iter().map(|node| node.client.as_str()).collect();
+    let mut command = Command::from(kvctl());
+    command.args(["-e", &new.nodes[0].client, "import", "--from-etcd", &endpoints.join(",")]);
+    let mut moving = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut said = BufReader::new(moving.stderr.take().unwrap()).lines();
+    while !said.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
+
+    // Changes continue to arrive, also after a node of the old cluster has failed.
+    source.put("key/0001", "changed").await.unwrap();
+    source.delete("key/0002").await.unwrap();
+    let leader = old.leader().await;
+    old.nodes[leader].kill();
+    source.put("key/0003", "after the failure").await.unwrap();
+    eventually("the last change", async || {
+        let found = target.get("key/0003").await.ok()?.value?;
+        (found.bytes == "after the failure").then_some(())
+    })
+    .await;
+    source.put("key/9999", "last").await.unwrap();
+    let pid = Pid::from_raw(moving.id().unwrap().cast_signed()).unwrap();
+    kill_process(pid, Signal::INT).unwrap();
+    let ended = moving.wait_with_output().await.unwrap();
+    let out = String::from_utf8_lossy(&ended.stdout);
+    assert!(ended.status.success() && out.contains("same 2501 keys"), "{out} {:?}", said.next_line().await);
+    assert_eq!(target.get("key/0001").await.unwrap().value.unwrap().bytes, "changed");
+    assert_eq!(target.get("key/0002").await.unwrap().value, None);
+    renewing.abort();
+    drop(keep);
+}

@@ -1,0 +1,158 @@
+//! Tests clients that use as many resources of a node as they can. Other clients must not notice
+//! them.
+
+use std::time::{Duration, Instant};
+
+use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
+use kv_client::etcd::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest,
+    RangeResponse, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::limits::memory;
+use super::store::put;
+use super::{Grpc, failed, start};
+use crate::cluster::Cluster;
+
+const MEGABYTE: usize = 1_000_000;
+
+fn get(key: &str) -> RangeRequest {
+    RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() }
+}
+
+#[tokio::test]
+async fn unread_changes_need_little_memory_and_delay_no_other_call() {
+    let (cluster, grpc) = start().await;
+    let at = cluster.follower().await;
+    let rude = Grpc::connect(&cluster.nodes[at].client).await;
+    let mut watches = rude.stream::<WatchRequest, WatchResponse>("etcdserverpb.Watch/Watch", &[]).await;
+    for _ in 0..30 {
+        let request = WatchCreateRequest { key: "key".into(), ..WatchCreateRequest::default() };
+        watches.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+        assert!(watches.expect().await.created);
+    }
+    let before = memory(cluster.nodes[at].pid());
+    // The small value fills the window of the stream, so that the node cannot send the others.
+    put(&grpc, "key", vec![b'v'; 5000]).await;
+    for _ in 0..15 {
+        put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
+    }
+    let more = memory(cluster.nodes[at].pid()).saturating_sub(before);
+    // The changes for all watches together have a size of 450 MB.
+    assert!(more < 150 << 20, "{more} bytes more");
+    let found: RangeResponse = rude.call("etcdserverpb.KV/Range", get("key")).await.unwrap();
+    assert_eq!(found.kvs[0].value.len(), MEGABYTE);
+    let grant = LeaseGrantRequest { ttl: 60, id: 7 };
+    let _: LeaseGrantResponse = rude.call("etcdserverpb.Lease/LeaseGrant", grant).await.unwrap();
+    let path = "etcdserverpb.Lease/LeaseKeepAlive";
+    let mut renewals = rude.stream::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, &[]).await;
+    renewals.send(&LeaseKeepAliveRequest { id: 7 });
+    assert_eq!(renewals.expect().await.ttl, 60);
+}
+
+#[tokio::test]
+async fn many_unread_reads_need_little_memory() {
+    let (cluster, grpc) = start().await;
+    let at = cluster.follower().await;
+    put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
+    let rude = Grpc::connect(&cluster.nodes[at].client).await;
+    let before = memory(cluster.nodes[at].pid());
+    let mut reads = JoinSet::new();
+    for _ in 0..400 {
+        let rude = rude.clone();
+        reads.spawn(async move { rude.begin::<_, RangeResponse>("etcdserverpb.KV/Range", get("key")).await });
+    }
+    // The head of a response arrives with its first bytes, so most of these calls wait.
+    let mut begun = Vec::new();
+    let all = async {
+        while let Some(read) = reads.join_next().await {
+            begun.push(read);
+        }
+    };
+    assert!(timeout(Duration::from_secs(2), all).await.is_err(), "the node must not answer all reads");
+    let more = memory(cluster.nodes[at].pid()).saturating_sub(before);
+    assert!(more < 100 << 20, "{more} bytes more");
+    put(&grpc, "other", "1").await;
+}
+
+#[tokio::test]
+async fn incomplete_requests_delay_no_other_client() {
+    let (cluster, grpc) = start().await;
+    let rude = Grpc::connect(&cluster.nodes[cluster.follower().await].client).await;
+    let mut open = Vec::new();
+    for _ in 0..70 {
+        // The prefix announces a request of 4.2 MB.
+        let bytes = [&[0], &4_200_000_u32.to_be_bytes()[..]].concat();
+        let path = "etcdserverpb.Lease/LeaseKeepAlive";
+        open.push(rude.incomplete::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await);
+    }
+    let began = Instant::now();
+    put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
+    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+}
+
+#[tokio::test]
+async fn a_transaction_with_too_many_parts_is_refused_before_it_is_decoded() {
+    let (cluster, grpc) = start().await;
+    let before = memory(cluster.nodes[cluster.follower().await].pid());
+    let request = TxnRequest { success: vec![RequestOp::default(); 1_000_000], ..TxnRequest::default() };
+    let error = grpc.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request).await.unwrap_err();
+    assert_eq!(error, failed(3, "etcdserver: too many operations in txn request"));
+    let more = memory(cluster.nodes[cluster.follower().await].pid()).saturating_sub(before);
+    assert!(more < 50 << 20, "{more} bytes more");
+}
+
+#[tokio::test]
+async fn cancelled_calls_do_not_close_the_connection() {
+    let (_cluster, grpc) = start().await;
+    for _ in 0..5 {
+        let mut calls = JoinSet::new();
+        for _ in 0..100 {
+            let grpc = grpc.clone();
+            calls.spawn(
+                async move { grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", get("key")).await },
+            );
+        }
+        tokio::task::yield_now().await;
+        calls.abort_all();
+    }
+    put(&grpc, "key", "1").await;
+}
+
+#[tokio::test]
+async fn a_long_range_is_complete_even_if_its_revision_is_removed_meanwhile() {
+    let cluster = Cluster::start_with(3, &["--history-size", "1MiB", "--history-age", "1s"]);
+    let at = cluster.follower().await;
+    let grpc = Grpc::connect(&cluster.nodes[at].client).await;
+    for number in 0..12 {
+        put(&grpc, &format!("key{number:02}"), vec![b'v'; MEGABYTE]).await;
+    }
+    let slow = Grpc::connect(&cluster.nodes[at].client).await;
+    let all = RangeRequest { key: "key".into(), range_end: "kez".into(), ..RangeRequest::default() };
+    let mut range = slow.begin::<_, RangeResponse>("etcdserverpb.KV/Range", all).await;
+    for _ in 0..10 {
+        put(&grpc, "key00", vec![b'n'; MEGABYTE]).await;
+    }
+    let client = cluster.client();
+    crate::cluster::eventually("removed history", async || {
+        put(&grpc, "other", "1").await;
+        let status = client.status(&cluster.nodes[at].client).await.ok()?;
+        (status.store.oldest_revision > 14).then_some(())
+    })
+    .await;
+    let found = range.expect().await;
+    assert_eq!((found.kvs.len(), found.count, found.more), (12, 12, false));
+    assert!(found.kvs.iter().all(|pair| pair.value.len() == MEGABYTE));
+}
+
+#[tokio::test]
+async fn a_serializable_read_of_a_future_revision_fails_at_once() {
+    let (_cluster, grpc) = start().await;
+    let began = Instant::now();
+    let request = RangeRequest { revision: 99_999, serializable: true, ..get("key") };
+    let error = grpc.call::<_, RangeResponse>("etcdserverpb.KV/Range", request).await.unwrap_err();
+    assert_eq!(error, failed(11, "etcdserver: mvcc: required revision is a future revision"));
+    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+}

@@ -1,0 +1,202 @@
+//! Tests watches of etcd clients.
+
+use kv_client::etcd::etcdserverpb::request_op::Request;
+use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
+use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
+use kv_client::etcd::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutResponse, RequestOp,
+    TxnRequest, TxnResponse, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    WatchResponse,
+};
+use kv_client::etcd::mvccpb::event::EventType;
+
+use super::client::Stream;
+use super::store::{put, put_request};
+use super::{Grpc, eventually, start};
+
+type Watching = Stream<WatchRequest, WatchResponse>;
+
+async fn open(grpc: &Grpc) -> Watching {
+    grpc.stream("etcdserverpb.Watch/Watch", &[("hasleader", "true")]).await
+}
+
+fn send(stream: &Watching, request: RequestUnion) {
+    stream.send(&WatchRequest { request_union: Some(request) });
+}
+
+fn create(key: &str, end: &str) -> WatchCreateRequest {
+    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() }
+}
+
+fn values(response: &WatchResponse) -> Vec<&str> {
+    let pairs = response.events.iter().map(|event| event.kv.as_ref().expect("each change has a text"));
+    pairs.map(|pair| str::from_utf8(&pair.value).expect("each change has a text")).collect()
+}
+
+#[tokio::test]
+async fn one_stream_carries_many_watches() {
+    let (_cluster, grpc) = start().await;
+    let mut stream = open(&grpc).await;
+    let puts = WatchCreateRequest { filters: vec![FilterType::Nodelete.into()], ..create("a", "c") };
+    let chosen = WatchCreateRequest { watch_id: 7, ..create("b", "") };
+    for request in [create("a", ""), puts, chosen.clone(), chosen] {
+        send(&stream, RequestUnion::CreateRequest(request));
+    }
+    for id in [0, 1, 7] {
+        let created = stream.expect().await;
+        assert!(created.created && !created.canceled && created.watch_id == id, "{created:?}");
+        assert!(created.header.unwrap().revision > 0);
+    }
+    let twice = stream.expect().await;
+    assert!(twice.created && twice.canceled && twice.watch_id == -1, "{twice:?}");
+
+    let revision = put(&grpc, "b", "1").await;
+    let mut ids = Vec::new();
+    for _ in 0..2 {
+        let changed = stream.expect().await;
+        assert_eq!(changed.events[0].kv.as_ref().unwrap().mod_revision, revision);
+        ids.push(changed.watch_id);
+    }
+    ids.sort_unstable();
+    assert_eq!(ids, [1, 7]);
+
+    send(&stream, RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 1 }));
+    let canceled = stream.expect().await;
+    assert!(canceled.canceled && canceled.watch_id == 1, "{canceled:?}");
+    let delete = DeleteRangeRequest { key: "b".into(), ..DeleteRangeRequest::default() };
+    grpc.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", delete).await.unwrap();
+    let deleted = stream.expect().await;
+    let event = &deleted.events[0];
+    assert_eq!((deleted.watch_id, event.r#type()), (7, EventType::Delete));
+    assert_eq!(event.prev_kv.as_ref().unwrap().value, "1");
+}
+
+#[tokio::test]
+async fn progress_is_reported_after_all_changes_before_it() {
+    let (cluster, grpc) = start().await;
+    let mut stream = open(&grpc).await;
+    for key in ["a", "b", "c"] {
+        send(&stream, RequestUnion::CreateRequest(create(key, "")));
+        assert!(stream.expect().await.created);
+    }
+    let leader = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
+    for number in 0..50 {
+        let revision = put(&leader, ["a", "b", "other"][number % 3], "1").await;
+        let mut seen = 0;
+        let progress = eventually("the progress", async || {
+            send(&stream, RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            loop {
+                let next = stream.expect().await;
+                match next.events.last() {
+                    Some(event) => seen = event.kv.as_ref().unwrap().mod_revision,
+                    None if next.header.unwrap().revision >= revision => return Some(next),
+                    None => return None,
+                }
+            }
+        })
+        .await;
+        assert_eq!(progress.watch_id, -1);
+        assert!(number % 3 == 2 || seen == revision, "progress {revision} arrived before the change");
+    }
+}
+
+#[tokio::test]
+async fn a_watch_can_start_at_any_revision() {
+    let (_cluster, grpc) = start().await;
+    let first = put(&grpc, "a", "1").await;
+    put(&grpc, "a", "2").await;
+    let mut stream = open(&grpc).await;
+    let at = |start_revision| {
+        RequestUnion::CreateRequest(WatchCreateRequest { start_revision, ..create("a", "") })
+    };
+    send(&stream, at(first));
+    assert!(stream.expect().await.created);
+    assert_eq!(values(&stream.expect().await), ["1", "2"]);
+
+    send(&stream, at(first + 3));
+    assert!(stream.expect().await.created);
+    for value in ["3", "4"] {
+        put(&grpc, "a", value).await;
+    }
+    let mut late = Vec::new();
+    while late.is_empty() {
+        let next = stream.expect().await;
+        late = if next.watch_id == 1 { values(&next).into_iter().map(str::to_owned).collect() } else { late };
+    }
+    assert_eq!(late, ["4"]);
+
+    let compact = CompactionRequest { revision: first + 2, physical: false };
+    grpc.call::<_, CompactionResponse>("etcdserverpb.KV/Compact", compact).await.unwrap();
+    let mut stream = open(&grpc).await;
+    send(&stream, at(first));
+    assert!(stream.expect().await.created);
+    let canceled = stream.expect().await;
+    assert!(canceled.canceled, "{canceled:?}");
+    send(&stream, at(canceled.compact_revision));
+    assert!(stream.expect().await.created);
+    assert_eq!(values(&stream.expect().await), ["4"], "the watch continues at the revision in the response");
+}
+
+#[tokio::test]
+async fn changes_of_one_revision_arrive_together() {
+    let (_cluster, grpc) = start().await;
+    let mut stream = open(&grpc).await;
+    send(&stream, RequestUnion::CreateRequest(create("key", "\0")));
+    let fragmented = WatchCreateRequest { fragment: true, ..create("key", "\0") };
+    for request in [fragmented.clone(), fragmented] {
+        send(&stream, RequestUnion::CreateRequest(request));
+    }
+    for _ in 0..3 {
+        assert!(stream.expect().await.created);
+    }
+    let operation = |number| {
+        let request = put_request(&format!("key{number:02}"), vec![b'v'; 20_000]);
+        RequestOp { request: Some(Request::RequestPut(request)) }
+    };
+    let request = TxnRequest { success: (0..50).map(operation).collect(), ..TxnRequest::default() };
+    grpc.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request).await.unwrap();
+    let mut ids = Vec::new();
+    for _ in 0..3 {
+        let (mut responses, mut count) = (0, 0);
+        while count < 50 {
+            let next = stream.expect().await;
+            if responses == 0 {
+                ids.push(next.watch_id);
+            }
+            (responses, count) = (responses + 1, count + next.events.len());
+            assert_eq!(
+                ids.last(),
+                Some(&next.watch_id),
+                "a response arrives between the fragments of another"
+            );
+            assert_eq!(next.fragment, count < 50, "only the last response has no fragment after it");
+        }
+        assert_eq!((count, responses > 1), (50, ids.last() != Some(&0)), "{responses} responses");
+    }
+    ids.sort_unstable();
+    assert_eq!(ids, [0, 1, 2]);
+}
+
+/// The node stops reading changes for a client with more than 4 MiB of unread answers.
+#[tokio::test]
+async fn watches_of_one_stream_receive_a_revision_that_is_larger_than_the_limit_for_unread_answers() {
+    let (_cluster, grpc) = start().await;
+    for number in 0..5 {
+        let request = put_request(&format!("key{number}"), vec![b'v'; 1_400_000]);
+        grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.unwrap();
+    }
+    let mut stream = open(&grpc).await;
+    for fragment in [false, true, true, true, false] {
+        send(&stream, RequestUnion::CreateRequest(WatchCreateRequest { fragment, ..create("key", "\0") }));
+        assert!(stream.expect().await.created);
+    }
+    let request =
+        DeleteRangeRequest { key: "key".into(), range_end: "\0".into(), ..DeleteRangeRequest::default() };
+    grpc.call::<_, DeleteRangeResponse>("etcdserverpb.KV/DeleteRange", request).await.unwrap();
+    let mut counts = [0; 5];
+    while counts != [5; 5] {
+        let next = stream.expect().await;
+        counts[usize::try_from(next.watch_id).unwrap()] += next.events.len();
+    }
+}

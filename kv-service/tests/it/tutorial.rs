@@ -1,0 +1,50 @@
+//! Runs all commands of docs/tutorial.md.
+
+use std::env;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use tokio::process::Command;
+
+use crate::cluster::{kvctl, kvd};
+
+const TUTORIAL: &str = include_str!("../../../docs/tutorial.md");
+
+/// Returns all code blocks of this language, in their order.
+fn blocks(language: &str) -> Vec<&'static str> {
+    let start = format!("\n```{language}\n");
+    TUTORIAL.split(&*start).skip(1).filter_map(|rest| Some(rest.split_once("\n```")?.0)).collect()
+}
+
+/// The `PATH` with the folders of the tested programs first.
+fn path() -> OsString {
+    let own = [kvd(), kvctl()].map(|command| PathBuf::from(command.get_program()));
+    let own = own.into_iter().filter_map(|program| Some(program.parent()?.to_owned()));
+    let others = env::var_os("PATH").unwrap_or_default();
+    let others: Vec<_> = env::split_paths(&others).collect();
+    env::join_paths(own.chain(others)).expect("the folders contain no colon")
+}
+
+#[tokio::test]
+async fn the_commands_of_the_tutorial_work() {
+    let folder = tempfile::tempdir().unwrap();
+    // No other test uses the ports at this address.
+    let address = format!("127.{}.{}.1", std::process::id() % 200 + 20, std::process::id() / 200 % 250);
+    let script: String = blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
+    // If a command fails, the nodes must not continue.
+    let start = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";
+    let script = [start, &script].concat().replace("127.0.0.1", &address);
+    // After the time limit, this program also stops the nodes.
+    let mut shell = Command::new("timeout");
+    shell.args(["120", "bash", "-c", &script]).current_dir(folder.path()).env("PATH", path());
+    let ran = shell.stdin(Stdio::null()).output().await.unwrap();
+    let [output, errors] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).unwrap());
+    assert!(ran.status.success(), "{}\n{output}\n{errors}", ran.status);
+    // Without a terminal, kvctl adds no line break to a value.
+    let mut rest = &*output;
+    for expected in blocks("output").into_iter().flat_map(str::lines) {
+        let found = rest.split_once(expected);
+        rest = found.unwrap_or_else(|| panic!("missing: {expected:?}\n{output}\n{errors}")).1;
+    }
+}

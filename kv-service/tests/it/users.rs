@@ -1,0 +1,211 @@
+//! Tests users, roles and passwords, through all protocols.
+
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use kv_client::command::{AccessError, Secret};
+use kv_client::protocol::{Credentials, Refusal};
+use kv_client::{Cause, Client, Error, Options, Problem};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::cluster::{Cluster, eventually, kvctl};
+
+fn password(user: &str) -> String {
+    format!("the password of {user}")
+}
+
+fn credentials(user: &str) -> Credentials {
+    Credentials::Password { user: user.to_owned(), password: Secret(password(user)) }
+}
+
+/// The arguments with which `kvctl` logs in as this user.
+fn login(cluster: &Cluster, user: &str) -> [String; 4] {
+    let file = cluster.scratch().join(format!("{user}.password"));
+    fs::write(&file, password(user)).expect("the test owns the folder");
+    ["--user".to_owned(), user.to_owned(), "--password-file".to_owned(), file.display().to_string()]
+}
+
+fn client(cluster: &Cluster, user: Option<&str>) -> Client {
+    let options = Options {
+        credentials: user.map(credentials),
+        deadline: Duration::from_secs(20),
+        connect_timeout: Duration::from_secs(10),
+        ..Options::default()
+    };
+    Client::new(cluster.nodes.iter().map(|node| &node.client), options).expect("there are endpoints")
+}
+
+/// Adds a user with `kvctl`, which reads the password from its standard input.
+fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
+    let mut command = kvctl();
+    command.args(["-e", &cluster.nodes[0].client, "--timeout", "20s", "user", "add", name]).args(login);
+    if !roles.is_empty() {
+        command.args(["--role", roles]);
+    }
+    let mut added = command.stdin(Stdio::piped()).spawn().expect("kvctl starts");
+    let input = added.stdin.take().expect("it is piped");
+    writeln!(&input, "{}", password(name)).expect("kvctl reads the password");
+    drop(input);
+    assert!(added.wait().expect("kvctl ends").success());
+}
+
+/// Creates the user `root` and the user `ann`, who may use the keys that start with `app/`. Then
+/// enables access control.
+async fn protect(cluster: &Cluster) -> [String; 4] {
+    add_user(cluster, "root", "root", &[]);
+    for arguments in [
+        &["role", "add", "app"][..],
+        &["role", "allow", "app", "read-write", "app/", "--prefix"],
+        &["role", "allow", "app", "read", "shared"],
+        &["auth", "enable"],
+    ] {
+        cluster.kvctl(arguments).await.succeeds();
+    }
+    let root = login(cluster, "root");
+    add_user(cluster, "ann", "app", &root);
+    root
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expected: AccessError) {
+    match &result {
+        Err(Error::NotApplied(Cause::Refused(node))) => match node.problem {
+            Problem::Refused(Refusal::Access(found)) => assert_eq!(found, expected),
+            _ => panic!("{node:?}"),
+        },
+        _ => panic!("{result:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_can_use_only_the_keys_of_its_roles() {
+    let cluster = Cluster::start(3);
+    cluster.leader().await;
+    let before = client(&cluster, None);
+    before.put("secret", "1").await.unwrap();
+    let root = protect(&cluster).await;
+    // An open connection without a user loses its rights, too.
+    refused(before.put("secret", "2").await, AccessError::NoUser);
+    refused(before.get("secret").await, AccessError::NoUser);
+
+    let ann = client(&cluster, Some("ann"));
+    ann.put("app/1", "x").await.unwrap();
+    assert_eq!(ann.get("app/1").await.unwrap().value.unwrap().bytes, "x");
+    assert_eq!(ann.get("shared").await.unwrap().value, None);
+    refused(ann.get("secret").await, AccessError::Denied);
+    refused(ann.put("shared", "x").await, AccessError::Denied);
+    refused(ann.prefix("").next_page().await, AccessError::Denied);
+    refused(ann.compact(2).await, AccessError::Denied);
+    refused(ann.move_leader(None).await, AccessError::Denied);
+    refused(ann.watch("secret").next().await, AccessError::Denied);
+    assert_eq!(ann.access().await.unwrap().users, [("ann".to_owned(), vec!["app".to_owned()])]);
+
+    // A new password ends the old logins, and the client cannot log in with the old one.
+    let mut command = kvctl();
+    command.args(["-e", &cluster.nodes[1].client, "user", "passwd", "ann"]).args(&root);
+    let mut changed = command.stdin(Stdio::piped()).spawn().unwrap();
+    changed.stdin.take().unwrap().write_all(b"another\n").unwrap();
+    assert!(changed.wait().unwrap().success());
+    assert!(matches!(ann.put("app/1", "y").await, Err(Error::NotApplied(Cause::Refused(_)))));
+
+    cluster.kvctl(&["get", "secret"]).await.fails(7, &["requires a user", "--user NAME"]);
+    let arguments: Vec<_> =
+        ["get", "secret", "-o", "raw"].into_iter().chain(root.iter().map(|text| &**text)).collect();
+    assert_eq!(cluster.kvctl(&arguments).await.succeeds().out, "1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn users_survive_restarts_and_followers_forward_their_requests() {
+    // Without a snapshot, a node knows the users only after it has applied its log again.
+    for flags in [&["--snapshot-every", "5"][..], &[]] {
+        let mut cluster = Cluster::start_with(3, flags);
+        cluster.leader().await;
+        protect(&cluster).await;
+        for node in &mut cluster.nodes {
+            node.kill();
+            node.start();
+        }
+        for node in &cluster.nodes {
+            let credentials = Some(credentials("ann"));
+            let options = Options {
+                credentials,
+                endpoints_only: true,
+                connect_timeout: Duration::from_secs(10),
+                ..Options::default()
+            };
+            let ann = Client::new([&node.client], options).unwrap().with_deadline(Duration::from_secs(20));
+            ann.put("app/2", "x").await.unwrap();
+            refused(ann.put("secret", "x").await, AccessError::Denied);
+        }
+        // The nodes log in at each other, for example to collect the state of the cluster.
+        let page = get(&cluster.nodes[0].client, "/ui/cluster", Some("ann")).await;
+        let (_, body) = page.split_once("\r\n\r\n").unwrap();
+        let statuses: serde_json::Value = serde_json::from_str(body).unwrap();
+        let members = statuses["members"].as_array().unwrap();
+        assert!(
+            members.len() == 3 && members.iter().all(|member| member["status"]["name"].is_string()),
+            "{body}"
+        );
+    }
+}
+
+/// Requests a page with the name and the password of a user.
+async fn get(address: &str, path: &str, user: Option<&str>) -> String {
+    let login = user.map_or_else(String::new, |user| {
+        let text = BASE64_STANDARD.encode(format!("{user}:{}", password(user)));
+        format!("authorization: Basic {text}\r\n")
+    });
+    let mut stream = TcpStream::connect(address).await.expect("the node answers");
+    let request = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n{login}\r\n");
+    stream.write_all(request.as_bytes()).await.expect("the node answers");
+    let mut text = Vec::new();
+    stream.read_to_end(&mut text).await.expect("the node answers");
+    String::from_utf8_lossy(&text).into_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_need_a_user_except_for_the_health_of_the_node() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let root = protect(&cluster).await;
+    let address = &cluster.nodes[0].client;
+    for (path, user, status) in [
+        ("/livez", None, 200),
+        ("/readyz", None, 200),
+        ("/version", None, 200),
+        ("/metrics", None, 401),
+        ("/ui", None, 401),
+        ("/snapshot", None, 401),
+        ("/metrics", Some("ann"), 200),
+        ("/ui", Some("ann"), 200),
+        ("/snapshot", Some("ann"), 403),
+        ("/snapshot", Some("root"), 200),
+        ("/metrics", Some("bob"), 401),
+    ] {
+        let page = get(address, path, user).await;
+        assert!(page.starts_with(&format!("HTTP/1.1 {status}")), "{path} {user:?}: {page:.200}");
+        assert_eq!(page.to_lowercase().contains("www-authenticate"), status == 401, "{path} {user:?}");
+    }
+    let file: PathBuf = cluster.scratch().join("backup");
+    let path = Path::new(&file).display().to_string();
+    let arguments: Vec<_> =
+        ["snapshot", "save", &path].into_iter().chain(root.iter().map(|text| &**text)).collect();
+    cluster.kvctl(&arguments).await.succeeds();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_logs_in_again_after_access_control_was_enabled() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let ann = client(&cluster, Some("ann"));
+    ann.put("app/1", "before").await.unwrap();
+    protect(&cluster).await;
+    // The client has connected before there was a user with its name.
+    let write = async || ann.put("app/1", "after").await.ok();
+    eventually("that the client logs in", write).await;
+}

@@ -1,0 +1,113 @@
+//! Counters and histograms, which any thread can read at any time. No operation takes a lock.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// A number that usually only increases.
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    /// The current value.
+    #[must_use]
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Adds `count` to the value.
+    pub fn add(&self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
+    }
+}
+
+/// The number of buckets of a [`Histogram`] that have a bound.
+const BOUNDED: usize = 21;
+
+/// The bound of the first bucket in microseconds. The bound of each bucket is twice the previous one, so the
+/// last bound is about 16.8 seconds.
+const FIRST_BOUND: u64 = 16;
+
+/// Counts durations in buckets. The bound of each bucket is twice the bound of the previous one.
+#[derive(Debug, Default)]
+pub struct Histogram {
+    /// The last bucket has no bound.
+    buckets: [AtomicU64; BOUNDED + 1],
+    total_nanos: AtomicU64,
+}
+
+impl Histogram {
+    /// Counts a duration.
+    pub fn record(&self, duration: Duration) {
+        self.record_many(duration, 1);
+    }
+
+    /// Counts the same duration `count` times.
+    pub fn record_many(&self, duration: Duration, count: u64) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        self.buckets[bucket(nanos)].fetch_add(count, Ordering::Relaxed);
+        self.total_nanos.fetch_add(nanos.saturating_mul(count), Ordering::Relaxed);
+    }
+
+    /// Returns the current counts. A duration that another thread records at the same time may be in the
+    /// counts and not in the total, or the other way round.
+    #[must_use]
+    pub fn read(&self) -> Durations {
+        let counts = self.buckets.each_ref().map(|count| count.load(Ordering::Relaxed));
+        Durations { counts, total: Duration::from_nanos(self.total_nanos.load(Ordering::Relaxed)) }
+    }
+}
+
+/// Returns the first bucket whose bound is at least this duration.
+fn bucket(nanos: u64) -> usize {
+    let first_bounds = nanos.div_ceil(1000).div_ceil(FIRST_BOUND).max(1);
+    (first_bounds.next_power_of_two().trailing_zeros() as usize).min(BOUNDED)
+}
+
+/// The contents of a [`Histogram`] at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Durations {
+    counts: [u64; BOUNDED + 1],
+    /// The sum of all durations.
+    pub total: Duration,
+}
+
+impl Durations {
+    /// The number of durations.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.counts.iter().sum()
+    }
+
+    /// Returns each bucket: its inclusive upper bound, and the number of durations in it. The last bucket has
+    /// no bound.
+    pub fn buckets(&self) -> impl Iterator<Item = (Option<Duration>, u64)> {
+        let bound = |at| (at < BOUNDED).then(|| Duration::from_micros(FIRST_BOUND << at));
+        self.counts.iter().enumerate().map(move |(at, count)| (bound(at), *count))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_is_in_the_first_bucket_whose_bound_is_not_shorter() {
+        for (at, bound) in [(0, 16), (1, 32), (2, 64), (20, 16 << 20)] {
+            assert_eq!(bucket(bound * 1000), at);
+            assert_eq!(bucket(bound * 1000 + 1), at + 1);
+        }
+        assert_eq!(bucket(0), 0);
+        assert_eq!(bucket(u64::MAX), BOUNDED);
+    }
+
+    #[test]
+    fn a_histogram_counts_durations_and_adds_them() {
+        let histogram = Histogram::default();
+        histogram.record_many(Duration::from_micros(20), 99);
+        histogram.record(Duration::from_secs(60));
+        let read = histogram.read();
+        assert_eq!((read.count(), read.total), (100, Duration::from_micros(99 * 20 + 60_000_000)));
+        let used: Vec<_> = read.buckets().filter(|(_, count)| *count > 0).collect();
+        assert_eq!(used, [(Some(Duration::from_micros(32)), 99), (None, 1)]);
+    }
+}

@@ -1,0 +1,184 @@
+//! What a node measures. The operator can find the cause of slow writes, because the leader measures four
+//! stages of each write.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::metrics::{Counter, Histogram};
+use crate::time::Time;
+use crate::types::{LogIndex, Term};
+
+/// If a write takes longer than this, the node logs the duration of each stage.
+const SLOW_WRITE: Duration = Duration::from_millis(500);
+
+/// The minimum time between two messages about slow writes.
+const QUIET: Duration = Duration::from_secs(5);
+
+/// What a node has measured since it started. The four histograms contain the writes that the node proposed
+/// as the leader. Together, the four stages last from the request of a write to its result.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Metrics {
+    /// How often the node has followed a new leader, or become the leader itself.
+    pub leader_changes: Counter,
+    /// How late the node's task ran after its timer. The delays are long if the process gets too little CPU
+    /// time.
+    pub delay: Histogram,
+    /// Until the leader appends the entry. This stage is long if the process gets too little CPU time.
+    pub queue: Histogram,
+    /// Until the entry is durable on the leader, or committed. This stage is long if the leader's disk is
+    /// slow.
+    pub disk: Histogram,
+    /// Until the entry is committed. This stage is long if the network or the disks of too many other voters
+    /// are slow.
+    pub quorum: Histogram,
+    /// Until the state machine has executed the entry.
+    pub apply: Histogram,
+}
+
+/// The positions of the log that a write has to pass.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Positions {
+    pub(super) last: LogIndex,
+    pub(super) durable: LogIndex,
+    pub(super) committed: LogIndex,
+    pub(super) applied: LogIndex,
+}
+
+/// The entries that the leader has appended in one turn.
+#[derive(Debug)]
+struct Batch {
+    last: LogIndex,
+    entries: u64,
+    /// When the first of these writes was requested.
+    requested: Time,
+    appended: Time,
+    durable: Option<Time>,
+    committed: Option<Time>,
+}
+
+/// The writes that are not applied yet.
+#[derive(Debug, Default)]
+pub(super) struct Stopwatch {
+    /// The term in which this node proposed the batches.
+    term: Term,
+    batches: VecDeque<Batch>,
+    /// The last entry of the log at the end of the previous turn.
+    last: LogIndex,
+    /// The number of writes that were requested in the current turn, and the time of the first request.
+    requested: Option<(u64, Time)>,
+    quiet_until: Time,
+}
+
+impl Stopwatch {
+    /// A write was requested at this time.
+    pub(super) fn requested(&mut self, at: Time) {
+        let (count, first) = self.requested.get_or_insert((0, at));
+        *count += 1;
+        *first = at.min(*first);
+    }
+
+    /// Ends a turn. `leads` is the current term if this node is the leader.
+    pub(super) fn turn(&mut self, now: Time, leads: Option<Term>, at: Positions, metrics: &Metrics) {
+        let has_appended = std::mem::replace(&mut self.last, at.last) < at.last;
+        let requested = self.requested.take().filter(|_| has_appended);
+        if leads != Some(self.term) {
+            // The node cannot measure what becomes of the writes of an earlier term.
+            self.batches.clear();
+            self.term = leads.unwrap_or_default();
+        }
+        if leads.is_none() {
+            return;
+        }
+        if let Some((entries, requested)) = requested {
+            let batch =
+                Batch { last: at.last, entries, requested, appended: now, durable: None, committed: None };
+            self.batches.push_back(batch);
+        }
+        for batch in &mut self.batches {
+            if batch.durable.is_none() && batch.last <= at.durable.max(at.committed) {
+                batch.durable = Some(now);
+            }
+            if batch.committed.is_none() && batch.last <= at.committed {
+                batch.committed = Some(now);
+            }
+        }
+        while let Some(batch) = self.batches.pop_front_if(|batch| batch.last <= at.applied) {
+            self.record(now, &batch, metrics);
+        }
+    }
+
+    fn record(&mut self, now: Time, batch: &Batch, metrics: &Metrics) {
+        let durable = batch.durable.unwrap_or(now);
+        let committed = batch.committed.unwrap_or(now);
+        let queue = batch.appended.saturating_since(batch.requested);
+        let disk = durable.saturating_since(batch.appended);
+        let quorum = committed.saturating_since(durable);
+        let apply = now.saturating_since(committed);
+        metrics.queue.record_many(queue, batch.entries);
+        metrics.disk.record_many(disk, batch.entries);
+        metrics.quorum.record_many(quorum, batch.entries);
+        metrics.apply.record_many(apply, batch.entries);
+        let total = now.saturating_since(batch.requested);
+        if total >= SLOW_WRITE && now >= self.quiet_until {
+            self.quiet_until = now + QUIET;
+            tracing::warn!(
+                "a write took {total:.0?}: {queue:.0?} in the queue of this node, {disk:.0?} for its disk, \
+                 {quorum:.0?} until a majority had it, {apply:.0?} to apply it"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Time {
+        Time::ZERO + Duration::from_millis(millis)
+    }
+
+    fn positions(last: u64, durable: u64, committed: u64, applied: u64) -> Positions {
+        let [last, durable, committed, applied] = [last, durable, committed, applied].map(LogIndex);
+        Positions { last, durable, committed, applied }
+    }
+
+    fn totals(metrics: &Metrics) -> [(u64, u128); 4] {
+        let all = [&metrics.queue, &metrics.disk, &metrics.quorum, &metrics.apply];
+        all.map(Histogram::read).map(|read| (read.count(), read.total.as_millis()))
+    }
+
+    #[test]
+    fn each_stage_of_a_write_is_measured() {
+        let (mut watch, metrics, term) = (Stopwatch::default(), Metrics::default(), Some(Term(3)));
+        watch.turn(at(0), term, positions(5, 5, 5, 5), &metrics);
+        watch.requested(at(1));
+        watch.requested(at(2));
+        watch.turn(at(3), term, positions(7, 5, 5, 5), &metrics);
+        watch.turn(at(13), term, positions(7, 7, 5, 5), &metrics);
+        watch.turn(at(113), term, positions(7, 7, 7, 5), &metrics);
+        assert_eq!(totals(&metrics), [(0, 0); 4]);
+        watch.turn(at(114), term, positions(7, 7, 7, 7), &metrics);
+        assert_eq!(totals(&metrics), [(2, 4), (2, 20), (2, 200), (2, 2)]);
+    }
+
+    #[test]
+    fn an_entry_that_others_commit_does_not_wait_for_the_disk_of_the_leader() {
+        let (mut watch, metrics, term) = (Stopwatch::default(), Metrics::default(), Some(Term(3)));
+        watch.requested(at(0));
+        watch.turn(at(0), term, positions(1, 0, 0, 0), &metrics);
+        watch.turn(at(5), term, positions(1, 0, 1, 0), &metrics);
+        watch.turn(at(9), term, positions(1, 1, 1, 1), &metrics);
+        assert_eq!(totals(&metrics), [(1, 0), (1, 5), (1, 0), (1, 4)]);
+    }
+
+    #[test]
+    fn the_writes_of_a_former_leader_are_not_measured() {
+        let (mut watch, metrics) = (Stopwatch::default(), Metrics::default());
+        watch.requested(at(0));
+        watch.turn(at(0), Some(Term(3)), positions(1, 0, 0, 0), &metrics);
+        watch.turn(at(5), None, positions(1, 1, 0, 0), &metrics);
+        watch.turn(at(9), Some(Term(5)), positions(2, 2, 2, 2), &metrics);
+        assert_eq!(totals(&metrics), [(0, 0); 4]);
+    }
+}

@@ -1,0 +1,35 @@
+//! Requests on their way to the task of a node.
+
+use std::fmt;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+/// A submitted request. Await it: if the queue of the node was full, the request waits for room.
+#[must_use = "if the queue of the node is full, the request is sent only when this is awaited"]
+pub struct Submitted(Option<Pin<Box<dyn Future<Output = ()> + Send>>>);
+
+impl Submitted {
+    /// A request that the node has, or that needs no node.
+    pub const fn done() -> Self {
+        Self(None)
+    }
+
+    /// A request that waits for room.
+    pub(super) fn waiting(sending: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(Some(Box::pin(sending)))
+    }
+}
+
+impl Future for Submitted {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        self.0.as_mut().map_or(Poll::Ready(()), |sending| sending.as_mut().poll(context))
+    }
+}
+
+impl fmt::Debug for Submitted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Submitted").field("is_waiting", &self.0.is_some()).finish()
+    }
+}

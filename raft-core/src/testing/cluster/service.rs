@@ -1,0 +1,92 @@
+//! Runs the [`Service`] of an application in the process of a node.
+
+use std::collections::BTreeMap;
+
+use super::application::{Request, Service, View};
+use super::node::Waiting;
+use super::{Cluster, Command, Rule, Violation};
+use crate::raft::RoleName;
+use crate::raft::input::Ticket;
+use crate::raft::message::ReadProof;
+use crate::testing::rules::name;
+
+/// A service with its requests.
+pub(super) struct Serving {
+    service: Box<dyn Service>,
+    /// The requests that the node has not received.
+    new: Vec<Request>,
+    /// The numbers of the requests that the node has not answered.
+    waiting: BTreeMap<Ticket, u64>,
+    /// The answered requests, and whether they were successful.
+    ended: Vec<(u64, bool)>,
+}
+
+impl Serving {
+    pub(super) const fn new(service: Box<dyn Service>) -> Self {
+        Self { service, new: Vec::new(), waiting: BTreeMap::new(), ended: Vec::new() }
+    }
+}
+
+impl Cluster {
+    fn serving(&mut self, node: usize) -> Option<&mut Serving> {
+        self.nodes[node].running_mut()?.serving.as_mut()
+    }
+
+    /// Encodes a command for the application, if the node runs one.
+    pub(super) fn encode(&mut self, node: usize, command: Command) -> Option<Vec<u8>> {
+        let (view, first) = (self.view(node)?, self.checker.apply_history().first_of(command.client));
+        Some(self.serving(node)?.service.encode(view, command, first))
+    }
+
+    /// Passes an answer to the service of a node. Returns `false` if the request came from a
+    /// client.
+    pub(super) fn answer_service(&mut self, node: usize, ticket: Ticket, successful: bool) -> bool {
+        let Some(serving) = self.serving(node) else { return false };
+        let number = serving.waiting.remove(&ticket);
+        serving.ended.extend(number.map(|number| (number, successful)));
+        number.is_some()
+    }
+
+    /// What the service of a running node knows about it.
+    fn view(&self, node: usize) -> Option<View> {
+        let (now, raft) = (self.nodes[node].clock.read(self.now), self.nodes[node].raft()?);
+        let term = raft.hard_state().current_term;
+        let leads = raft.role() == RoleName::Leader && raft.term_at(raft.commit_index()) == Some(term);
+        Some(View { true_time: self.now, now, term, leads })
+    }
+
+    /// Passes the new requests of the service to its node.
+    pub(super) fn submit_requests(&mut self, node: usize) {
+        let new = self.serving(node).map(|serving| std::mem::take(&mut serving.new));
+        for request in new.unwrap_or_default() {
+            let ticket = self.next_ticket();
+            let (number, input) = match request {
+                Request::Propose(number, command) => (number, Waiting::Propose(ticket, command)),
+                Request::Read(number) => {
+                    self.checker.read_begun(ticket);
+                    (number, Waiting::Read(ticket, ReadProof::Quorum))
+                }
+            };
+            if let Some(serving) = self.serving(node) {
+                serving.waiting.insert(ticket, number);
+            }
+            self.enter(node, input);
+        }
+    }
+
+    /// Lets the service of a node continue.
+    pub(super) fn step_service(&mut self, node: usize) -> Result<(), Violation> {
+        let Some(view) = self.view(node) else { return Ok(()) };
+        let id = self.nodes[node].id;
+        let Some(serving) = self.serving(node) else { return Ok(()) };
+        let ended = std::mem::take(&mut serving.ended);
+        let stepped = serving.service.step(view, ended, &mut serving.new);
+        stepped.map_err(|what| Violation::new(Rule::Application, format!("{}: {what}", name(id))))
+    }
+
+    /// Whether the service of a member still sends requests by itself.
+    pub(in crate::testing) fn has_busy_service(&self) -> bool {
+        let running = |place: usize| self.nodes[place].running()?.serving.as_ref();
+        self.members().into_iter().filter_map(running).any(|serving| !serving.service.is_idle())
+    }
+}

@@ -1,0 +1,278 @@
+//! Reads the files of a log without opening the log. This works if the log is damaged, and if another process
+//! uses it.
+//!
+//! Recovery decides which contents are valid, as at opening. Opening refuses a log if recovery cannot
+//! determine all of its entries. An inspection reports the reason, and starts another recovery after the
+//! damage. The entries that one recovery finds are a *part* of the log.
+//!
+//! Invariant (look only): an inspection changes no file, and takes no lock. It does not map files into
+//! memory, because another process may change them.
+
+use std::collections::VecDeque;
+use std::io::ErrorKind;
+use std::iter;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_core::block::Block;
+use raft_core::configuration::Configuration;
+use raft_core::fs::Fs;
+use raft_core::storage::{ReadFailure, ReadRequest, StoreError};
+use raft_core::{EntryId, HardState, LogIndex, NodeId};
+
+use crate::durable::Durable;
+use crate::error::{IoFailure, OpenError};
+use crate::folder::Folder;
+use crate::metadata::{Metadata, judge};
+use crate::options::Verify;
+use crate::page::{PAGE, PageFault};
+use crate::read_only::ReadOnly;
+use crate::reader::LogReader;
+use crate::recovery::Recovery;
+use crate::report::TornTail;
+use crate::scan::Window;
+use crate::segment::{FIRST_BATCH, Segment};
+
+/// The size of the answers of [`Inspection::entries`], in bytes.
+const ANSWER_BYTES: usize = 1 << 20;
+
+/// What the segments of a log contain.
+pub struct Inspection<F: Fs> {
+    /// The node that has written the log.
+    pub node_id: NodeId,
+    /// The segments, oldest first. Segments with a damaged header are missing here, and cause a refusal.
+    pub segments: Vec<SegmentContents>,
+    /// The newest configuration in the log, with the index of its entry.
+    pub configuration: Option<(LogIndex, Configuration)>,
+    /// The damaged entries whose index and term are known, in ascending order. A node gets them again from
+    /// other nodes.
+    pub damage: Vec<DamagedEntries>,
+    /// The incomplete write at the end of the log, which the next opening removes.
+    pub torn_tail: Option<TornTail>,
+    /// The reasons why opening refuses the log. Entries are lost there. Metadata and snapshots can be further
+    /// reasons.
+    pub refusals: Vec<OpenError>,
+    parts: Vec<Part<F>>,
+}
+
+/// What one segment contains.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SegmentContents {
+    /// The file.
+    pub path: PathBuf,
+    /// The length of the file in bytes.
+    pub length: u64,
+    /// The first and the last entry of each range in this segment. There are several ranges only if entries
+    /// between them are lost.
+    pub ranges: Vec<(EntryId, EntryId)>,
+    sequence: u64,
+}
+
+/// Contiguous damaged entries of one batch.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DamagedEntries {
+    /// The first damaged entry.
+    pub first: LogIndex,
+    /// The last damaged entry.
+    pub last: LogIndex,
+    /// What is wrong with the first one. The text contains the file and the offset of the batch.
+    pub reason: StoreError,
+}
+
+/// Contiguous entries that one recovery has found.
+struct Part<F: Fs> {
+    first: LogIndex,
+    last: LogIndex,
+    reader: LogReader<ReadOnly<F>>,
+}
+
+/// What the metadata file of a log contains.
+#[derive(Debug)]
+pub struct MetadataContents {
+    /// The node id, and the newest term, vote and cluster id. The error is the reason why opening refuses the
+    /// file.
+    pub newest: Result<(NodeId, HardState), OpenError>,
+    /// The four slots of the file. A slot is the copy of the slot two places before or after it.
+    pub slots: Vec<Result<(NodeId, HardState), PageFault>>,
+}
+
+/// Reads the metadata file of the log in `dir`, without changing or locking anything.
+///
+/// # Errors
+/// The file cannot be read, has a wrong length, or was written by a newer program.
+pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, OpenError> {
+    let folder = Folder::new(ReadOnly(fs), dir);
+    let (_file, slots) = Metadata::read(&folder)?;
+    let newest = judge(&slots, &folder.metadata_path()).map(|(slot, _repairs)| slot.state());
+    Ok(MetadataContents {
+        newest,
+        slots: slots.into_iter().map(|slot| slot.map(|slot| slot.state())).collect(),
+    })
+}
+
+/// Reads all segments of the log in `dir`, without changing or locking anything. Verifies every entry.
+///
+/// If another process writes to the log, the result can lack its newest entries. If that process uses the
+/// file of an old segment again meanwhile, the result reports damage that does not exist. A second inspection
+/// then succeeds.
+///
+/// # Errors
+/// There is no log, or no segment of it has an intact header.
+pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
+    let folder = Folder::new(ReadOnly(fs), dir);
+    let listing = folder.list()?.unwrap_or_default();
+    let sequences = listing.segments;
+    let (mut node_id, mut segments, mut refusals) = (None, Vec::new(), Vec::new());
+    for (at, &sequence) in sequences.iter().enumerate() {
+        if at > 0 && sequences[at - 1] + 1 != sequence {
+            refusals.push(OpenError::MissingSegment { path: folder.segment_path(sequences[at - 1] + 1) });
+        }
+        match Segment::open(&folder, node_id, sequence, false) {
+            Ok((segment, owner)) => {
+                // No process writes through this segment, so all of its bytes can be read.
+                segment.publish(segment.capacity);
+                node_id = Some(owner);
+                segments.push(Arc::new(segment));
+            }
+            // The process that uses the log has removed this segment meanwhile.
+            Err(OpenError::Io(failure)) if failure.source.kind() == ErrorKind::NotFound => {}
+            Err(refusal) => refusals.push(refusal),
+        }
+    }
+    let Some(node_id) = node_id else {
+        let dir = dir.to_owned();
+        let none =
+            if listing.metadata { OpenError::NoSegment { dir } } else { OpenError::NotInitialised { dir } };
+        return Err(refusals.into_iter().next().unwrap_or(none));
+    };
+    let contents = |segment: &Arc<Segment<_>>| SegmentContents {
+        path: segment.path.clone(),
+        length: segment.capacity,
+        ranges: Vec::new(),
+        sequence: segment.sequence,
+    };
+    let mut inspection = Inspection {
+        node_id,
+        segments: segments.iter().map(contents).collect(),
+        configuration: None,
+        damage: Vec::new(),
+        torn_tail: None,
+        refusals,
+        parts: Vec::new(),
+    };
+    for contiguous in segments.chunk_by(|before, segment| before.sequence + 1 == segment.sequence) {
+        let is_end = contiguous.last().map(|segment| segment.sequence) == sequences.last().copied();
+        inspection.read(&folder, contiguous.iter().cloned().collect(), is_end)?;
+    }
+    Ok(inspection)
+}
+
+impl<F: Fs> Inspection<F> {
+    /// Reads contiguous segments. `is_end` tells whether the log ends with them.
+    fn read(
+        &mut self,
+        folder: &Folder<ReadOnly<F>>,
+        mut segments: VecDeque<Arc<Segment<ReadOnly<F>>>>,
+        is_end: bool,
+    ) -> Result<(), IoFailure> {
+        let mut offset = FIRST_BATCH;
+        while !segments.is_empty() {
+            let mut recovery = Recovery::new(self.node_id, Verify::All, segments.clone(), offset);
+            let refusal = recovery.walk(folder).err();
+            self.add(recovery);
+            offset = skip_damage(&mut segments, self.node_id, refusal.as_ref())?;
+            let is_new = |refusal: &OpenError| match refusal {
+                // Before the end, the reason is already known. At the end, another process may have created
+                // the segment meanwhile.
+                OpenError::MissingSegment { path } => is_end && folder.open(path).is_err(),
+                _ => true,
+            };
+            self.refusals.extend(refusal.filter(is_new));
+        }
+        Ok(())
+    }
+
+    /// Adds what a recovery has found.
+    fn add(&mut self, mut recovery: Recovery<ReadOnly<F>>) {
+        for segment in &mut self.segments {
+            if let Some((first, last)) = recovery.index.entries_in(segment.sequence) {
+                let ids = recovery.span.entry(first).zip(recovery.span.entry(last));
+                segment.ranges.push(ids.expect("the index and the span contain the same entries"));
+            }
+        }
+        match recovery.configurations() {
+            Ok(mut configurations) => self.configuration = configurations.pop().or(self.configuration.take()),
+            Err(refusal) => self.refusals.push(refusal),
+        }
+        self.torn_tail = recovery.report.torn_tail.take().or(self.torn_tail.take());
+        let damaged = damaged_ranges(&recovery);
+        let (first, last) = (recovery.span.base().index.next(), recovery.span.last().index);
+        let durable = Arc::new(Durable::new(recovery.index, recovery.segments));
+        let reader = LogReader::new(self.node_id, durable, Arc::default());
+        let part = Part { first, last, reader };
+        self.damage.extend(damaged.into_iter().filter_map(|(first, last)| match part.read(first) {
+            Err(ReadFailure::Damaged { reason, .. }) => Some(DamagedEntries { first, last, reason }),
+            _ => None,
+        }));
+        self.parts.push(part);
+    }
+
+    /// Reads all entries, in the order of the segments. An answer contains contiguous blocks, or names a
+    /// damaged entry. The next answer continues after it.
+    pub fn entries(&self) -> impl Iterator<Item = Result<Vec<Block>, ReadFailure>> {
+        self.parts.iter().flat_map(|part| {
+            let mut next = part.first;
+            iter::from_fn(move || {
+                let answer = (next <= part.last).then(|| part.read(next))?;
+                let read_through = match &answer {
+                    Ok(blocks) => blocks.last().map(Block::last_index),
+                    Err(ReadFailure::Damaged { index, .. }) => Some(*index),
+                    Err(_) => None,
+                };
+                next = read_through.unwrap_or(part.last).next();
+                Some(answer)
+            })
+        })
+    }
+}
+
+impl<F: Fs> Part<F> {
+    fn read(&self, from: LogIndex) -> Result<Vec<Block>, ReadFailure> {
+        self.reader.read(ReadRequest { id: 0, from, through: self.last, max_bytes: ANSWER_BYTES })
+    }
+}
+
+/// Finds the place at which reading can continue after a refusal: the next intact batch header after the
+/// damage, or the next segment. Removes the segments before that place, and returns its offset in the first
+/// remaining segment. If there was no damage, no segment remains.
+fn skip_damage<F: Fs>(
+    segments: &mut VecDeque<Arc<Segment<F>>>,
+    node_id: NodeId,
+    refusal: Option<&OpenError>,
+) -> Result<u64, IoFailure> {
+    let damage = match refusal {
+        Some(OpenError::Damaged(damage)) => Some(damage),
+        _ => None,
+    };
+    while let Some(segment) = segments.front() {
+        if let Some(damage) = damage.filter(|damage| damage.path == segment.path) {
+            let next = Window::new(segment, node_id).next_header(damage.offset + PAGE as u64)?;
+            if next.is_none() {
+                segments.pop_front();
+            }
+            return Ok(next.unwrap_or(FIRST_BATCH));
+        }
+        segments.pop_front();
+    }
+    Ok(FIRST_BATCH)
+}
+
+/// The first and the last entry of each range of damaged entries that are in the same batch.
+fn damaged_ranges<F: Fs>(recovery: &Recovery<F>) -> Vec<(LogIndex, LogIndex)> {
+    let batch = |index| recovery.index.find(index).map(|position| (position.segment, position.offset));
+    let damaged: Vec<_> = recovery.damaged.iter().copied().collect();
+    let ranges = damaged.chunk_by(|&before, &index| before.next() == index && batch(before) == batch(index));
+    ranges.map(|range| (range[0], range[range.len() - 1])).collect()
+}

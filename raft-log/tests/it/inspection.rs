@@ -1,0 +1,96 @@
+//! Reads logs without opening them.
+
+use std::path::Path;
+
+use raft_core::testing::SimFs;
+use raft_log::{OpenError, inspect, inspect_metadata};
+
+use crate::support::{DIR, node_id};
+use crate::world::{Step, World, entries_of};
+
+/// A log with several segments and terms. The third entry was overwritten, and 12 entries follow it.
+fn world() -> World {
+    use Step::*;
+    let mut world = World::new(SimFs::new(9));
+    let script = [
+        Vote,
+        Append(3, 30),
+        Settle,
+        Overwrite(1),
+        Settle,
+        Configure,
+        Append(9, 300),
+        Settle,
+        Append(2, 300),
+        Mark,
+    ];
+    world.run(&script).unwrap();
+    world
+}
+
+#[test]
+fn an_inspection_returns_what_the_log_contains_while_it_is_open_and_after_it_was_closed() {
+    let mut world = world();
+    for is_open in [true, false] {
+        if !is_open {
+            world.close();
+        }
+        let before = world.fs.image(DIR).unwrap();
+        let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
+        let state = world.recovered();
+        let found: Vec<_> = log.entries().flat_map(|blocks| entries_of(&blocks.unwrap())).collect();
+        assert_eq!(found, state.entries);
+        assert_eq!(log.node_id, node_id());
+        assert!(log.damage.is_empty() && log.refusals.is_empty() && log.torn_tail.is_none());
+        let mut ranges: Vec<_> = log.segments.iter().flat_map(|segment| &segment.ranges).collect();
+        assert!(ranges.len() > 1, "several segments contain entries: {ranges:?}");
+        assert!(ranges.windows(2).all(|pair| pair[0].1.index.next() == pair[1].0.index), "{ranges:?}");
+        assert_eq!(ranges.pop().unwrap().1, state.last());
+        assert!(log.configuration.is_some());
+        let metadata = inspect_metadata(Path::new(DIR), world.fs.clone()).unwrap();
+        assert_eq!(metadata.newest.unwrap(), (node_id(), state.hard_state));
+        assert_eq!(world.fs.image(DIR).unwrap(), before);
+    }
+}
+
+#[test]
+fn an_inspection_continues_after_damage_that_prevents_opening() {
+    let mut world = world();
+    // Without the header of this batch, recovery cannot determine which entries it has overwritten.
+    world.run_on(&[Step::RotBatch(12, false)]).unwrap();
+    let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
+    assert!(matches!(&log.refusals[..], [OpenError::Damaged(_)]), "{:?}", log.refusals);
+    let found: Vec<_> = log.entries().flat_map(|blocks| entries_of(&blocks.unwrap())).collect();
+    let entries = &world.recovered().entries;
+    assert_eq!(found[..2], entries[..2]);
+    assert_eq!(found[found.len() - 12..], entries[3..]);
+}
+
+#[test]
+fn an_inspection_names_the_damaged_entries() {
+    let mut world = world();
+    world.run_on(&[Step::Rot(1)]).unwrap();
+    let last = world.recovered().last().index;
+    let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
+    let [damage] = &log.damage[..] else { panic!("{:?}", log.damage) };
+    assert_eq!((damage.first, damage.last), (last.prev(), last.prev()));
+    assert!(damage.reason.to_string().contains(".seg, offset "), "{}", damage.reason);
+    let answers: Vec<_> = log.entries().map(|answer| answer.is_ok()).collect();
+    assert_eq!(answers.iter().filter(|is_ok| !**is_ok).count(), 1);
+}
+
+#[test]
+fn a_damaged_copy_of_the_vote_is_named_and_the_other_one_is_used() {
+    let mut world = world();
+    world.close();
+    world.fs.flip_bit(Path::new(DIR).join("meta"), 40 * 8).unwrap();
+    let metadata = inspect_metadata(Path::new(DIR), world.fs.clone()).unwrap();
+    assert_eq!(metadata.newest.unwrap().1, world.recovered().hard_state);
+    assert_eq!(metadata.slots.iter().map(Result::is_ok).collect::<Vec<_>>(), [false, true, true, true]);
+}
+
+#[test]
+fn a_folder_without_a_log_is_an_error() {
+    let fs = SimFs::new(9);
+    assert!(matches!(inspect(Path::new(DIR), fs), Err(OpenError::NotInitialised { .. })));
+}

@@ -1,0 +1,119 @@
+//! Opens and accepts byte streams. Production uses TCP, and tests use streams in memory. Other
+//! implementations can simulate network faults.
+
+mod memory;
+mod tcp;
+
+pub use memory::{MemoryListener, MemoryNetwork};
+pub use tcp::{PeerConnector, TcpConnector, TcpListener};
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
+
+use async_trait::async_trait;
+use bytes::Buf;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+
+/// A reliable, ordered, bidirectional byte stream.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for S {}
+
+/// A byte stream of any kind.
+pub type BoxStream = Box<dyn ByteStream>;
+
+/// Opens outgoing streams.
+#[async_trait]
+pub trait Connector: Send + Sync + 'static {
+    /// Connects to `address` (`host:port` for TCP). Resolves the host name on every call. The caller sets the
+    /// time limit.
+    ///
+    /// # Errors
+    /// The operating system's error. The caller retries later.
+    async fn connect(&self, address: &str) -> io::Result<BoxStream>;
+}
+
+#[async_trait]
+impl Connector for Arc<dyn Connector> {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        (**self).connect(address).await
+    }
+}
+
+/// A stream that a listener has accepted.
+pub struct Accepted {
+    /// The stream.
+    pub stream: BoxStream,
+    /// A description of the remote end, for logs.
+    pub remote: String,
+    /// Whether the caller may use the node.
+    pub access: Access,
+}
+
+impl Accepted {
+    /// Creates the result of a listener that accepts every caller.
+    pub fn new(stream: impl ByteStream, remote: String) -> Self {
+        Self { stream: Box::new(stream), remote, access: Access::default() }
+    }
+}
+
+/// Whether a caller may use the node. With TLS, the caller needs a certificate, and the result is known when
+/// the first bytes of the stream have arrived.
+#[derive(Clone, Debug, Default)]
+pub struct Access(Option<Arc<AtomicBool>>);
+
+impl Access {
+    /// Refuses the caller until [`grant`](Self::grant) is called.
+    #[must_use]
+    pub fn refused() -> Self {
+        Self(Some(Arc::default()))
+    }
+
+    /// Accepts the caller, on all clones.
+    pub fn grant(&self) {
+        if let Some(granted) = &self.0 {
+            granted.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the caller may use the node.
+    #[must_use]
+    pub fn is_granted(&self) -> bool {
+        self.0.as_ref().is_none_or(|granted| granted.load(Ordering::Relaxed))
+    }
+}
+
+/// Accepts incoming streams.
+#[async_trait]
+pub trait Listener: Send + 'static {
+    /// Waits for the next stream. Cancel-safe: if the future is dropped, no stream is lost.
+    ///
+    /// # Errors
+    /// The operating system's error, for example too many open files. The caller retries after a pause.
+    async fn accept(&mut self) -> io::Result<Accepted>;
+}
+
+/// Writes some bytes to the stream, or flushes the stream if no bytes remain. Returns whether bytes
+/// may still wait, in `out` or in the buffer of the stream. The call can be cancelled safely.
+///
+/// # Errors
+/// The error of the stream, or [`WriteZero`](io::ErrorKind::WriteZero) if the stream accepts no more bytes.
+pub async fn write_some(writer: &mut (impl AsyncWrite + Unpin), out: &mut impl Buf) -> io::Result<bool> {
+    if !out.has_remaining() {
+        return writer.flush().await.map(|()| false);
+    }
+    if writer.write_buf(out).await? == 0 {
+        return Err(io::ErrorKind::WriteZero.into());
+    }
+    if out.has_remaining() {
+        return Ok(true);
+    }
+    // TCP has no buffer, so the first attempt succeeds.
+    match Pin::new(writer).poll_flush(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(flushed) => flushed.map(|()| false),
+        Poll::Pending => Ok(true),
+    }
+}

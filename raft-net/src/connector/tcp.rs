@@ -1,0 +1,107 @@
+//! Byte streams over TCP.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::net::TcpStream;
+
+use super::{Accepted, BoxStream, Connector, Listener};
+
+/// The kernel closes a connection between nodes if the other node accepts no data for this long. By default,
+/// the kernel would retry for about 15 minutes, at growing intervals. The connection would then stay broken
+/// long after a network partition has ended.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The same limit for a connection between a client and a node. Both can stop reading for a while, and then
+/// close the connection themselves.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Interval of keepalive probes on an idle connection. The probes detect a peer that has failed without
+/// closing the connection.
+const PROBE_EVERY: Duration = Duration::from_secs(5);
+
+/// Connects a client to a node over TCP.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TcpConnector;
+
+#[async_trait]
+impl Connector for TcpConnector {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        connect(address, CLIENT_TIMEOUT).await
+    }
+}
+
+/// Connects a node to another node over TCP. Detects a failed connection sooner than [`TcpConnector`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PeerConnector;
+
+#[async_trait]
+impl Connector for PeerConnector {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        connect(address, PEER_TIMEOUT).await
+    }
+}
+
+async fn connect(address: &str, limit: Duration) -> io::Result<BoxStream> {
+    let stream = TcpStream::connect(address).await?;
+    tune(&stream, limit)?;
+    Ok(Box::new(stream))
+}
+
+/// Listens on a TCP port.
+#[derive(Debug)]
+pub struct TcpListener {
+    listener: tokio::net::TcpListener,
+    limit: Duration,
+}
+
+impl TcpListener {
+    /// Listens for clients on `address` (`host:port`). With port 0, the operating system chooses a port.
+    ///
+    /// # Errors
+    /// The operating system's error: the port is in use, the address does not exist, or permission is denied.
+    pub async fn bind(address: &str) -> io::Result<Self> {
+        Ok(Self { listener: tokio::net::TcpListener::bind(address).await?, limit: CLIENT_TIMEOUT })
+    }
+
+    /// Like [`bind`](Self::bind), for connections from other nodes. Detects a failed connection sooner.
+    ///
+    /// # Errors
+    /// See [`bind`](Self::bind).
+    pub async fn bind_for_peers(address: &str) -> io::Result<Self> {
+        Ok(Self { limit: PEER_TIMEOUT, ..Self::bind(address).await? })
+    }
+
+    /// The local address of the listener.
+    ///
+    /// # Errors
+    /// The operating system's error.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+#[async_trait]
+impl Listener for TcpListener {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        let (stream, remote) = self.listener.accept().await?;
+        tune(&stream, self.limit)?;
+        Ok(Accepted::new(stream, remote.to_string()))
+    }
+}
+
+/// Sets socket options, so that small messages are sent without delay and unreachable peers are detected.
+fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
+    use rustix::net::sockopt;
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    #[cfg(target_os = "linux")]
+    {
+        sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
+        sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
+        sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! Encrypts connections with TLS, and checks the certificates of both ends.
+//!
+//! All certificates come from one authority. The certificate of a node also contains the name
+//! [`NODE_NAME`], which certificates of clients must not contain. So a client cannot pretend to be a node. A
+//! connection to a node requires this name instead of the node's address, which can then change without a new
+//! certificate.
+//!
+//! The files are read again when they change. Existing connections keep their certificates.
+
+mod accepting;
+mod files;
+mod validity;
+
+use std::io;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use rustls::pki_types::ServerName;
+use tokio_rustls::{TlsAcceptor, TlsConnector as Handshake};
+
+pub use files::{Tls, TlsError, TlsFiles};
+
+use crate::connector::{Accepted, Access, BoxStream, Connector, Listener};
+use accepting::Accepting;
+
+/// The DNS name that the certificate of each node must contain.
+pub const NODE_NAME: &str = "node.kvd";
+
+/// Connects to nodes over another connector, and encrypts the connection.
+pub struct TlsConnector<C> {
+    inner: C,
+    tls: Arc<Tls>,
+    /// Whether the other end is an HTTP/2 server, and not a node.
+    is_http2: bool,
+}
+
+impl<C: Connector> TlsConnector<C> {
+    /// Uses `inner` for the connections.
+    pub const fn new(inner: C, tls: Arc<Tls>) -> Self {
+        Self { inner, tls, is_http2: false }
+    }
+
+    /// Connects to HTTP/2 servers. Their certificates must contain the host name of the address.
+    pub const fn for_http2(inner: C, tls: Arc<Tls>) -> Self {
+        Self { inner, tls, is_http2: true }
+    }
+}
+
+#[async_trait]
+impl<C: Connector> Connector for TlsConnector<C> {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        let stream = self.inner.connect(address).await?;
+        let (mut config, mut name) = (self.tls.for_connecting(), NODE_NAME);
+        if self.is_http2 {
+            Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec()];
+            name = address.rsplit_once(':').map_or(address, |(host, _port)| host);
+        }
+        let name = name.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let name = ServerName::try_from(name).map_err(io::Error::other)?;
+        let stream = Handshake::from(config).connect(name, stream).await;
+        Ok(Box::new(stream.map_err(explained)?))
+    }
+}
+
+/// The callers that a [`TlsListener`] accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Callers {
+    /// Only nodes.
+    Nodes,
+    /// All callers. [`Access`] shows whether the caller has a certificate of the authority.
+    Certified,
+    /// All callers, with or without a certificate.
+    All,
+}
+
+/// Accepts encrypted connections.
+pub struct TlsListener {
+    inner: Box<dyn Listener>,
+    tls: Arc<Tls>,
+    callers: Callers,
+}
+
+impl TlsListener {
+    /// Accepts connections from `inner`.
+    #[must_use]
+    pub fn new(inner: Box<dyn Listener>, tls: Arc<Tls>, callers: Callers) -> Self {
+        Self { inner, tls, callers }
+    }
+}
+
+#[async_trait]
+impl Listener for TlsListener {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        let Accepted { stream, remote, .. } = self.inner.accept().await?;
+        let handshake = TlsAcceptor::from(self.tls.for_accepting(self.callers)).accept(stream);
+        let access = if self.callers == Callers::Certified { Access::refused() } else { Access::default() };
+        // The first read or write does the handshake. So a slow caller does not delay the next one.
+        let stream = Box::new(Accepting::new(handshake, self.callers, access.clone()));
+        Ok(Accepted { stream, remote, access })
+    }
+}
+
+/// Adds advice to the error of a handshake.
+fn explained(error: io::Error) -> io::Error {
+    let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
+        return match error.kind() {
+            io::ErrorKind::UnexpectedEof => {
+                let text = "the other end has ended the TLS handshake; it may not use TLS";
+                io::Error::new(error.kind(), text)
+            }
+            _ => error,
+        };
+    };
+    let advice = match tls {
+        rustls::Error::InvalidMessage(_) => "the other end does not use TLS; use it on both or on none",
+        rustls::Error::InvalidCertificate(_) => "the other end needs a certificate of the same authority",
+        rustls::Error::AlertReceived(_) | rustls::Error::NoCertificatesPresented => {
+            "each end needs a certificate of the same authority"
+        }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{tls}: {advice}"))
+}

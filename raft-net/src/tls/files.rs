@@ -1,0 +1,210 @@
+//! Reads the certificates, and reads them again when the files change.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::crypto::ring;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+
+use super::Callers;
+use super::validity::end_of_validity;
+
+/// The minimum time between two checks whether the files have changed.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The protocols that clients of HTTP negotiate.
+const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+/// The files for TLS, in the format PEM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// The certificate of the authority. A file can contain several, so that the authority can be replaced.
+    pub authority: PathBuf,
+    /// The certificate of this end, and its key. A client can have none.
+    pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+/// Why TLS cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TlsError {
+    /// The file cannot be read.
+    #[error("{}: cannot read the {expected}: {reason}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What the file must contain.
+        expected: &'static str,
+        /// The reason.
+        reason: String,
+    },
+    /// The certificate and the key do not belong together, or TLS does not support them.
+    #[error("{}: cannot use the certificate with its key: {source}", path.display())]
+    Identity {
+        /// The file with the certificate.
+        path: PathBuf,
+        /// The reason.
+        source: rustls::Error,
+    },
+    /// The certificate of the authority cannot be used.
+    #[error("{}: cannot use the certificate of the authority: {reason}", path.display())]
+    Authority {
+        /// The file.
+        path: PathBuf,
+        /// The reason.
+        reason: String,
+    },
+}
+
+/// The current certificates of a node or a client.
+#[derive(Debug)]
+pub struct Tls {
+    files: TlsFiles,
+    current: Mutex<Current>,
+}
+
+#[derive(Debug)]
+struct Current {
+    loaded: Loaded,
+    /// When the files were last changed.
+    changed: Vec<Option<SystemTime>>,
+    checked: Instant,
+}
+
+#[derive(Clone, Debug)]
+struct Loaded {
+    connecting: Arc<ClientConfig>,
+    /// The first one requires a certificate of the caller. `None` if this end has no certificate.
+    accepting: Option<[Arc<ServerConfig>; 2]>,
+    /// The end of the validity of this end's certificate.
+    expires_at: Option<SystemTime>,
+}
+
+impl Tls {
+    /// Reads the files.
+    ///
+    /// # Errors
+    /// [`TlsError`]: a file cannot be read, or its contents cannot be used.
+    pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
+        let changed = files.changed();
+        let current = Current { loaded: files.load()?, changed, checked: Instant::now() };
+        Ok(Self { files, current: Mutex::new(current) })
+    }
+
+    /// The end of the validity of this end's certificate, or `None` if this end has no certificate.
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        self.current().loaded.expires_at
+    }
+
+    pub(super) fn for_connecting(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.current().loaded.connecting)
+    }
+
+    /// # Panics
+    /// If this end has no certificate.
+    pub(super) fn for_accepting(&self, callers: Callers) -> Arc<ServerConfig> {
+        let current = self.current();
+        let [strict, open] = current.loaded.accepting.as_ref().expect("a listener has a certificate");
+        Arc::clone(if callers == Callers::Nodes { strict } else { open })
+    }
+
+    /// Reads the files again if they have changed. If they cannot be used, keeps the earlier ones.
+    fn current(&self) -> MutexGuard<'_, Current> {
+        // A panic never leaves the state invalid.
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.checked.elapsed() >= CHECK_EVERY {
+            current.checked = Instant::now();
+            let changed = self.files.changed();
+            if changed != current.changed {
+                match self.files.load() {
+                    Ok(loaded) => {
+                        tracing::info!("the certificates have changed; new connections use the new ones");
+                        current.loaded = loaded;
+                    }
+                    Err(error) => tracing::error!("{error}; connections use the earlier certificates"),
+                }
+                current.changed = changed;
+            }
+        }
+        current
+    }
+}
+
+impl TlsFiles {
+    fn changed(&self) -> Vec<Option<SystemTime>> {
+        let identity = self.identity.iter().flat_map(|(certificate, key)| [certificate, key]);
+        let changed = |path: &PathBuf| fs::metadata(path).and_then(|file| file.modified()).ok();
+        [&self.authority].into_iter().chain(identity).map(changed).collect()
+    }
+
+    fn load(&self) -> Result<Loaded, TlsError> {
+        let authority = |reason: String| TlsError::Authority { path: self.authority.clone(), reason };
+        let mut roots = RootCertStore::empty();
+        for certificate in certificates(&self.authority)? {
+            roots.add(certificate).map_err(|error| authority(error.to_string()))?;
+        }
+        let roots = Arc::new(roots);
+        #[allow(deprecated, reason = "the recommended provider needs more tools to build")]
+        let provider = Arc::new(ring::default_provider());
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
+        let verifier = verifier.map_err(|error| authority(error.to_string()))?;
+        let connecting = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports all versions")
+            .with_webpki_verifier(verifier);
+        let Some((path, key_path)) = &self.identity else {
+            let connecting = connecting.with_no_client_auth().into();
+            return Ok(Loaded { connecting, accepting: None, expires_at: None });
+        };
+        let identity = |source| TlsError::Identity { path: path.clone(), source };
+        let (chain, key) = (certificates(path)?, private_key(key_path)?);
+        let connecting =
+            connecting.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(identity)?;
+        let callers =
+            || WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
+        let mut accepting = Vec::with_capacity(2);
+        for verifier in [callers().build(), callers().allow_unauthenticated().build()] {
+            let verifier = verifier.map_err(|error| authority(error.to_string()))?;
+            let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+                .with_safe_default_protocol_versions()
+                .expect("the provider supports all versions")
+                .with_client_cert_verifier(verifier);
+            let mut config = config.with_single_cert(chain.clone(), key.clone_key()).map_err(identity)?;
+            config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+            accepting.push(Arc::new(config));
+        }
+        let expires_at = chain.first().and_then(|certificate| end_of_validity(certificate));
+        Ok(Loaded { connecting: connecting.into(), accepting: accepting.try_into().ok(), expires_at })
+    }
+}
+
+fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let failed = failed(path, "certificate");
+    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let found = read.map_err(&failed)?;
+    if found.is_empty() { Err(failed(rustls::pki_types::pem::Error::NoItemsFound)) } else { Ok(found) }
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    PrivateKeyDer::from_pem_file(path).map_err(failed(path, "private key"))
+}
+
+/// Creates an error that never contains a part of the file.
+fn failed(path: &Path, expected: &'static str) -> impl Fn(rustls::pki_types::pem::Error) -> TlsError {
+    move |error| {
+        let reason = match error {
+            rustls::pki_types::pem::Error::Io(error) => io::Error::to_string(&error),
+            rustls::pki_types::pem::Error::NoItemsFound => format!("the file contains no {expected}"),
+            _ => "the file is not in the format PEM".to_owned(),
+        };
+        TlsError::File { path: path.to_owned(), expected, reason }
+    }
+}

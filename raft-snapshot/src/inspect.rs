@@ -1,0 +1,63 @@
+//! Reads the snapshots in a folder without opening the store. This works if some are damaged, and if another
+//! process uses the folder. An inspection changes nothing and takes no lock.
+
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use raft_core::fs::Fs;
+use raft_core::snapshot::SnapshotInfo;
+
+use crate::error::FsError;
+use crate::flaw::FileError;
+use crate::folder::failed;
+use crate::name::Name;
+use crate::options::Options;
+use crate::reader::BodyReader;
+use crate::scan::Verified;
+
+/// A published snapshot.
+#[non_exhaustive]
+pub struct Inspected {
+    /// The file.
+    pub path: PathBuf,
+    /// The description of the snapshot and its state, or what is wrong with the file.
+    pub contents: Result<(SnapshotInfo, Box<dyn Read + Send>), FileError>,
+}
+
+/// Reads and verifies all published snapshots in `dir`, oldest first. Returns none if the folder does not
+/// exist.
+///
+/// # Errors
+/// The folder or a file cannot be opened.
+pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspected>, FsError> {
+    let names = match fs.read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        names => names.map_err(failed("list the folder", dir))?,
+    };
+    let published = |name: &String| match name.parse() {
+        Ok(Name::Snapshot(last)) => Some(last),
+        _ => None,
+    };
+    let mut published: Vec<_> = names.iter().filter_map(published).collect();
+    published.sort_unstable_by_key(|last| last.index);
+    let mut inspected = Vec::new();
+    for last in published {
+        let path = dir.join(Name::Snapshot(last).to_string());
+        let file = match fs.open(&path, false) {
+            // The process that uses the folder has replaced this snapshot by a newer one.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            file => file.map_err(failed("open the file", &path))?,
+        };
+        let read = Verified::read(file, options.chunk_bytes, options.state_version, &AtomicBool::new(false));
+        let contents = read.and_then(|snapshot| snapshot.check_name(last)).map(|snapshot| {
+            let info = snapshot.info.clone();
+            let reader = BodyReader::new(path.clone(), Arc::new(snapshot), options.state_version);
+            (info, Box::new(reader) as Box<dyn Read + Send>)
+        });
+        let contents = contents.map_err(|flaw| flaw.of(&path));
+        inspected.push(Inspected { path, contents });
+    }
+    Ok(inspected)
+}

@@ -1,0 +1,229 @@
+"""Sends the same random requests to etcd and to kvd, and compares the responses.
+
+A round starts with an empty store. Its seed determines all of its requests, so that `--seed SEED
+--seconds 0` repeats the round.
+"""
+
+import argparse
+import json
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+
+import nodes
+from etcd_json import Server, Watch, encode, until
+from random_requests import Requests
+
+# The number of steps in a round. A step is one call or one watch.
+STEPS = 300
+UNAVAILABLE = 14
+
+# Why a store refuses a valid transaction.
+REFUSALS = {
+    "etcdserver: key not found",
+    "etcdserver: requested lease not found",
+    "etcdserver: mvcc: required revision has been compacted",
+    "etcdserver: mvcc: required revision is a future revision",
+}
+
+CHANGED_TWICE = "etcdserver: duplicate key given in txn request"
+
+
+class Difference(Exception):
+    """The servers have given different responses to the same request."""
+
+
+class Interrupted(Exception):
+    """A server could not answer, for example because the cluster has elected a new leader."""
+
+
+def comparable(path, message):
+    """Removes the parts of a response that depend on the server or on the time."""
+    message = message.get("result", message)
+    if message.get("code") == UNAVAILABLE:
+        raise Interrupted(message["message"])
+    for name in ("cluster_id", "member_id", "raft_term"):
+        message.get("header", {}).pop(name, None)
+    # Clients also read the text of an error from this field, but Debian's build of etcd omits it.
+    message.pop("error", None)
+    if path == "lease/timetolive":
+        # The remaining time is -1 if the lease does not exist.
+        message["TTL"] = message.get("TTL") == "-1"
+    for name in ("leases", "keys"):
+        if name in message:
+            message[name].sort(key=json.dumps)
+    return message
+
+
+def deletes_in_nested(request):
+    """Whether a transaction contains deletes and nested transactions."""
+    text = json.dumps(encode(request))
+    return "request_delete_range" in text and "request_txn" in text
+
+
+class Comparison:
+    """Two servers whose stores have the same content and revision."""
+
+    def __init__(self, etcd, kvd, seed):
+        self.random = random.Random(seed)
+        self.etcd, self.nodes = Server(etcd), [Server(node) for node in kvd]
+        self.requests = Requests(self.random)
+        self.empty()
+
+    def empty(self):
+        """Removes all leases, keys and old revisions from both servers."""
+        servers = [self.etcd, self.nodes[0]]
+        for server in servers:
+            for lease in server.call("lease/leases", {})[0].get("leases", []):
+                server.call("lease/revoke", lease)
+            server.call("kv/deleterange", {"key": b"\0", "range_end": b"\0"})
+        revision = max(server.revision() for server in servers) + 1
+        for server in servers:
+            while server.revision() < revision:
+                server.call("kv/put", {"key": b"a"})
+            server.call("kv/deleterange", {"key": b"a"})
+            server.call("kv/compaction", {"revision": revision + 1})
+        self.requests.revision = self.requests.compacted = revision + 1
+
+    def call(self, path, request):
+        """Sends a request to both servers, and compares the responses."""
+        node = self.random.choice(self.nodes)
+        if request.get("serializable"):
+            # Such a read may return the state before the last write, so wait for this write.
+            until("the node has the last revision", lambda: node.revision() >= self.requests.revision)
+        found = [comparable(path, message) for message in node.call(path, request)]
+        if found[0].get("message") == CHANGED_TWICE and deletes_in_nested(request):
+            # A documented difference: etcd does not notice all of these errors.
+            return
+        expected = [comparable(path, message) for message in self.etcd.call(path, request)]
+        # A documented difference: a transaction with several errors reports any of them.
+        errors = {response[0].get("message") for response in (expected, found)}
+        if path != "kv/txn" or not errors <= REFUSALS:
+            self.compare(path, request, expected, found)
+        if "header" in expected[0]:
+            self.requests.revision = int(expected[0]["header"].get("revision", self.requests.revision))
+        if path == "kv/compaction" and "code" not in expected[0]:
+            self.requests.compacted = request["revision"]
+
+    def compare(self, path, request, expected, found):
+        if expected != found:
+            lines = [f"{path} {encode(request)}", f"etcd: {json.dumps(expected)}", f"kvd:  {json.dumps(found)}"]
+            raise Difference("\n  ".join(lines))
+
+    def watch(self):
+        """Watches keys while they change, and compares the events."""
+        request = self.requests.watch()
+        addresses = [self.etcd.address, self.random.choice(self.nodes).address]
+        watches = [Watch(address, [{"create_request": request}]) for address in addresses]
+        created = [comparable("watch", watch.next()) for watch in watches]
+        self.compare("watch", request, *created)
+        for _ in range(self.random.randint(0, 5)):
+            self.call(*self.requests.call())
+        # The last change is always visible, so its event ends the comparison.
+        last = {"key": request["key"] or b"\0"}
+        self.call("kv/put", last)
+        self.call("kv/deleterange", last)
+        self.call("kv/put", last)
+        if request.get("filters") == ["NOPUT"]:
+            self.call("kv/deleterange", last)
+        if "canceled" not in created[0]:
+            self.compare("watch", request, *(self.events(watch) for watch in watches))
+        for watch in watches:
+            watch.close()
+
+    def events(self, watch):
+        """Returns all events through the current revision, or the reason why the watch has ended.
+
+        Two documented differences: kvd returns the events of a revision in the order of their keys,
+        and cannot start a watch at the compacted revision, but only after it.
+        """
+        events = []
+        while not events or int(events[-1]["kv"]["mod_revision"]) < self.requests.revision:
+            message = comparable("watch", watch.next())
+            if "canceled" in message:
+                message.pop("header", None)
+                if "compact_revision" in message:
+                    oldest = int(message["compact_revision"])
+                    message["compact_revision"] = oldest - (watch.address != self.etcd.address)
+                return [*events, message]
+            events += message.get("events", [])
+        return sorted(events, key=lambda event: (int(event["kv"]["mod_revision"]), event["kv"]["key"]))
+
+    def progress(self):
+        """Requests a progress report for a watch that has no events."""
+        requests = [{"create_request": {"key": self.requests.key()}}, {"progress_request": {}}]
+        results = []
+        for server in (self.etcd, self.random.choice(self.nodes)):
+            watch = Watch(server.address, requests)
+            messages = [comparable("watch", watch.next()) for _ in requests]
+            results.append(sorted(messages, key=json.dumps))
+            watch.close()
+        self.compare("watch", requests, *results)
+
+    def run(self):
+        for _ in range(STEPS):
+            kind = self.random.random()
+            if kind < 0.05:
+                self.watch()
+            elif kind < 0.06:
+                self.progress()
+            elif kind < 0.08:
+                self.call("kv/compaction", self.requests.compaction())
+            else:
+                self.call(*self.requests.call())
+
+
+def run_rounds(etcd, seed, seconds):
+    """Runs rounds until the time is over. Returns the number of complete rounds and of differences."""
+    end = time.monotonic() + seconds
+    complete = differences = 0
+    while True:
+        try:
+            Comparison(etcd, nodes.ADDRESSES, seed).run()
+            complete += 1
+        except Difference as difference:
+            print(f"seed {seed}: {difference}", flush=True)
+            differences += 1
+        except Interrupted as reason:
+            print(f"seed {seed}: interrupted: {reason}", flush=True)
+        except Exception:
+            print(f"seed {seed}: failed", flush=True)
+            raise
+        seed += 1
+        if time.monotonic() > end:
+            return complete, differences
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
+    parser.add_argument("--seconds", type=int, default=30)
+    arguments = parser.parse_args()
+    etcd = f"127.0.0.1:{nodes.free_port()}"
+    with tempfile.TemporaryDirectory() as folder:
+        urls = ["--listen-client-urls", f"http://{etcd}", "--advertise-client-urls", f"http://{etcd}"]
+        peer = ["--listen-peer-urls", f"http://127.0.0.1:{nodes.free_port()}"]
+        with open(os.path.join(folder, "log"), "w") as log:
+            process = subprocess.Popen(["etcd", "--data-dir", f"{folder}/data", *urls, *peer], stderr=log)
+        try:
+            until("etcd answers", lambda: answers(etcd))
+            complete, differences = run_rounds(etcd, arguments.seed, arguments.seconds)
+        finally:
+            process.terminate()
+            process.wait()
+    print(f"{complete} rounds of {STEPS} steps from seed {arguments.seed} on, {differences} differences")
+    sys.exit(0 if complete and not differences else 1)
+
+
+def answers(address):
+    try:
+        return Server(address).revision()
+    except OSError:
+        return False
+
+
+if __name__ == "__main__":
+    main()

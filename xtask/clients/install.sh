@@ -1,0 +1,66 @@
+#!/usr/bin/env bash
+# Installs real clients of etcd in the current folder, from the registries that this machine uses.
+# Each client has its own folder. If a client cannot be installed, its folder is missing.
+set -uo pipefail
+here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+
+# Runs the function $2, which fills the folder $1. Removes the folder again if the function fails.
+provide() {
+    [ ! -e "$1" ] || return
+    mkdir "$1"
+    (set -e; "$2" "$1") > "$1.log" 2>&1
+    if [ $? != 0 ]; then
+        rm -r "$1"
+        echo "SKIPPED: $1 cannot be installed: $(tail -n 1 "$1.log")" >&2
+    fi
+}
+
+# Unpacks the packages $3… of the Debian release $2 in the folder $1, without installing them.
+unpack() {
+    cd "$1"
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Identifier: Packages' 'Label: Debian' | head -n 1)
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $2 main" > sources.list
+    mkdir -p lists/partial cache/archives/partial
+    options=(-o "Dir::Etc::SourceList=$PWD/sources.list" -o Dir::Etc::SourceParts=/dev/null
+        -o "Dir::State::Lists=$PWD/lists" -o "Dir::Cache=$PWD/cache")
+    apt-get "${options[@]}" update
+    apt-get "${options[@]}" download "${@:3}"
+    for package in *.deb; do dpkg -x "$package" .; done
+    mv usr/bin bin
+    rm -r lists cache
+}
+
+etcd_3_4() { unpack "$1" bookworm etcd-client; }
+etcd_3_5() { unpack "$1" trixie etcd-client etcd-server; }
+
+python() {
+    python3 -m venv "$1"
+    "$1/bin/pip" install --quiet --requirement "$here/requirements.txt"
+}
+
+kubernetes() {
+    micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge kubernetes-server kubernetes-client
+}
+
+# The build of the Rust library needs the program protoc and its standard definitions.
+rust() {
+    ls /usr/include/google/protobuf/descriptor.proto ||
+        apt-get install -y --no-install-recommends protobuf-compiler libprotobuf-dev
+    CARGO_TARGET_DIR="$PWD/rust-target" cargo build --locked --manifest-path "$here/rust/Cargo.toml"
+    mkdir "$1/bin"
+    cp rust-target/debug/rust-etcd-client "$1/bin"
+}
+
+postgresql() {
+    ls /usr/lib/postgresql/*/bin/initdb || apt-get install -y --no-install-recommends postgresql
+    ln -s "$(dirname "$(ls /usr/lib/postgresql/*/bin/initdb | tail -n 1)")" "$1/bin"
+}
+
+provide etcd-3.4 etcd_3_4
+provide etcd-3.5 etcd_3_5
+provide python python
+provide postgresql postgresql
+provide kubernetes kubernetes
+# Cargo knows whether the program has changed.
+rm -rf rust
+provide rust rust

@@ -1,0 +1,196 @@
+//! `test --clients`: installs real clients of etcd, and runs each of them against a cluster of three
+//! nodes.
+//!
+//! `xtask/clients` contains a script for each client. The installed programs, the output of the
+//! scripts and the cluster are in the folder `clients` of the target folder.
+
+use std::env;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+
+use crate::cluster::Cluster;
+use crate::command;
+use crate::workspace;
+
+/// The time limit of all clients together.
+const LIMIT: Duration = Duration::from_mins(7);
+/// The client port of the first node.
+const BASE_PORT: &str = "24101";
+/// Number of lines to show from the output of a failed client.
+const SHOWN_LINES: usize = 30;
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct ClientArgs {
+    /// Test kvd with real clients of etcd instead, or only with the named ones
+    #[arg(long, value_name = "NAME,…", num_args = 0.., require_equals = true, value_delimiter = ',')]
+    clients: Option<Vec<String>>,
+    /// Duration of the comparison of kvd with etcd
+    #[arg(long, default_value_t = 30, requires = "clients")]
+    seconds: u64,
+    /// First seed of the comparison, to repeat it [default: a random number]
+    #[arg(long, requires = "clients")]
+    seed: Option<u64>,
+}
+
+/// A client of etcd.
+struct Client {
+    name: &'static str,
+    /// The script in `xtask/clients`, or an installed program.
+    program: &'static str,
+    /// The folders that `install.sh` must have created.
+    needs: &'static [&'static str],
+}
+
+const CLIENTS: [Client; 8] = [
+    Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4"] },
+    Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
+    Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
+    Client { name: "python-etcd3gw", program: "python_etcd3gw.py", needs: &["python"] },
+    Client { name: "rust-etcd-client", program: "rust-etcd-client", needs: &["rust"] },
+    Client { name: "patroni", program: "patroni.py", needs: &["python", "postgresql"] },
+    Client { name: "kubernetes", program: "kubernetes.py", needs: &["kubernetes"] },
+    Client { name: "comparison", program: "comparison.py", needs: &["etcd-3.5"] },
+];
+
+impl ClientArgs {
+    /// Whether the command tests clients of etcd instead of the workspace.
+    pub(crate) const fn is_set(&self) -> bool {
+        self.clients.is_some()
+    }
+
+    /// The selected clients.
+    fn selected(&self) -> Result<Vec<&'static Client>> {
+        let names = self.clients.as_deref().unwrap_or_default();
+        if names.is_empty() {
+            return Ok(CLIENTS.iter().collect());
+        }
+        let client = |name: &String| {
+            CLIENTS.iter().find(|client| client.name == name).with_context(|| {
+                let names: Vec<_> = CLIENTS.iter().map(|client| client.name).collect();
+                format!("no client {name}: choose from {}", names.join(", "))
+            })
+        };
+        names.iter().map(client).collect()
+    }
+
+    /// The arguments of the script for the client.
+    fn options(&self, client: &Client) -> Vec<String> {
+        if client.name != "comparison" {
+            return Vec::new();
+        }
+        let seed = self.seed.iter().map(|seed| format!("--seed={seed}"));
+        seed.chain([format!("--seconds={}", self.seconds)]).collect()
+    }
+}
+
+/// The folder with the installed programs and the cluster.
+struct Workshop {
+    dir: PathBuf,
+    /// The program that manages the cluster.
+    xtask: PathBuf,
+    cluster: PathBuf,
+    endpoints: String,
+}
+
+/// Runs the selected clients, and prints a line with the result of each. `bin_dir` contains `kvd` and
+/// `kvctl`.
+///
+/// A client that cannot be installed is not an error, because the machine may have no access to the
+/// registries. The last line of the output then names it.
+pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
+    let selected = args.selected()?;
+    let dir = workspace::metadata(workspace::root())?.target_directory.join("clients");
+    fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    command::run(Command::new(scripts().join("install.sh")).current_dir(&dir))?;
+
+    let (program, cluster) = (bin_dir.join("xtask"), dir.join("cluster"));
+    xtask(&program, &cluster, &["cluster-down", "--wipe"])?;
+    let bin_dir = bin_dir.to_string_lossy();
+    xtask(&program, &cluster, &["cluster-up", "--base-port", BASE_PORT, "--bin-dir", &bin_dir])?;
+    let endpoints = Cluster::load(&cluster)?.context("the cluster has no state file")?.endpoints();
+    let workshop = Workshop { dir, xtask: program, cluster, endpoints };
+    let end = Instant::now() + LIMIT;
+    let (mut failed, mut skipped) = (Vec::new(), Vec::new());
+    for client in selected {
+        if !workshop.has_installed(client) {
+            skipped.push(client.name);
+        } else if !workshop.test(client, &args.options(client), end)? {
+            failed.push(client.name);
+        }
+    }
+    xtask(&workshop.xtask, &workshop.cluster, &["cluster-down"])?;
+    if !skipped.is_empty() {
+        println!("SKIPPED, because they are not installed: {}", skipped.join(", "));
+    }
+    if !failed.is_empty() {
+        bail!("these clients do not work with kvd: {}", failed.join(", "));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Workshop {
+    /// Whether `install.sh` has installed everything that the client needs.
+    fn has_installed(&self, client: &Client) -> bool {
+        client.needs.iter().all(|folder| self.dir.join(folder).exists())
+    }
+
+    /// Runs a client until `end` at the latest, and prints its result. Returns `false` if it fails.
+    fn test(&self, client: &Client, options: &[String], end: Instant) -> Result<bool> {
+        let name = client.name;
+        let log = self.dir.join(format!("{name}.log"));
+        let output = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
+        let errors = output.try_clone().context("cannot share the log file")?;
+        let begin = Instant::now();
+        let seconds = end.saturating_duration_since(begin).as_secs().max(1);
+        let mut command = Command::new("timeout");
+        command.args(["--kill-after=10", &seconds.to_string()]);
+        if client.program.ends_with(".py") {
+            command.arg("python3").arg(scripts().join(client.program));
+        } else {
+            command.arg(client.program);
+        }
+        command.args(options).envs(self.variables(client)?).stdout(output).stderr(errors);
+        let status = command.status().context("cannot start timeout")?;
+        let result = if status.success() { "passed" } else { "FAILED" };
+        println!("{name}: {result} in {:.0} s", begin.elapsed().as_secs_f64());
+        if !status.success() {
+            let text = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
+            let text = String::from_utf8_lossy(&text);
+            let lines: Vec<_> = text.lines().collect();
+            let shown = &lines[lines.len().saturating_sub(SHOWN_LINES)..];
+            println!("{status}; the last lines of {}:\n{}", command::shown(&log), shown.join("\n"));
+        }
+        Ok(status.success())
+    }
+
+    /// The environment variables for a client: its programs, and the cluster.
+    fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
+        let own = client.needs.iter().map(|folder| self.dir.join(folder).join("bin"));
+        let others = env::var_os("PATH").unwrap_or_default();
+        let path = env::join_paths(own.chain(env::split_paths(&others))).context("PATH")?;
+        Ok([
+            ("PATH", path),
+            ("KV_ENDPOINTS", self.endpoints.clone().into()),
+            ("KV_CLUSTER", self.cluster.clone().into()),
+            ("XTASK", self.xtask.clone().into()),
+            ("PYTHONDONTWRITEBYTECODE", "1".into()),
+            // The messages of the library etcd3 need this implementation.
+            ("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python".into()),
+        ])
+    }
+}
+
+fn scripts() -> PathBuf {
+    workspace::root().join("xtask/clients")
+}
+
+/// Runs a command of xtask for the cluster in the folder `cluster`. The build may have replaced the
+/// running program, so the command uses the new one.
+fn xtask(program: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
+    command::run(Command::new(program).args(arguments).arg("--dir").arg(cluster))
+}

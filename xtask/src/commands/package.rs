@@ -1,0 +1,126 @@
+//! `package`: builds a Debian package with kvd, kvctl and the systemd unit.
+//!
+//! The programs write their own man pages and shell completions. This command needs dpkg and
+//! binutils.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::command;
+use crate::workspace;
+
+/// Files of the repository and their places in the package.
+const FILES: [(&str, &str); 11] = [
+    ("docs/deploy/kvd.service", "usr/lib/systemd/system/kvd.service"),
+    ("docs/deploy/sysusers.conf", "usr/lib/sysusers.d/kvd.conf"),
+    ("docs/deploy/kvd.toml", "etc/kvd/kvd.toml"),
+    ("docs/deploy/alerts.yaml", "usr/share/doc/kvd/alerts.yaml"),
+    ("docs/deploy/grafana.json", "usr/share/doc/kvd/grafana.json"),
+    ("docs/operations.md", "usr/share/doc/kvd/operations.md"),
+    ("LICENSE-MIT", "usr/share/doc/kvd/copyright"),
+    ("LICENSE-APACHE", "usr/share/doc/kvd/LICENSE-APACHE"),
+    ("docs/deploy/debian/postinst", "DEBIAN/postinst"),
+    ("docs/deploy/debian/prerm", "DEBIAN/prerm"),
+    ("docs/deploy/debian/postrm", "DEBIAN/postrm"),
+];
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Use the kvd and kvctl in this folder and build nothing
+    #[arg(long, value_name = "DIR", hide = true)]
+    bin_dir: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let programs = match &args.bin_dir {
+        Some(dir) => std::path::absolute(dir)?,
+        None => command::build_programs("release")?,
+    };
+    let folder = workspace::metadata(workspace::root())?.target_directory.join("package");
+    let (tree, manual) = (folder.join("tree"), folder.join("manual"));
+    for dir in [&tree, &manual] {
+        if dir.exists() {
+            fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
+        }
+        fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    for name in ["kvd", "kvctl"] {
+        let program = tree.join("usr/bin").join(name);
+        copy(&programs.join(name), &program)?;
+        command::run(Command::new("strip").arg("--strip-debug").arg(&program))?;
+        command::run(Command::new(&program).arg("manual").arg(&manual))?;
+    }
+    for file in fs::read_dir(&manual)? {
+        let file = file?;
+        copy(&file.path(), &tree.join(place_of_manual(&file.file_name().to_string_lossy())))?;
+    }
+    for (from, to) in FILES {
+        copy(&workspace::root().join(from), &tree.join(to))?;
+    }
+    command::run(
+        Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(tree.join("usr/share/man")),
+    )?;
+    let package = describe(&tree)?;
+    // The modes of the files depend on the umask of the developer.
+    command::run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(&tree))?;
+    let package = folder.join(package);
+    command::run(Command::new("dpkg-deb").args(["--root-owner-group", "--build"]).args([&tree, &package]))?;
+    println!("{}", command::shown(&package));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Copies a file with its mode, and creates the missing folders.
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    let copied = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::copy(from, to));
+    copied.with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
+    Ok(())
+}
+
+/// Returns the path at which Debian expects a man page or the completions for a shell.
+fn place_of_manual(name: &str) -> String {
+    match name.rsplit_once('.') {
+        Some((_, "1")) => format!("usr/share/man/man1/{name}"),
+        Some((program, "bash")) => format!("usr/share/bash-completion/completions/{program}"),
+        Some((_, "fish")) => format!("usr/share/fish/vendor_completions.d/{name}"),
+        _ => format!("usr/share/zsh/vendor-completions/{name}"),
+    }
+}
+
+/// Writes the metadata of the package. Returns the name of its file.
+///
+/// The package requires at least the C library of this machine, because the programs use that
+/// version.
+fn describe(tree: &Path) -> Result<String> {
+    // Debian sorts 0.2.0~rc.1 before 0.2.0.
+    let version = env!("CARGO_PKG_VERSION").replace('-', "~");
+    let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
+    let libc = output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc6"]))?;
+    let libc = libc.split('-').next().unwrap_or_default();
+    let size = output(Command::new("du").args(["--summarize", "--block-size=1K"]).arg(tree))?;
+    let size = size.split_whitespace().next().unwrap_or_default();
+    let control = format!(
+        "Package: kvd\nVersion: {version}\nArchitecture: {architecture}\nInstalled-Size: {size}\n\
+         Maintainer: The kvd developers <kvd@localhost>\nSection: database\nPriority: optional\n\
+         Depends: libc6 (>= {libc}), libgcc-s1, init-system-helpers, systemd | systemd-standalone-sysusers\n\
+         Description: replicated key-value store\n \
+         A node (kvd) and a command-line client (kvctl) of a key-value store for small, critical\n \
+         data. The store runs on three or five machines, and is available while a majority of them\n \
+         works.\n"
+    );
+    fs::write(tree.join("DEBIAN/control"), control)?;
+    fs::write(tree.join("DEBIAN/conffiles"), "/etc/kvd/kvd.toml\n")?;
+    Ok(format!("kvd_{version}_{architecture}.deb"))
+}
+
+/// Returns the output of a command without the line break at its end.
+fn output(command: &mut Command) -> Result<String> {
+    let program = command.get_program().to_string_lossy().into_owned();
+    let output = command.stderr(Stdio::inherit()).output();
+    let output =
+        output.with_context(|| format!("cannot start {program}: packages can be built only on Debian"))?;
+    ensure!(output.status.success(), "{program}: {}", output.status);
+    Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())
+}
