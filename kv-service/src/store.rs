@@ -49,7 +49,7 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::types::LogIndex;
 
 pub use access::{Access, Rights, SharedAccess};
-use keys::Key;
+use keys::Version;
 pub use keys::{Lease, LeaseList};
 pub use query::{Found, Page};
 pub use sessions::MAX_SESSIONS;
@@ -214,12 +214,12 @@ impl Store {
 
     /// All keys with their current values, in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = KeyValue<'_>> {
-        self.state.keys.range(KeyRange::default(), &[], 0).map(|(key, version)| version.with(key))
+        self.state.keys.range(KeyRange::default(), &[], 0).map(Version::pair)
     }
 
     /// The keys that belong to a lease, in ascending order.
     pub fn keys_of_lease(&self, lease: u64) -> impl Iterator<Item = &[u8]> {
-        self.state.keys.leases.keys_of(lease).map(Key::as_bytes)
+        self.state.keys.leases.keys_of(lease)
     }
 
     /// Returns whether at least one session has had no request since the cluster time `since`, in
@@ -265,7 +265,7 @@ impl Store {
         if index != applied.next() {
             return Err(StoreError::OutOfOrder { applied, found: index });
         }
-        let (before, access) = (self.state.keys.revision(), self.state.access.revision());
+        let access = self.state.access.revision();
         let reply = match entry.kind {
             EntryKind::Normal => self
                 .state
@@ -277,8 +277,6 @@ impl Store {
         if self.state.access.revision() != access {
             self.shared.set(&self.state.access);
         }
-        let added = self.state.keys.changed_since(before);
-        self.state.keys.release(added);
         if index.0 % CHECKPOINT_INTERVAL == 0 {
             if self.checkpoints.len() == CHECKPOINTS_KEPT {
                 self.checkpoints.pop_front();
@@ -293,9 +291,11 @@ impl StateMachine for Store {
     type Reply = Applied;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
+        let before = self.state.keys.revision();
         for entry in batch.iter().flat_map(Block::entries) {
             replies.push(self.apply_entry(&entry)?);
         }
+        self.state.keys.release(before);
         Ok(())
     }
 

@@ -2,23 +2,22 @@
 //! last compaction.
 
 mod changes;
-mod key;
 mod leases;
+mod queue;
+mod tree;
 mod version;
 
 use std::iter;
-use std::mem;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
-use imbl::OrdMap;
-use kv_client::command::{KeyMeta, KeyRange, Keys as Selection};
+use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
 use super::hash::HashSum;
+use changes::Changes;
 pub(super) use changes::{Change, Draft};
-use changes::{Changes, PART};
-pub(super) use key::Key;
 pub(super) use leases::Leases;
 pub use leases::{Lease, LeaseList};
+use tree::{Bounds, Tree};
 pub(super) use version::Version;
 
 /// The revision of an empty store. This revision is not 0, because a `mod_revision` of 0 means that
@@ -28,9 +27,8 @@ const FIRST_REVISION: u64 = 1;
 /// The minimum number of keys that a slow command visits.
 const QUICK_DELETE: usize = 1000;
 
-/// The minimum number of parts of the history that one call of [`Keys::release`] removes from
-/// memory.
-const RELEASED_AT_ONCE: usize = 32;
+/// The minimum number of changes that one call of [`Keys::release`] removes from memory.
+const RELEASED_AT_ONCE: usize = 1024;
 
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
 /// their memory until one of them changes.
@@ -41,9 +39,9 @@ const RELEASED_AT_ONCE: usize = 32;
 /// oldest readable revision.
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
-    live: OrdMap<Key, Version>,
-    /// The keys that were deleted, with the revisions of their deletions.
-    gone: OrdMap<Key, u64>,
+    live: Tree,
+    /// The tombstones of the keys that were deleted.
+    gone: Tree,
     changes: Changes,
     pub(super) leases: Leases,
     bytes: u64,
@@ -60,8 +58,8 @@ impl Keys {
     /// Creates an empty set of keys, whose history starts at `revision`.
     pub(super) fn starting_at(revision: u64) -> Self {
         Self {
-            live: OrdMap::new(),
-            gone: OrdMap::new(),
+            live: Tree::default(),
+            gone: Tree::default(),
             changes: Changes::new(revision),
             leases: Leases::default(),
             bytes: 0,
@@ -76,15 +74,10 @@ impl Keys {
     /// Returns the version of `key` at a readable revision. The revision 0 means the newest
     /// revision.
     pub(super) fn get_at(&self, key: &[u8], revision: u64) -> Option<&Version> {
-        let live = self.live.get(key);
-        if revision == 0 {
-            return live;
+        match revision {
+            0 => self.get(key),
+            _ => self.changes.version_at(self.get(key).or_else(|| self.gone.get(key))?, revision),
         }
-        let changed_at = match live {
-            Some(version) => version.meta().mod_revision,
-            None => *self.gone.get(key)?,
-        };
-        if changed_at <= revision { live } else { self.changes.version_at(key, changed_at, revision) }
     }
 
     /// Returns the keys in `range` that are greater than `after`, in ascending order, with their
@@ -96,7 +89,7 @@ impl Keys {
         range: KeyRange<'_>,
         after: &[u8],
         revision: u64,
-    ) -> impl Iterator<Item = (&'a [u8], &'a Version)> {
+    ) -> impl Iterator<Item = &'a Version> {
         self.visited(range, after, revision).flatten()
     }
 
@@ -107,31 +100,47 @@ impl Keys {
         range: KeyRange<'_>,
         after: &[u8],
         revision: u64,
-    ) -> impl Iterator<Item = Option<(&'a [u8], &'a Version)>> {
-        let first = range.start.max(after);
-        let continues = !after.is_empty() && first == after;
-        let start = if continues { Bound::Excluded(first) } else { Bound::Included(first) };
-        let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end) };
-        let newest = if revision == 0 { u64::MAX } else { revision };
-        let live = self.live.range::<_, [u8]>((start, end));
-        let live = live.map(|(key, version)| (key.as_bytes(), version.meta().mod_revision, Some(version)));
+    ) -> impl Iterator<Item = Option<&'a Version>> {
+        let bounds = bounds(range, after);
+        let revision = if revision == 0 { u64::MAX } else { revision };
         // Reads of the newest revision do not need the deleted keys.
-        let gone = (newest < self.revision()).then(|| self.gone.range::<_, [u8]>((start, end)));
-        let gone = gone.into_iter().flatten().map(|(key, &revision)| (key.as_bytes(), revision, None));
-        merged(live, gone).map(move |(key, changed_at, version)| {
-            let then =
-                if changed_at <= newest { version } else { self.changes.version_at(key, changed_at, newest) };
-            then.map(|then| (key, then))
-        })
+        let gone = (revision < self.revision()).then(|| self.gone.range(bounds));
+        let newest = merged(self.live.range(bounds), gone.into_iter().flatten());
+        newest.map(move |newest| self.changes.version_at(newest, revision))
+    }
+
+    /// Returns the number of keys that [`range`](Self::range) returns, or `None` if the count needs
+    /// `most` steps or more. A count takes O(log n) at the newest revision. At an earlier revision,
+    /// it visits the later changes or the keys of the range, whichever are fewer.
+    pub(super) fn count(&self, range: KeyRange<'_>, after: &[u8], revision: u64, most: usize) -> Option<u64> {
+        let bounds = bounds(range, after);
+        let live = self.live.count(bounds);
+        if revision == 0 {
+            return Some(live as u64);
+        }
+        let (keys, changes) = (live + self.gone.count(bounds), self.changes.count_after(revision));
+        if keys.min(changes) >= most {
+            return None;
+        }
+        if keys <= changes {
+            return Some(self.range(range, after, revision).count() as u64);
+        }
+        let is_inside = |change: &&Change| RangeBounds::<[u8]>::contains(&bounds, change.new.key());
+        let (mut created, mut deleted) = (0, 0);
+        for change in self.changes_from(revision + 1, &[]).filter(is_inside) {
+            created += u64::from(change.old.is_none());
+            deleted += u64::from(change.new.is_tombstone());
+        }
+        Some(live as u64 + deleted - created)
     }
 
     /// Returns the selected keys that exist now, with their current versions.
     pub(super) fn select<'a>(
         &'a self,
         selection: &Selection<'a>,
-    ) -> impl Iterator<Item = (&'a [u8], &'a Version)> {
+    ) -> impl Iterator<Item = &'a Version> {
         let (one, range) = match *selection {
-            Selection::One(key) => (self.get(key).map(|version| (key, version)), None),
+            Selection::One(key) => (self.get(key), None),
             Selection::Range(range) => (None, Some(self.range(range, &[], 0))),
         };
         one.into_iter().chain(range.into_iter().flatten())
@@ -142,8 +151,8 @@ impl Keys {
         let mut draft = self.draft();
         for &lease in leases {
             if self.leases.remove(lease) {
-                let keys: Vec<_> = self.leases.keys_of(lease).cloned().collect();
-                keys.iter().for_each(|key| drop(self.delete(&mut draft, key.as_bytes())));
+                let keys: Vec<_> = self.leases.keys_of(lease).map(<[u8]>::to_vec).collect();
+                keys.iter().for_each(|key| drop(self.delete(&mut draft, key)));
             }
         }
         self.commit(draft);
@@ -159,13 +168,8 @@ impl Keys {
     /// milliseconds to visit them.
     pub(super) fn are_many(&self, ranges: &[KeyRange<'_>]) -> bool {
         // A read of an earlier revision also visits the keys that were deleted after that revision.
-        let oldest = self.oldest_revision();
-        let visited = ranges.iter().flat_map(|range| self.visited(*range, &[], oldest));
-        visited.take(QUICK_DELETE).count() == QUICK_DELETE
-    }
-
-    pub(super) fn list(&self, range: KeyRange<'_>) -> Vec<Key> {
-        self.range(range, &[], 0).map(|(key, _)| Key::new(key)).collect()
+        let visited = |bounds| self.live.count(bounds) + self.gone.count(bounds);
+        ranges.iter().map(|range| visited(bounds(*range, &[]))).sum::<usize>() >= QUICK_DELETE
     }
 
     /// Starts the next revision. Reads see the changes of this revision immediately.
@@ -190,61 +194,51 @@ impl Keys {
         lease: Option<u64>,
     ) -> Option<Version> {
         let revision = draft.revision;
-        let new = match self.live.get(key) {
-            Some(old) => {
-                let meta = old.meta();
-                let lease = lease.unwrap_or(meta.lease);
-                let meta = KeyMeta { mod_revision: revision, version: meta.version + 1, lease, ..meta };
-                Version::new(meta, value.unwrap_or_else(|| old.value()))
-            }
-            None => {
-                let lease = lease.unwrap_or(0);
-                let meta = KeyMeta { create_revision: revision, mod_revision: revision, version: 1, lease };
-                Version::new(meta, value.unwrap_or_default())
-            }
-        };
-        self.set(draft, key, new)
+        self.set(draft, key, |old| {
+            let absent = KeyMeta { create_revision: revision, mod_revision: 0, version: 0, lease: 0 };
+            let meta = old.map_or(absent, Version::meta);
+            let lease = lease.unwrap_or(meta.lease);
+            let meta = KeyMeta { mod_revision: revision, version: meta.version + 1, lease, ..meta };
+            let value = value.or_else(|| old.map(Version::value)).unwrap_or_default();
+            Version::new(KeyValue { meta, key, value })
+        })
     }
 
-    /// Sets the value and the metadata of a key to the version `new`. Returns the previous version.
-    pub(super) fn set(&mut self, draft: &mut Draft, key: &[u8], new: Version) -> Option<Version> {
-        self.count(key, &new);
-        let old = match self.live.get_mut(key) {
-            Some(slot) => Some(mem::replace(slot, new.clone())),
-            None => self.live.insert(Key::new(key), new.clone()),
+    /// Stores the version that `create` returns for the current version of `key`. Returns the
+    /// previous version.
+    pub(super) fn set(
+        &mut self,
+        draft: &mut Draft,
+        key: &[u8],
+        create: impl FnOnce(Option<&Version>) -> Version,
+    ) -> Option<Version> {
+        let (old, new) = self.live.set(key, create);
+        self.replaced(key, old.as_ref(), Some(&new));
+        let changed_at = match &old {
+            Some(old) => old.revision(),
+            None => self.gone.remove(key).map_or(0, |tombstone| tombstone.revision()),
         };
-        self.leases.moved(key, old.as_ref().map_or(0, |old| old.meta().lease), new.meta().lease);
-        let previous = match &old {
-            Some(old) => {
-                self.forget(key, old);
-                old.meta().mod_revision
-            }
-            None if self.gone.is_empty() => 0,
-            None => self.gone.remove(key).unwrap_or(0),
-        };
-        self.changes.add(draft, Key::new(key), old.clone(), Some(new), previous);
+        self.changes.add(draft, old.clone(), new, changed_at);
         old
     }
 
     /// Deletes a key. Returns its last version, or `None` if it does not exist.
     pub(super) fn delete(&mut self, draft: &mut Draft, key: &[u8]) -> Option<Version> {
-        let (key, old) = self.live.remove_with_key(key)?;
-        self.forget(key.as_bytes(), &old);
-        self.leases.moved(key.as_bytes(), old.meta().lease, 0);
-        self.gone.insert(key.clone(), draft.revision);
-        self.changes.add(draft, key, Some(old.clone()), None, old.meta().mod_revision);
+        let old = self.live.remove(key)?;
+        self.replaced(key, Some(&old), None);
+        let (_, tombstone) = self.gone.set(key, |_| Version::tombstone(key, draft.revision));
+        self.changes.add(draft, Some(old.clone()), tombstone, old.revision());
         Some(old)
     }
 
     /// Adds a key of a snapshot, without history. Returns `None` if the key is not greater than all
     /// keys that were added before.
-    pub(super) fn load(&mut self, key: &[u8], version: Version) -> Option<()> {
-        if self.live.get_max().is_some_and(|(last, _)| last.as_bytes() >= key) {
+    pub(super) fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
+        if self.live.count((Bound::Included(pair.key), Bound::Unbounded)) > 0 {
             return None;
         }
-        self.count(key, &version);
-        self.leases.moved(key, 0, version.meta().lease);
-        self.live.insert(Key::new(key), version);
+        let (_, new) = self.live.set(pair.key, |_| Version::new(pair));
+        self.replaced(pair.key, None, Some(&new));
         Some(())
     }
 
@@ -256,43 +250,31 @@ impl Keys {
     /// Removes the whole history. The store continues after `revision`, which is not lower than the
     /// current one.
     pub(super) fn skip_to(&mut self, revision: u64) {
-        self.gone = OrdMap::new();
+        self.gone = Tree::default();
         self.changes = Changes::new(revision);
     }
 
-    /// Removes a part of the compacted revisions from memory. `added` is the number of changes of
-    /// the last entry. Each call removes more parts than the last entry has added, so that the
-    /// memory for compacted revisions does not grow.
-    pub(super) fn release(&mut self, added: usize) {
-        for _ in 0..RELEASED_AT_ONCE + 2 * added / PART {
-            let Some((revision, deleted)) = self.changes.release() else { return };
-            for key in deleted {
-                if self.gone.get(&key) == Some(&revision) {
-                    self.gone.remove(&key);
-                }
+    /// Removes some of the compacted changes from memory. `before` is the revision before the last
+    /// batch. Each call removes more changes than that batch has added, so that the memory for
+    /// compacted revisions does not grow.
+    pub(super) fn release(&mut self, before: u64) {
+        let most = RELEASED_AT_ONCE + 2 * self.changes.count_after(before);
+        self.changes.release(most, |Change { new, .. }| {
+            if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
+                self.gone.remove(new.key());
             }
-        }
+        });
     }
 
-    /// Returns all changes after the oldest readable revision, each with its revision.
-    pub(super) fn history(&self) -> impl Iterator<Item = (u64, &Change)> {
+    /// Returns all changes after the oldest readable revision.
+    pub(super) fn history(&self) -> impl Iterator<Item = &Change> {
         self.changes_from(self.oldest_revision() + 1, &[])
     }
 
-    /// Returns the changes at `revision` and at later revisions, each with its revision. Of the
-    /// changes at `revision`, returns only those whose keys are greater than `after`.
-    pub(super) fn changes_from<'a>(
-        &'a self,
-        revision: u64,
-        after: &'a [u8],
-    ) -> impl Iterator<Item = (u64, &'a Change)> {
+    /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
+    /// only those whose keys are greater than `after`.
+    pub(super) fn changes_from(&self, revision: u64, after: &[u8]) -> impl Iterator<Item = &Change> {
         self.changes.from(revision, after)
-    }
-
-    /// Returns the number of changes at the newest revision, or 0 if the newest revision is not
-    /// greater than `revision`.
-    pub(super) fn changed_since(&self, revision: u64) -> usize {
-        if self.revision() > revision { self.changes.last_len() } else { 0 }
     }
 
     pub(super) fn revision(&self) -> u64 {
@@ -337,29 +319,39 @@ impl Keys {
         }
         let mut sum = HashSum::default();
         let keys = self.range(KeyRange::default(), &[], revision);
-        keys.for_each(|(key, version)| sum.add_hash(version.hash(key)));
+        keys.for_each(|version| sum.add_hash(version.hash()));
         sum
     }
 
-    fn count(&mut self, key: &[u8], version: &Version) {
-        self.sum.add_hash(version.hash(key));
-        self.bytes += (key.len() + version.value().len()) as u64;
-    }
-
-    fn forget(&mut self, key: &[u8], version: &Version) {
-        self.sum.remove_hash(version.hash(key));
-        self.bytes -= (key.len() + version.value().len()) as u64;
+    /// Updates the sums and the leases after the current version of a key has changed.
+    fn replaced(&mut self, key: &[u8], old: Option<&Version>, new: Option<&Version>) {
+        if let Some(old) = old {
+            self.sum.remove_hash(old.hash());
+            self.bytes -= old.bytes();
+        }
+        if let Some(new) = new {
+            self.sum.add_hash(new.hash());
+            self.bytes += new.bytes();
+        }
+        let [from, to] = [old, new].map(|version| version.map_or(0, |version| version.meta().lease));
+        self.leases.moved(key, from, to);
     }
 }
 
-/// Merges two sequences that are sorted by their first field and have no key in common.
-fn merged<'a, T, U>(
-    left: impl Iterator<Item = (&'a [u8], T, U)>,
-    right: impl Iterator<Item = (&'a [u8], T, U)>,
-) -> impl Iterator<Item = (&'a [u8], T, U)> {
+/// Returns the bounds of the keys in `range` that are greater than `after`.
+fn bounds<'a>(range: KeyRange<'a>, after: &'a [u8]) -> Bounds<'a> {
+    let start = if after >= range.start { Bound::Excluded(after) } else { Bound::Included(range.start) };
+    (start, if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end) })
+}
+
+/// Merges two sorted sequences that have no key in common.
+fn merged<'a>(
+    left: impl Iterator<Item = &'a Version>,
+    right: impl Iterator<Item = &'a Version>,
+) -> impl Iterator<Item = &'a Version> {
     let (mut left, mut right) = (left.peekable(), right.peekable());
     iter::from_fn(move || match (left.peek(), right.peek()) {
-        (Some((first, ..)), Some((second, ..))) if second < first => right.next(),
+        (Some(first), Some(second)) if second.key() < first.key() => right.next(),
         (None, _) => right.next(),
         _ => left.next(),
     })

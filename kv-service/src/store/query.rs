@@ -54,8 +54,8 @@ impl Store {
     /// Returns one page of a range at a readable revision. The page contains as many keys as
     /// `query`, [`MAX_PAGE_KEYS`] and [`MAX_PAGE_BYTES`] allow, but at least one if the range is
     /// not empty. The time is O(log n) plus the size of the page for a simple query. A query takes
-    /// longer if it requests the total number or another order, or limits the revisions of the
-    /// keys.
+    /// longer if it requests another order, limits the revisions of the keys, or counts the keys at an
+    /// earlier revision.
     #[must_use]
     pub fn range(&self, query: &RangeQuery) -> Page {
         self.state.keys.page(query)
@@ -67,9 +67,9 @@ impl Store {
     pub fn keys_in_order(&self, query: &RangeQuery) -> Vec<Bytes> {
         let range = KeyRange { start: &query.start, end: &query.end };
         let keys = self.state.keys.range(range, &[], query.revision);
-        let mut matching: Vec<_> = keys.filter(|(_, version)| query.bounds.admit(&version.meta())).collect();
+        let mut matching: Vec<_> = keys.filter(|version| query.bounds.admit(&version.meta())).collect();
         sort(&mut matching, query.order);
-        matching.into_iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect()
+        matching.into_iter().map(|version| Bytes::copy_from_slice(version.key())).collect()
     }
 
     /// Like [`range`](Self::range), but returns `None` if the query must visit a thousand keys or
@@ -91,22 +91,19 @@ impl Keys {
         let left = Cell::new(most);
         let range = KeyRange { start: &query.start, end: &query.end };
         let is_sorted = query.order == Order::default();
-        let visited = || {
-            let after = if is_sorted { &query.after[..] } else { &[] };
-            let visited = self.visited(range, after, query.revision).take_while(|_| {
-                left.set(left.get().saturating_sub(1));
-                left.get() > 0
-            });
-            visited.flatten()
-        };
-        let total = if query.total { visited().count() as u64 } else { 0 };
-        let mut matching = visited().filter(|(_, version)| query.bounds.admit(&version.meta()));
+        let after = if is_sorted { &query.after[..] } else { &[] };
+        let total = if query.total { self.count(range, after, query.revision, most)? } else { 0 };
+        let visited = self.visited(range, after, query.revision).take_while(|_| {
+            left.set(left.get().saturating_sub(1));
+            left.get() > 0
+        });
+        let mut matching = visited.flatten().filter(|version| query.bounds.admit(&version.meta()));
         let page = if is_sorted {
             fill(&mut matching, query)
         } else {
             let mut all: Vec<_> = matching.collect();
             sort(&mut all, query.order);
-            let last = all.iter().position(|(key, _)| *key == &query.after[..]);
+            let last = all.iter().position(|version| version.key() == query.after);
             let first = if query.after.is_empty() { 0 } else { last.map_or(all.len(), |last| last + 1) };
             fill(&mut all.into_iter().skip(first), query)
         };
@@ -116,11 +113,11 @@ impl Keys {
 
 /// Creates a page from the next keys, up to the limits for the number of keys and the size of a
 /// page.
-fn fill<'a>(keys: &mut impl Iterator<Item = (&'a [u8], &'a Version)>, query: &RangeQuery) -> Page {
+fn fill<'a>(keys: &mut impl Iterator<Item = &'a Version>, query: &RangeQuery) -> Page {
     let mut page = Page::default();
     let limit = if query.limit == 0 { MAX_PAGE_KEYS } else { query.limit.min(MAX_PAGE_KEYS) };
-    for (key, version) in keys {
-        let mut record = version.with(key);
+    for version in keys {
+        let mut record = version.pair();
         if query.keys_only {
             record.value = &[];
         }
@@ -137,13 +134,13 @@ fn fill<'a>(keys: &mut impl Iterator<Item = (&'a [u8], &'a Version)>, query: &Ra
 
 /// Sorts keys by the property in `order`. The keys must be in ascending order before. Keys with
 /// equal properties stay in ascending order.
-fn sort(keys: &mut [(&[u8], &Version)], order: Order) {
+fn sort(keys: &mut [&Version], order: Order) {
     let property = |of: fn(KeyMeta) -> u64| {
         move |left: &Version, right: &Version| of(left.meta()).cmp(&of(right.meta()))
     };
-    keys.sort_by(|(left_key, left), (right_key, right)| {
+    keys.sort_by(|left, right| {
         let ascending = match order.by {
-            SortBy::Key => left_key.cmp(right_key),
+            SortBy::Key => left.key().cmp(right.key()),
             SortBy::Version => property(|meta| meta.version)(left, right),
             SortBy::CreateRevision => property(|meta| meta.create_revision)(left, right),
             SortBy::ModRevision => property(|meta| meta.mod_revision)(left, right),

@@ -18,7 +18,7 @@ use kv_client::layout::Reader;
 use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
 
-use super::keys::{Draft, Keys, Version};
+use super::keys::{Change, Draft, Keys, Version};
 use super::record;
 use super::state::State;
 use super::{Applied, Lease};
@@ -39,15 +39,14 @@ impl SnapshotView for View {
             out.write_all(&record::access(&state.access))?;
         }
         let (mut base, mut changes) = (0, 0);
-        for (key, version) in keys.range(KeyRange::default(), &[], keys.oldest_revision()) {
-            record::write_pair(&mut out, record::KEY, &version.with(key))?;
+        for version in keys.range(KeyRange::default(), &[], keys.oldest_revision()) {
+            record::write_pair(&mut out, record::KEY, &version.pair())?;
             base += 1;
         }
-        for (revision, change) in keys.history() {
-            let key = change.key.as_bytes();
-            match &change.new {
-                Some(version) => record::write_pair(&mut out, record::PUT, &version.with(key))?,
-                None => out.write_all(&record::delete(revision, key))?,
+        for Change { new, .. } in keys.history() {
+            match new.is_tombstone() {
+                true => out.write_all(&record::delete(new.revision(), new.key()))?,
+                false => record::write_pair(&mut out, record::PUT, &new.pair())?,
             }
             changes += 1;
         }
@@ -205,14 +204,11 @@ impl Restored {
         self.counts[position] += 1;
         let mut reader = Reader::new(&record.body);
         match record.kind {
-            record::KEY => {
-                let pair = pair(&record.body)?;
-                self.state.keys.load(pair.key, Version::new(pair.meta, pair.value))
-            }
+            record::KEY => self.state.keys.load(pair(&record.body)?),
             record::PUT => {
                 let pair = pair(&record.body)?;
                 self.begin(pair.meta.mod_revision, pair.key)?;
-                self.state.keys.set(&mut self.draft, pair.key, Version::new(pair.meta, pair.value));
+                self.state.keys.set(&mut self.draft, pair.key, |_| Version::new(pair));
                 Some(())
             }
             record::DELETE => {
@@ -253,7 +249,7 @@ impl Restored {
 /// Decodes a body that consists of exactly one key with its value.
 fn pair(body: &[u8]) -> Option<KeyValue<'_>> {
     let mut reader = Reader::new(body);
-    KeyValue::read(&mut reader).filter(|_| reader.rest().is_empty())
+    KeyValue::read(&mut reader).filter(|pair| reader.rest().is_empty() && Version::fits(pair.meta))
 }
 
 /// Decodes a body that consists of exactly `N` numbers.
@@ -306,7 +302,7 @@ impl Records<'_> {
         // The buffer grows only with the data that was read, so an invalid length does not waste
         // memory.
         let length = u64::from(u32::from_le_bytes(length));
-        let mut body = Vec::new();
+        let mut body = Vec::with_capacity(BUFFER_BYTES.min(length as usize));
         self.reader.by_ref().take(length).read_to_end(&mut body).map_err(read)?;
         if body.len() as u64 != length {
             return Err(read(io::ErrorKind::UnexpectedEof.into()));

@@ -9,7 +9,7 @@ use raft_core::types::{EntryId, LogIndex};
 
 use super::access::Access;
 use super::hash::HashSum;
-use super::keys::{Key, Keys};
+use super::keys::Keys;
 use super::sessions::{Admission, Sessions};
 use super::{Applied, Lease, Stats, record, transaction};
 
@@ -43,7 +43,7 @@ impl State {
         };
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         let user = envelope.user;
-        let leased = |lease| self.keys.leases.keys_of(lease).map(Key::as_bytes);
+        let leased = |lease| self.keys.leases.keys_of(lease);
         if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(&command, leased)) {
             return Ok(self.reply(Outcome::Access(error)));
         }

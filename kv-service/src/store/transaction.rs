@@ -80,7 +80,7 @@ fn plan<'t>(keys: &Keys, transaction: &'t Transaction<'_>, steps: &mut Plan<'t>)
 }
 
 fn holds(keys: &Keys, comparison: &Comparison<'_>) -> bool {
-    let mut versions = keys.select(&comparison.keys).map(|(_, version)| version).peekable();
+    let mut versions = keys.select(&comparison.keys).peekable();
     if versions.peek().is_none() {
         return comparison.holds(None);
     }
@@ -155,18 +155,18 @@ fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, result
         Operation::Put(Put { key, value, lease, previous }) => {
             let old = keys.put(draft, key, *value, *lease);
             if *previous {
-                results.one(old.as_ref().map(|old| old.with(key)));
+                results.one(old.as_ref().map(Version::pair));
             }
         }
         Operation::Delete(delete) => perform_delete(keys, draft, delete, results),
         Operation::Append { key, value } => {
             let value = [keys.get(key).map_or(&[][..], Version::value), value].concat();
-            keys.put(draft, key, Some(&value), keep_lease(keys, key));
+            keys.put(draft, key, Some(&value), None);
             results.number(value.len() as u64);
         }
         Operation::Increment { key, delta } => {
             let sum = sum(keys.get(key), *delta).expect("the check has calculated the same sum");
-            keys.put(draft, key, Some(sum.to_string().as_bytes()), keep_lease(keys, key));
+            keys.put(draft, key, Some(sum.to_string().as_bytes()), None);
             results.number(sum.cast_unsigned());
         }
         Operation::Read(_) | Operation::Transaction(_) => unreachable!("the caller handles these steps"),
@@ -176,7 +176,7 @@ fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, result
 fn read(keys: &Keys, query: &Query, results: &mut ResultWriter) {
     match query {
         Query::Get { key, revision } => {
-            results.one(keys.get_at(key, *revision).map(|found| found.with(key)));
+            results.one(keys.get_at(key, *revision).map(Version::pair));
         }
         Query::Range(query) => {
             let page = keys.page(query);
@@ -193,26 +193,20 @@ fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, resul
         count += 1;
         // Results over the length limit are dropped, so the remaining records are not collected.
         if delete.previous && records.len() <= MAX_RESULT_BYTES {
-            old.with(key).encode(&mut records);
+            old.pair().encode(&mut records);
         }
     };
     match delete.keys {
         Selection::One(key) => remove(keys, key),
         Selection::Range(range) => {
-            let doomed = keys.list(range);
-            doomed.iter().for_each(|key| remove(keys, key.as_bytes()));
+            let found: Vec<_> = keys.range(range, &[], 0).cloned().collect();
+            found.iter().for_each(|version| remove(keys, version.key()));
         }
     }
     results.number(count);
     if delete.previous {
         results.many(&records);
     }
-}
-
-/// Returns the lease argument for [`Keys::put`] that does not change the lease of an existing key.
-/// A new key gets no lease.
-fn keep_lease(keys: &Keys, key: &[u8]) -> Option<u64> {
-    keys.get(key).is_none().then_some(0)
 }
 
 /// Returns the sum of a value and `delta`. A missing key counts as 0.

@@ -6,7 +6,7 @@ use kv_client::command::{ChangeRecord, KeyRange};
 use kv_client::protocol::WatchQuery;
 
 use super::Store;
-use super::keys::Change;
+use super::keys::{Change, Version};
 
 /// The maximum number of changes that one read visits, so that the read is quick.
 const QUICK_CHANGES: usize = 1000;
@@ -52,17 +52,13 @@ impl Store {
         let range = KeyRange { start: &query.start, end: &query.end };
         let (mut records, mut count) = (Vec::new(), 0);
         let from = Position { revision: query.revision, after: query.after.clone() };
-        let next = self.walk(&from, |revision, change| {
-            let key = change.key.as_bytes();
-            let is_skipped = if change.new.is_some() { query.skip_puts } else { query.skip_deletes };
-            if is_skipped || !range.contains(key) {
+        let next = self.walk(&from, |Change { new, old, .. }| {
+            let is_skipped = if new.is_tombstone() { query.skip_deletes } else { query.skip_puts };
+            if is_skipped || !range.contains(new.key()) {
                 return ControlFlow::Continue(());
             }
-            let mut record = match &change.new {
-                Some(new) => ChangeRecord { new: new.with(key), previous: None },
-                None => ChangeRecord::deletion(revision, key),
-            };
-            record.previous = change.old.as_ref().filter(|_| query.previous).map(|old| old.with(key));
+            let previous = old.as_ref().filter(|_| query.previous).map(Version::pair);
+            let record = ChangeRecord { new: new.pair(), previous };
             let start = records.len();
             record.encode(&mut records);
             if count > 0 && records.len() > MAX_RECORD_BYTES {
@@ -78,25 +74,26 @@ impl Store {
     /// Calls `visit` with the revision and the key of each of the next changes, for at most a
     /// thousand changes. Returns the position after the last visited change.
     pub fn visit_changes(&self, from: &Position, mut visit: impl FnMut(u64, &[u8])) -> Position {
-        self.walk(from, |revision, change| {
-            visit(revision, change.key.as_bytes());
+        self.walk(from, |Change { new, .. }| {
+            visit(new.revision(), new.key());
             ControlFlow::Continue(())
         })
     }
 
-    fn walk(&self, from: &Position, mut visit: impl FnMut(u64, &Change) -> ControlFlow<()>) -> Position {
+    fn walk(&self, from: &Position, mut visit: impl FnMut(&Change) -> ControlFlow<()>) -> Position {
         let newest = self.state.keys.revision();
         if from.revision > newest {
             return from.clone();
         }
         let mut last = None;
         let changes = self.state.keys.changes_from(from.revision, &from.after);
-        for (number, (revision, change)) in changes.enumerate() {
-            if number == QUICK_CHANGES || visit(revision, change).is_break() {
+        for (number, change) in changes.enumerate() {
+            let revision = change.new.revision();
+            if number == QUICK_CHANGES || visit(change).is_break() {
                 let after = last.filter(|(at, _)| *at == revision).map(|(_, key): (u64, &[u8])| key.to_vec());
                 return Position { revision, after: after.unwrap_or_default() };
             }
-            last = Some((revision, change.key.as_bytes()));
+            last = Some((revision, change.new.key()));
         }
         Position { revision: newest + 1, after: Vec::new() }
     }

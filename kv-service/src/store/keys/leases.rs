@@ -4,11 +4,11 @@
 //! and proposes a command that ends the lease.
 
 use std::ops::Bound;
+use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
-use super::key::Key;
 use crate::store::hash::HashSum;
 use crate::store::record;
 
@@ -49,7 +49,7 @@ impl LeaseList {
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Leases {
     by_id: OrdMap<u64, Lease>,
-    keys: OrdSet<(u64, Key)>,
+    keys: OrdSet<(u64, Arc<[u8]>)>,
     sum: HashSum,
 }
 
@@ -104,10 +104,10 @@ impl Leases {
     }
 
     /// Returns the keys of a lease in ascending order.
-    pub(in crate::store) fn keys_of(&self, lease: u64) -> impl Iterator<Item = &Key> {
-        let first = (lease, Key::new(&[]));
+    pub(in crate::store) fn keys_of(&self, lease: u64) -> impl Iterator<Item = &[u8]> {
+        let first = (lease, Arc::default());
         let keys = self.keys.range((Bound::Included(first), Bound::Unbounded));
-        keys.take_while(move |(owner, _)| *owner == lease).map(|(_, key)| key)
+        keys.take_while(move |(owner, _)| *owner == lease).map(|(_, key)| &key[..])
     }
 
     /// Records that a key now belongs to the lease `to` instead of `from`. The value 0 means no
@@ -117,10 +117,10 @@ impl Leases {
             return;
         }
         if from != 0 {
-            self.keys.remove(&(from, Key::new(key)));
+            self.keys.remove(&(from, Arc::from(key)));
         }
         if to != 0 {
-            self.keys.insert((to, Key::new(key)));
+            self.keys.insert((to, Arc::from(key)));
         }
     }
 }

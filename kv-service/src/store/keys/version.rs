@@ -1,27 +1,81 @@
 //! One version of a key.
 
 use bytes::Bytes;
-use kv_client::command::{KeyMeta, KeyValue};
+use kv_client::command::{ChangeRecord, KeyMeta, KeyValue};
 use smallvec::SmallVec;
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-/// The metadata and the value of a key, but not the key itself, in one allocation. The current
-/// state, the history, snapshots and the replies to clients share this allocation.
+/// A key with its metadata and its value, in one allocation. The current state, the history,
+/// snapshots and the replies to clients share this allocation.
+///
+/// A *tombstone* is the version that a deletion creates. It has only a key and a revision.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct Version(ThinArc<KeyMeta, u8>);
+pub(in crate::store) struct Version(ThinArc<Header, u8>);
+
+#[derive(Debug)]
+struct Header {
+    /// 0 in a tombstone.
+    create_revision: u64,
+    mod_revision: u64,
+    lease: u64,
+    /// [`KeyMeta::version`], little-endian. 48 bits count 100,000 changes of one key per second for
+    /// 89 years.
+    version: [u8; 6],
+    key_bytes: u16,
+}
 
 impl Version {
-    pub(in crate::store) fn new(meta: KeyMeta, value: &[u8]) -> Self {
-        Self(ThinArc::from_header_and_slice(meta, value))
+    pub(in crate::store) fn new(KeyValue { meta, key, value }: KeyValue<'_>) -> Self {
+        let KeyMeta { create_revision, mod_revision, version, lease } = meta;
+        let [version @ .., _, _] = version.to_le_bytes();
+        let key_bytes = u16::try_from(key.len()).expect("all formats have 16 bits for the length of a key");
+        let header = Header { create_revision, mod_revision, lease, version, key_bytes };
+        let mut bytes = SmallVec::<[u8; 2048]>::new();
+        bytes.extend_from_slice(key);
+        bytes.extend_from_slice(value);
+        Self(ThinArc::from_header_and_slice(header, &bytes))
+    }
+
+    /// Whether a key that exists can have this metadata.
+    pub(in crate::store) const fn fits(meta: KeyMeta) -> bool {
+        meta.create_revision > 0 && meta.version < 1 << 48
+    }
+
+    pub(super) fn tombstone(key: &[u8], revision: u64) -> Self {
+        Self::new(ChangeRecord::deletion(revision, key).new)
+    }
+
+    pub(in crate::store) fn is_tombstone(&self) -> bool {
+        self.header().create_revision == 0
+    }
+
+    fn header(&self) -> &Header {
+        &self.0.header.header
     }
 
     pub(in crate::store) fn meta(&self) -> KeyMeta {
-        self.0.header.header
+        let Header { create_revision, mod_revision, lease, version: [a, b, c, d, e, f], .. } = *self.header();
+        let version = u64::from_le_bytes([a, b, c, d, e, f, 0, 0]);
+        KeyMeta { create_revision, mod_revision, version, lease }
+    }
+
+    /// The revision that has created this version.
+    pub(in crate::store) fn revision(&self) -> u64 {
+        self.header().mod_revision
+    }
+
+    pub(in crate::store) fn key(&self) -> &[u8] {
+        &self.0.slice[..self.header().key_bytes.into()]
     }
 
     pub(in crate::store) fn value(&self) -> &[u8] {
-        &self.0.slice
+        &self.0.slice[self.header().key_bytes.into()..]
+    }
+
+    /// The length of the key and the value together.
+    pub(super) fn bytes(&self) -> u64 {
+        self.0.slice.len() as u64
     }
 
     /// Returns the value without copying it. The returned bytes share the memory of this version.
@@ -35,17 +89,14 @@ impl Version {
         Bytes::from_owner(Value(self.clone()))
     }
 
-    /// The version together with its key.
-    pub(in crate::store) fn with<'a>(&'a self, key: &'a [u8]) -> KeyValue<'a> {
-        KeyValue { meta: self.meta(), key, value: self.value() }
+    pub(in crate::store) fn pair(&self) -> KeyValue<'_> {
+        KeyValue { meta: self.meta(), key: self.key(), value: self.value() }
     }
 
-    /// The part of the state hash for this version of `key`: the XXH3-128 hash of the value. The
-    /// seed of this hash is the XXH3-64 hash of the other parts of the encoded [`KeyValue`].
-    pub(in crate::store) fn hash(&self, key: &[u8]) -> u128 {
-        let value = self.value();
-        let mut head = SmallVec::<[u8; 128]>::from_slice(&self.meta().layout_head(key.len(), value.len()));
-        head.extend_from_slice(key);
-        xxh3_128_with_seed(value, xxh3_64(&head))
+    /// The part of the state hash for this version: the XXH3-128 hash of the fixed part of the
+    /// encoded [`KeyValue`]. Its seed is the XXH3-64 hash of the key and the value.
+    pub(super) fn hash(&self) -> u128 {
+        let head = self.meta().layout_head(self.key().len(), self.value().len());
+        xxh3_128_with_seed(&head, xxh3_64(&self.0.slice))
     }
 }

@@ -208,8 +208,8 @@ fn hash_of_parts(store: &Store) -> u128 {
     for record in KeyValues::new(&store.range(&RangeQuery::default()).records) {
         let record = record.unwrap();
         let head = record.meta.layout_head(record.key.len(), record.value.len());
-        let seed = xxh3_64(&[&head[..], record.key].concat());
-        sum = sum.wrapping_add(xxh3_128_with_seed(record.value, seed));
+        let seed = xxh3_64(&[record.key, record.value].concat());
+        sum = sum.wrapping_add(xxh3_128_with_seed(&head, seed));
     }
     let snapshot = snapshot(store);
     let mut rest = &snapshot[..];
@@ -264,6 +264,9 @@ proptest! {
                 let query = RangeQuery { revision, ..RangeQuery::default() };
                 let (_, records) = model.read(&Query::Range(query.clone()));
                 prop_assert_eq!(&store.range(&query).records[..], &records[..]);
+                let start = KEYS[1].clone();
+                let total = model.pairs(revision).filter(|(key, _)| key[..] >= start[..]).count() as u64;
+                prop_assert_eq!(store.range(&RangeQuery { start, total: true, limit: 1, ..query }).total, total);
             }
         }
     }

@@ -1,0 +1,288 @@
+//! A B+ tree of versions, sorted by their keys.
+//!
+//! A clone takes constant time, and shares all nodes with the original. A change copies the shared
+//! nodes on the path to its key. Each branch counts the keys under its children, so the tree counts
+//! the keys of any range in O(log n).
+
+mod slots;
+#[cfg(test)]
+mod tests;
+
+use std::ops::{Bound, Range};
+use std::{iter, mem};
+
+use triomphe::Arc;
+
+use super::version::Version;
+use slots::{Keyed, Slots, WIDTH};
+
+/// The tree merges two neighbours that have at most this number of items together. The number is
+/// less than [`WIDTH`], so that the next insertion does not split the node again.
+const MERGED: usize = WIDTH * 3 / 4;
+
+/// The first and the last key of a range.
+pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+
+/// One version for each key.
+///
+/// Invariant (shape): all leaves have the same depth. No node is full. Only the root can be empty,
+/// and then it is a leaf.
+#[derive(Clone, Debug)]
+pub(super) struct Tree {
+    root: Node,
+    len: usize,
+}
+
+#[derive(Clone, Debug)]
+enum Node {
+    Leaf(Arc<Slots<Version>>),
+    Branch(Arc<Slots<Child>>),
+}
+
+/// Invariant (bound): `bound` is not greater than any key or bound in `node`. It is greater than all
+/// keys before `node`.
+#[derive(Clone, Debug)]
+struct Child {
+    bound: Arc<[u8]>,
+    /// The number of keys under `node`.
+    len: usize,
+    node: Node,
+}
+
+impl Default for Tree {
+    fn default() -> Self {
+        Self { root: Node::Leaf(Arc::new(Slots::new([]))), len: 0 }
+    }
+}
+
+impl Tree {
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Option<&Version> {
+        let mut node = &self.root;
+        loop {
+            match node {
+                Node::Leaf(versions) => return versions.search(key).ok().map(|at| &versions[at]),
+                Node::Branch(children) => node = &children[children.containing(key)?].node,
+            }
+        }
+    }
+
+    /// Stores the version that `create` returns for the current version of `key`. Returns the old
+    /// and the new version.
+    pub(super) fn set(
+        &mut self,
+        key: &[u8],
+        create: impl FnOnce(Option<&Version>) -> Version,
+    ) -> (Option<Version>, Version) {
+        let (old, new) = self.root.set(key, create);
+        self.len += usize::from(old.is_none());
+        if let Some(right) = self.root.split_if_full() {
+            self.root = Node::Branch(Arc::new(Slots::new([Child::new(self.root.clone()), right])));
+        }
+        (old, new)
+    }
+
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<Version> {
+        let removed = self.root.remove(key)?;
+        self.len -= 1;
+        while let Node::Branch(children) = &self.root
+            && let [only] = &children[..]
+        {
+            self.root = only.node.clone();
+        }
+        Some(removed)
+    }
+
+    /// Returns the number of keys in a range.
+    pub(super) fn count(&self, bounds: Bounds<'_>) -> usize {
+        self.ranks(bounds).len()
+    }
+
+    /// Returns the versions in a range, in ascending order. If the range ends before it starts, the
+    /// result is empty.
+    pub(super) fn range<'a>(&'a self, bounds: Bounds<'_>) -> impl Iterator<Item = &'a Version> + use<'a> {
+        let mut ranks = self.ranks(bounds);
+        let leaves = iter::from_fn(move || {
+            let rest = (!ranks.is_empty()).then(|| self.root.leaf_from(ranks.start))?;
+            let versions = &rest[..rest.len().min(ranks.len())];
+            ranks.start += versions.len();
+            Some(versions)
+        });
+        leaves.flatten()
+    }
+
+    /// Returns the ranks of the keys in a range. The *rank* of a key is the number of smaller keys.
+    fn ranks(&self, (start, end): Bounds<'_>) -> Range<usize> {
+        let before = |key| self.root.rank(key).unwrap_or_else(|rank| rank);
+        let after = |key| self.root.rank(key).map_or_else(|rank| rank, |rank| rank + 1);
+        let start = match start {
+            Bound::Included(key) => before(key),
+            Bound::Excluded(key) => after(key),
+            Bound::Unbounded => 0,
+        };
+        match end {
+            Bound::Included(key) => start..after(key),
+            Bound::Excluded(key) => start..before(key),
+            Bound::Unbounded => start..self.len,
+        }
+    }
+}
+
+impl Node {
+    /// The number of items in this node.
+    fn width(&self) -> usize {
+        match self {
+            Self::Leaf(versions) => versions.len(),
+            Self::Branch(children) => children.len(),
+        }
+    }
+
+    /// Returns the rank of `key` under this node. The result is an error if the key does not exist.
+    fn rank(&self, key: &[u8]) -> Result<usize, usize> {
+        match self {
+            Self::Leaf(versions) => versions.search(key),
+            Self::Branch(children) => {
+                let at = children.containing(key).ok_or(0_usize)?;
+                let before: usize = children[..at].iter().map(|child| child.len).sum();
+                children[at].node.rank(key).map(|rank| before + rank).map_err(|rank| before + rank)
+            }
+        }
+    }
+
+    /// Returns the version with this rank, and the later versions of the same leaf.
+    fn leaf_from(&self, mut rank: usize) -> &[Version] {
+        match self {
+            Self::Leaf(versions) => &versions[rank..],
+            Self::Branch(children) => {
+                let mut at = 0;
+                while rank >= children[at].len {
+                    rank -= children[at].len;
+                    at += 1;
+                }
+                children[at].node.leaf_from(rank)
+            }
+        }
+    }
+
+    /// See [`Tree::set`]. The caller splits this node if it is full afterwards.
+    fn set(
+        &mut self,
+        key: &[u8],
+        create: impl FnOnce(Option<&Version>) -> Version,
+    ) -> (Option<Version>, Version) {
+        match self {
+            Self::Leaf(versions) => {
+                let versions = Arc::make_mut(versions);
+                let found = versions.search(key);
+                let new = create(found.ok().map(|at| &versions[at]));
+                match found {
+                    Ok(at) => (Some(mem::replace(&mut versions[at], new.clone())), new),
+                    Err(at) => {
+                        versions.insert(at, new.clone());
+                        (None, new)
+                    }
+                }
+            }
+            Self::Branch(children) => {
+                let children = Arc::make_mut(children);
+                let at = children.containing(key).unwrap_or_else(|| {
+                    let first = children.remove(0);
+                    children.insert(0, Child { bound: Arc::from(key), ..first });
+                    0
+                });
+                let child = &mut children[at];
+                let (old, new) = child.node.set(key, create);
+                child.len += usize::from(old.is_none());
+                if let Some(right) = child.node.split_if_full() {
+                    child.len -= right.len;
+                    children.insert(at + 1, right);
+                }
+                (old, new)
+            }
+        }
+    }
+
+    /// Removes a key. The caller removes this node if it is empty afterwards.
+    fn remove(&mut self, key: &[u8]) -> Option<Version> {
+        match self {
+            Self::Leaf(versions) => {
+                let at = versions.search(key).ok()?;
+                Some(Arc::make_mut(versions).remove(at))
+            }
+            Self::Branch(children) => {
+                let at = children.containing(key)?;
+                let children = Arc::make_mut(children);
+                let removed = children[at].node.remove(key)?;
+                children[at].len -= 1;
+                if children[at].len == 0 {
+                    children.remove(at);
+                } else {
+                    children.merge_into_previous(at + 1);
+                }
+                children.merge_into_previous(at);
+                Some(removed)
+            }
+        }
+    }
+
+    /// If this node is full, returns the second half of its items as a new node.
+    fn split_if_full(&mut self) -> Option<Child> {
+        (self.width() == WIDTH).then(|| {
+            Child::new(match self {
+                Self::Leaf(versions) => Self::Leaf(Arc::new(Arc::make_mut(versions).split())),
+                Self::Branch(children) => Self::Branch(Arc::new(Arc::make_mut(children).split())),
+            })
+        })
+    }
+}
+
+impl Slots<Child> {
+    /// Returns the position of the only child that can contain `key`.
+    fn containing(&self, key: &[u8]) -> Option<usize> {
+        self.search(key).map_or_else(|next| next.checked_sub(1), Some)
+    }
+
+    /// Merges the child at this position into the previous child, if both exist and are small.
+    fn merge_into_previous(&mut self, at: usize) {
+        if at == 0 || at >= self.len() || self[at - 1].node.width() + self[at].node.width() > MERGED {
+            return;
+        }
+        let right = self.remove(at);
+        let left = &mut self[at - 1];
+        left.len += right.len;
+        match (&mut left.node, right.node) {
+            (Node::Leaf(left), Node::Leaf(right)) => Arc::make_mut(left).append(Arc::unwrap_or_clone(right)),
+            (Node::Branch(left), Node::Branch(right)) => {
+                Arc::make_mut(left).append(Arc::unwrap_or_clone(right));
+            }
+            _ => unreachable!("all leaves have the same depth"),
+        }
+    }
+}
+
+impl Child {
+    fn new(node: Node) -> Self {
+        let (bound, len) = match &node {
+            Node::Leaf(versions) => (Arc::from(versions[0].key()), versions.len()),
+            Node::Branch(children) => {
+                (children[0].bound.clone(), children.iter().map(|child| child.len).sum())
+            }
+        };
+        Self { bound, len, node }
+    }
+}
+
+impl Keyed for Child {
+    fn key(&self) -> &[u8] {
+        &self.bound
+    }
+}
+
+impl Keyed for Version {
+    fn key(&self) -> &[u8] {
+        self.key()
+    }
+}

@@ -1,0 +1,115 @@
+//! The sorted items of one node of the tree.
+//!
+//! The key of an item is behind a pointer, so each comparison with it can miss the processor's cache.
+//! The node therefore stores the prefix that all its keys share, and the next four bytes of each key:
+//! its *head*. A search reads only those keys whose heads equal the head of the wanted key.
+
+use std::ops::{Deref, DerefMut};
+
+use arrayvec::ArrayVec;
+use smallvec::SmallVec;
+
+/// The maximum number of items in a node.
+pub(super) const WIDTH: usize = 32;
+
+/// An item of a node.
+pub(super) trait Keyed {
+    fn key(&self) -> &[u8];
+}
+
+/// Items in ascending order of their keys. A change of an item must not change its key.
+///
+/// Invariant (heads): all keys start with `prefix`, and `heads[i]` is the head of `items[i]`. The
+/// remaining heads are `u32::MAX`.
+#[derive(Clone, Debug)]
+#[repr(C)]
+pub(super) struct Slots<T> {
+    prefix: SmallVec<[u8; 32]>,
+    heads: [u32; WIDTH],
+    items: ArrayVec<T, WIDTH>,
+}
+
+impl<T: Keyed> Slots<T> {
+    /// Creates a node from sorted items.
+    pub(super) fn new(items: impl IntoIterator<Item = T>) -> Self {
+        let items = items.into_iter().collect();
+        let mut slots = Self { prefix: SmallVec::new(), heads: [u32::MAX; WIDTH], items };
+        slots.compute_heads();
+        slots
+    }
+
+    /// Returns the position of `key`, or else the position at which it belongs.
+    pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
+            return Err(if key < &self.prefix[..] { 0 } else { self.len() });
+        };
+        let wanted = head(rest);
+        // The processor compares many heads at once, which is faster than a binary search.
+        let first = self.heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize;
+        let equal = self.heads[first..self.len()].iter().take_while(|head| **head == wanted).count();
+        let found = self.items[first..first + equal].binary_search_by(|item| item.key().cmp(key));
+        found.map(|at| first + at).map_err(|at| first + at)
+    }
+
+    /// Inserts an item at the position at which it belongs. The node must not be full.
+    pub(super) fn insert(&mut self, at: usize, item: T) {
+        let head = item.key().strip_prefix(&self.prefix[..]).filter(|_| !self.is_empty()).map(head);
+        self.items.insert(at, item);
+        match head {
+            Some(head) => {
+                self.heads.copy_within(at..WIDTH - 1, at + 1);
+                self.heads[at] = head;
+            }
+            None => self.compute_heads(),
+        }
+    }
+
+    pub(super) fn remove(&mut self, at: usize) -> T {
+        self.heads.copy_within(at + 1.., at);
+        self.heads[WIDTH - 1] = u32::MAX;
+        self.items.remove(at)
+    }
+
+    /// Moves the second half of the items to a new node.
+    pub(super) fn split(&mut self) -> Self {
+        let right = Self::new(self.items.drain(self.len() / 2..));
+        self.compute_heads();
+        right
+    }
+
+    /// Appends the items of the next node. They must fit.
+    pub(super) fn append(&mut self, right: Self) {
+        self.items.extend(right.items);
+        self.compute_heads();
+    }
+
+    fn compute_heads(&mut self) {
+        let [first, last] = [self.items.first(), self.items.last()].map(|item| item.map_or(&[][..], T::key));
+        let shared = first.iter().zip(last).take_while(|(first, last)| first == last).count();
+        self.prefix = SmallVec::from_slice(&first[..shared]);
+        self.heads = [u32::MAX; WIDTH];
+        for (slot, item) in self.heads.iter_mut().zip(&self.items) {
+            *slot = head(&item.key()[shared..]);
+        }
+    }
+}
+
+/// Returns the first four bytes as a number, with zeros for missing bytes. If the heads of two keys
+/// differ, they have the same order as the keys.
+fn head(bytes: &[u8]) -> u32 {
+    u32::from_be_bytes(std::array::from_fn(|at| bytes.get(at).copied().unwrap_or(0)))
+}
+
+impl<T> Deref for Slots<T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        &self.items
+    }
+}
+
+impl<T> DerefMut for Slots<T> {
+    fn deref_mut(&mut self) -> &mut [T] {
+        &mut self.items
+    }
+}

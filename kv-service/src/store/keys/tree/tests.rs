@@ -1,0 +1,96 @@
+use std::collections::BTreeMap;
+use std::ops::RangeBounds;
+
+use raft_core::rng::Rng;
+
+use super::*;
+
+/// The revision of each key.
+type Model = BTreeMap<Vec<u8>, u64>;
+
+/// Returns a key that shares a prefix with many others. The bytes 0 and 255 are frequent, because
+/// heads also use them for missing bytes and missing items.
+fn key(rng: &mut Rng) -> Vec<u8> {
+    let prefixes: [&[u8]; 4] = [b"", b"a", b"/registry/pods/a-namespace-with-a-long-name/", &[255; 5]];
+    let mut key = prefixes[rng.below(4) as usize].to_vec();
+    key.extend((0..rng.below(8)).map(|_| [0, 1, b'a', 255][rng.below(4) as usize]));
+    key
+}
+
+/// Checks the invariants of a node. Returns its depth and its keys.
+fn checked(node: &Node) -> (usize, Vec<&[u8]>) {
+    assert!(node.width() < WIDTH);
+    let children = match node {
+        Node::Leaf(versions) => return (1, versions.iter().map(Version::key).collect()),
+        Node::Branch(children) => children,
+    };
+    let (mut depths, mut all) = (Vec::new(), Vec::new());
+    for child in children.iter() {
+        let (depth, keys) = checked(&child.node);
+        assert_eq!(child.len, keys.len());
+        assert!(all.last() < Some(&child.key()) && child.key() <= keys[0]);
+        depths.push(depth);
+        all.extend(keys);
+    }
+    assert!(depths.iter().all(|depth| *depth == depths[0]));
+    (depths[0] + 1, all)
+}
+
+fn compare(tree: &Tree, model: &Model, rng: &mut Rng) {
+    assert!(checked(&tree.root).1.into_iter().eq(model.keys()));
+    assert_eq!(tree.len(), model.len());
+    for _ in 0..10 {
+        let ends = [key(rng), key(rng)];
+        assert_eq!(tree.get(&ends[0]).map(Version::revision), model.get(&ends[0]).copied());
+        let bounds: Bounds<'_> = ends
+            .each_ref()
+            .map(|key| [Bound::Included(&key[..]), Bound::Excluded(key), Bound::Unbounded][rng.below(3) as usize])
+            .into();
+        let inside = model.iter().filter(|(key, _)| RangeBounds::<[u8]>::contains(&bounds, &key[..]));
+        let expected: Vec<_> = inside.map(|(_, revision)| *revision).collect();
+        assert_eq!(tree.range(bounds).map(Version::revision).collect::<Vec<_>>(), expected);
+        assert_eq!(tree.count(bounds), expected.len());
+    }
+}
+
+#[test]
+fn a_tree_and_its_clones_behave_like_sorted_maps_while_it_grows_and_shrinks() {
+    for seed in 0..5 {
+        let (mut rng, mut tree, mut model) = (Rng::new(seed), Tree::default(), Model::new());
+        let mut clones = Vec::new();
+        for revision in 1.. {
+            let wanted = key(&mut rng);
+            let (grows, choice) = (revision < 15_000, rng.below(10));
+            let (found, expected) = if choice < if grows { 8 } else { 2 } {
+                let (old, _) = tree.set(&wanted, |_| Version::tombstone(&wanted, revision));
+                (old, model.insert(wanted, revision))
+            } else {
+                let next = model.range(wanted.clone()..).chain(&model).next().filter(|_| choice < 9);
+                let key = next.map_or(wanted, |(key, _)| key.clone());
+                (tree.remove(&key), model.remove(&key))
+            };
+            assert_eq!(found.as_ref().map(Version::revision), expected, "seed {seed}");
+            if revision % 500 == 0 || model.is_empty() {
+                clones.push((tree.clone(), model.clone()));
+            }
+            if model.is_empty() && !grows {
+                break;
+            }
+        }
+        assert!(clones.iter().any(|(tree, _)| checked(&tree.root).0 >= 3), "branches must split, too");
+        clones.iter().for_each(|(tree, model)| compare(tree, model, &mut rng));
+    }
+}
+
+#[test]
+fn a_tree_merges_its_nodes_when_most_keys_are_removed() {
+    let mut tree = Tree::default();
+    for key in (0..20_000_u32).rev().map(u32::to_be_bytes) {
+        tree.set(&key, |_| Version::tombstone(&key, 1));
+    }
+    assert_eq!(checked(&tree.root).0, 4);
+    for key in (0..20_000_u32).filter(|key| key % 200 != 0) {
+        tree.remove(&key.to_be_bytes()).unwrap();
+    }
+    assert_eq!(checked(&tree.root).0, 2);
+}
