@@ -8,14 +8,17 @@
 //! The log creates files in advance, but leaves room for the next snapshot. Without this room, a
 //! small disk could stay full.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::NodeHandle;
 use raft_log::Reserve;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use crate::data_folder::SNAPSHOTS;
 use crate::store::Store;
 
 /// The time between two measurements.
@@ -30,21 +33,41 @@ pub(crate) async fn keep(dir: PathBuf, node: NodeHandle<Store>, log: Reserve) {
     let mut next_snapshot_at = Instant::now();
     while let Some(status) = node.status().await {
         let was_low = room.is_low();
-        log.set(status.next_snapshot_bytes);
-        match StdFs.available(&dir) {
-            Ok(free) => room.measured(free, status.next_snapshot_bytes),
+        match measure(dir.clone()).await {
+            Ok(Space { free, reusable }) => {
+                log.set(status.next_snapshot_bytes.saturating_sub(reusable));
+                room.measured(free + reusable, status.next_snapshot_bytes);
+            }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
         if room.is_low() != was_low {
             report(&dir, room.is_low());
             node.set_low_on_room(room.is_low()).await;
         }
-        if (room.is_low() || status.raft.disk_is_blocked) && Instant::now() >= next_snapshot_at {
+        if (room.is_low() || status.raft.disk_is_full) && Instant::now() >= next_snapshot_at {
             node.trigger_snapshot().await;
             next_snapshot_at = Instant::now() + SNAPSHOT_PAUSE;
         }
         sleep(PAUSE).await;
     }
+}
+
+/// The disk space that the next snapshot can use, in bytes.
+struct Space {
+    free: u64,
+    /// See [`raft_snapshot::reusable_bytes`].
+    reusable: u64,
+}
+
+/// Measures on another thread, because a slow disk must not delay heartbeats.
+async fn measure(dir: PathBuf) -> io::Result<Space> {
+    let measure = move || {
+        // A file can grow or disappear during the measurement. Its bytes must count at least once.
+        let before = StdFs.available(&dir)?;
+        let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &StdFs);
+        Ok(Space { free: before.max(StdFs.available(&dir)?), reusable })
+    };
+    spawn_blocking(measure).await?
 }
 
 /// Compares the free space with the size of the next snapshot.
@@ -105,6 +128,17 @@ mod tests {
     fn a_node_is_low_before_the_next_snapshot_does_not_fit() {
         assert_eq!(lows(&[(900, 400), (800, 400), (400, 400), (399, 400)]), [false, false, false, true]);
         assert_eq!(lows(&[(900, 400), (800, 440), (700, 480), (600, 520)]), [false, false, false, true]);
+    }
+
+    #[tokio::test]
+    async fn the_written_part_of_a_snapshot_counts_as_room_for_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = dir.path().join(super::SNAPSHOTS);
+        std::fs::create_dir(&snapshots).unwrap();
+        for (index, kind, bytes) in [(1, "snap", 1), (2, "snap", 20), (3, "part", 300)] {
+            std::fs::write(snapshots.join(format!("{index:016x}-{:016x}.{kind}", 1)), vec![0; bytes]).unwrap();
+        }
+        assert_eq!(super::measure(dir.path().to_owned()).await.unwrap().reusable, 301);
     }
 
     #[test]

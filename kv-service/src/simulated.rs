@@ -81,8 +81,8 @@ impl StateMachine for Machine {
         Ok(())
     }
 
-    fn takes_long(&self, entry: &EntryRef<'_>) -> bool {
-        lock(&self.store).takes_long(entry)
+    fn cost(&self, entry: &EntryRef<'_>) -> u64 {
+        lock(&self.store).cost(entry)
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {

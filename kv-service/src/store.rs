@@ -26,6 +26,7 @@
 //! diverge.
 
 mod access;
+mod cost;
 mod hash;
 mod keys;
 mod query;
@@ -45,7 +46,7 @@ use bytes::Bytes;
 use kv_client::command::{Command, CommandError, Envelope, KeyRange, KeyValue, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::snapshot::SnapshotView;
-use raft_core::state_machine::{ApplyError, StateMachine};
+use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
 use raft_core::types::LogIndex;
 
 pub use access::{Access, Rights, SharedAccess};
@@ -60,9 +61,6 @@ pub use watching::{Changed, Position};
 /// The number of log entries between two saved state hashes. The store saves its state hash at each
 /// log index that is a multiple of this number.
 pub const CHECKPOINT_INTERVAL: u64 = 256;
-
-/// The minimum total length of the values that a slow command copies, in bytes.
-const LONG_COPY: u64 = 256 << 10;
 
 /// The maximum number of saved state hashes. When the store saves another hash, it removes the
 /// oldest hash.
@@ -229,11 +227,11 @@ impl Store {
         self.state.sessions.has_idle(since)
     }
 
-    /// Like [`read`](Self::read), but returns `None` if the transaction must visit a thousand keys
-    /// or more. The caller then reads a clone of the store on another thread.
+    /// Like [`read`](Self::read), but returns `None` if the transaction must visit many keys, or copy
+    /// long values. The caller then reads a clone of the store on another thread.
     #[must_use]
     pub fn quick_read(&self, transaction: &Transaction<'_>) -> Option<Applied> {
-        (!self.state.keys.are_many(&transaction.ranges())).then(|| self.read(transaction))
+        (cost::of_transaction(&self.state, transaction) < LONG_COST).then(|| self.read(transaction))
     }
 
     /// Runs a transaction that changes nothing. Such a transaction needs no log entry.
@@ -299,25 +297,13 @@ impl StateMachine for Store {
         Ok(())
     }
 
-    /// Commands that visit many keys or copy long values take long. The node applies them on a
-    /// background thread, so that the leader still sends heartbeats.
-    fn takes_long(&self, entry: &EntryRef<'_>) -> bool {
-        let Ok((_, command)) = Envelope::split(entry.payload) else { return false };
-        let keys = &self.state.keys;
-        Command::may_take_long(command)
-            && match Command::parse(command) {
-                Ok(Command::Transaction(transaction)) => {
-                    keys.are_many(&transaction.ranges())
-                        || transaction::copied(keys, &transaction) >= LONG_COPY
-                        // With access control, the store checks all keys of these leases.
-                        || (self.state.access.is_enabled() && keys.have_many(transaction.leases()))
-                }
-                Ok(Command::RevokeLease { lease }) => keys.have_many([lease]),
-                Ok(Command::ExpireLeases { leases, .. }) => {
-                    keys.have_many(leases.into_iter().map(|(lease, _)| lease))
-                }
-                _ => false,
+    fn cost(&self, entry: &EntryRef<'_>) -> u64 {
+        match Envelope::split(entry.payload) {
+            Ok((_, command)) if Command::may_take_long(command) => {
+                Command::parse(command).map_or(1, |command| cost::of_command(&self.state, &command))
             }
+            _ => 1,
+        }
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {

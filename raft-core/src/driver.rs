@@ -10,6 +10,8 @@
 mod applier;
 mod performing;
 mod proposals;
+mod turns;
+mod unreadable;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,6 +36,8 @@ use crate::types::{ClusterId, EntryId, LogIndex, NodeId};
 use applier::Applier;
 use performing::{answer, refused};
 use proposals::Proposals;
+use turns::Turns;
+use unreadable::Unreadable;
 
 /// Determines when a node takes snapshots. All members should have the same policy, so that they take the
 /// same snapshots.
@@ -149,7 +153,7 @@ impl<R> Outcome<R> {
 /// The maximum number of confirmed reads that wait until their index is applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
-/// The minimum time between two snapshots that the node takes because of damaged entries.
+/// The minimum time between two snapshots that the node takes because of damage.
 const HEALING_PAUSE: Duration = Duration::from_secs(10);
 
 /// The initial memory for the proposals of a batch: the number of entries, and their bytes.
@@ -179,6 +183,9 @@ pub struct Driver<L, T, S, M: StateMachine> {
     told_cluster: Option<ClusterId>,
     /// The last entries of the newest snapshot and of the one before it.
     newest_snapshots: [LogIndex; 2],
+    /// Whether a transfer could not read the newest snapshot.
+    unreadable: Unreadable,
+    turns: Turns,
     /// The last entry that `Raft` no longer needs.
     unneeded: LogIndex,
     /// Whether the log store has reported a full disk.
@@ -187,7 +194,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     is_low_on_room: bool,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
-    /// Before this time, the driver takes no further snapshot because of damaged entries.
+    /// Before this time, the driver takes no further snapshot because of damage.
     heals_from: Time,
     /// Whether an effect has failed immediately. The failure is a new input for `Raft`.
     has_new_input: bool,
@@ -235,6 +242,8 @@ where
             told_configuration: None,
             told_cluster: None,
             newest_snapshots: [applied.index, LogIndex::ZERO],
+            unreadable: Unreadable::default(),
+            turns: Turns::default(),
             unneeded: LogIndex::ZERO,
             log_is_full: false,
             is_low_on_room: false,
@@ -311,11 +320,12 @@ where
     }
 
     /// Takes a snapshot if an applied entry is damaged in the log. The log can then remove the entry, and
-    /// peers that lack it receive the snapshot. If the snapshot fails, the driver takes another one after a
-    /// pause.
+    /// peers that lack it receive the snapshot. The driver also replaces a snapshot that a transfer cannot
+    /// read. If the new snapshot fails, the driver takes another one after a pause.
     fn heal_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
-        if now >= self.heals_from && self.raft.first_hole().is_some_and(is_applied) {
+        let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
+        if now >= self.heals_from && is_damaged {
             self.heals_from = now + HEALING_PAUSE;
             self.applier.want_snapshot();
         }

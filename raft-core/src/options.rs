@@ -28,8 +28,8 @@ pub struct Options {
     /// The leader sends no further AppendEntries message to a peer while the peer has not answered messages
     /// with this many bytes in total.
     pub max_inflight_bytes: usize,
-    /// The maximum number of bytes in a leader's uncommitted entries. The leader refuses proposals above this
-    /// limit. If all entries are committed, it accepts one batch of any size.
+    /// The maximum number of bytes in a leader's entries that are uncommitted, or not on its own disk yet. The
+    /// leader refuses proposals above this limit. If there are no such entries, it accepts one batch of any size.
     pub max_uncommitted_bytes: usize,
     /// The number of bytes of recent entries that stay in memory, for slow peers. Entries that are not
     /// durable yet always stay in memory.

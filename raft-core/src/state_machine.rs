@@ -9,6 +9,9 @@ use crate::snapshot::SnapshotView;
 /// The reason why a state machine cannot continue.
 pub type ApplyError = Box<dyn Error + Send + Sync>;
 
+/// The lowest [`cost`](StateMachine::cost) of an entry that the node applies on a background thread.
+pub const LONG_COST: u64 = 1000;
+
 /// The replicated state of an application. A state machine is deterministic and synchronous.
 ///
 /// # Contract
@@ -31,11 +34,14 @@ pub trait StateMachine: Send + 'static {
     /// [`Halt::StateMachineFailed`](crate::Halt::StateMachineFailed).
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError>;
 
-    /// Whether it takes more than a few milliseconds to apply this entry. The node applies such an entry on a
-    /// background thread. During that time the node still sends heartbeats and replicates entries, but reads
-    /// and later entries wait.
-    fn takes_long(&self, _entry: &EntryRef<'_>) -> bool {
-        false
+    /// Estimates how long it takes to apply this entry, as a multiple of a simple entry, which takes about a
+    /// microsecond. The node limits the total cost between two reads of its sockets, so that heartbeats do
+    /// not wait. The state may lack the entries directly before this one.
+    ///
+    /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time the
+    /// node still sends heartbeats and replicates entries, but reads and later entries wait.
+    fn cost(&self, _entry: &EntryRef<'_>) -> u64 {
+        1
     }
 
     /// Returns a frozen copy of the state. A background thread writes the copy, while `apply` continues. The

@@ -1,8 +1,8 @@
 //! Creates the file for the next segment (the *spare file*) in advance, and removes old segments. No write
 //! waits for this work.
 //!
-//! The file of a removed segment becomes the next spare file, because writing zeros to a new file is
-//! expensive. The log keeps at most one removed file for this purpose, in addition to the current spare file.
+//! The files of removed segments become the next spare files, because writing zeros to a new file doubles the
+//! writes of the log. The log keeps fewer of these files when the disk has little room.
 //!
 //! The log always keeps a spare file, see [`spare`](crate::spare). If the disk has no space for this file,
 //! the log reports [`LogEvent::Full`] and continues to write to the current segment. The log tries again to
@@ -35,6 +35,12 @@ use crate::stats::LogStats;
 /// The pause between two attempts to write to a full disk.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// The maximum number of removed files that the log keeps for later segments.
+const MOST_RECYCLED: usize = 8;
+
+/// The log keeps removed files only while the disk has this multiple of the [`Reserve`] free.
+const AMPLE: u64 = 2;
+
 /// Creates and removes segment files. The writer and the background thread each have a clone, and all clones
 /// share one state.
 pub(crate) struct Background<F: Fs>(Arc<Shared<F>>);
@@ -66,7 +72,7 @@ struct Shared<F: Fs> {
 pub struct Reserve(Arc<dyn Fn(u64) + Send + Sync>);
 
 impl Reserve {
-    /// Sets how many bytes must stay free. The initial value is 0.
+    /// Sets how many bytes must stay free, and checks the free space. The initial value is 0.
     pub fn set(&self, bytes: u64) {
         (self.0)(bytes);
     }
@@ -103,8 +109,8 @@ enum Need {
 
 struct Files<F: Fs> {
     spare: Option<Spare<F>>,
-    /// The file of a removed segment. It becomes the next spare file.
-    recycled: Option<Spare<F>>,
+    /// The files of removed segments. They become the next spare files.
+    recycled: Vec<Spare<F>>,
     /// Length of the next segment in bytes. A large batch needs a longer segment than usual.
     wanted: u64,
 }
@@ -160,7 +166,7 @@ impl<F: Fs> Background<F> {
             sink,
             orders: Mutex::new(orders),
             ordered: Condvar::new(),
-            files: Mutex::new(Files { spare: None, recycled: None, wanted: usual }),
+            files: Mutex::new(Files { spare: None, recycled: Vec::new(), wanted: usual }),
             lacks: Mutex::default(),
             _lock: lock,
         }))
@@ -197,12 +203,13 @@ impl<F: Fs> Background<F> {
 
     fn remove(&self, files: &mut Files<F>, segment: Arc<Segment<F>>) -> bool {
         let (path, length) = (segment.path.clone(), segment.capacity);
-        let is_useful = files.recycled.is_none() && length == self.0.usual;
+        let is_useful = files.recycled.len() < MOST_RECYCLED && length == self.0.usual;
         let file = if is_useful { segment.into_unused_file() } else { None };
         let removed = self.remove_file(files, path, file, length);
         let is_removed = removed.is_ok();
         self.0.stats.segments_removed.add(u64::from(is_removed));
-        lock(&self.0.orders).failure = removed.err();
+        let orders = &mut *lock(&self.0.orders);
+        (orders.failure, orders.spare) = (removed.err(), Need::Now);
         is_removed
     }
 
@@ -223,7 +230,7 @@ impl<F: Fs> Background<F> {
             // The recycled file gets a temporary name. If it still has this name when the log is opened
             // again, opening removes the file.
             Some(file) => {
-                let name = Folder::<F>::unfinished_path(&folder.spare_path());
+                let name = Folder::<F>::unfinished_path(&path);
                 match Spare::recycle(folder, Created { path: path.clone(), file }, name, length) {
                     // The new name may need disk space in the folder. On a full disk, remove the file
                     // instead.
@@ -238,17 +245,20 @@ impl<F: Fs> Background<F> {
         folder.sync()?;
         if recycled.is_some() {
             self.0.stats.segments_recycled.add(1);
-            files.recycled = recycled;
+            files.recycled.extend(recycled);
         }
         Ok(())
     }
 
-    /// If less than `reserve` bytes are free, removes the file that is kept for a later segment. If this does
-    /// not free enough space, empties the spare file too.
+    /// If the disk has little room, removes the files that are kept for later segments. If less than `reserve`
+    /// bytes are still free, empties the spare file too.
     fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
-        if folder.available()? < reserve && files.recycled.take().is_some() {
-            folder.remove(&Folder::<F>::unfinished_path(&folder.spare_path()))?;
+        // Each file after the first one also needs as much free space as it occupies.
+        while let Some(others) = files.recycled.len().checked_sub(1)
+            && folder.available()? < reserve.saturating_mul(AMPLE).max(others as u64 * files.wanted)
+        {
+            files.recycled.remove(others).remove(folder)?;
         }
         match &mut files.spare {
             Some(spare) if folder.available()? < reserve => spare.shorten(0),
@@ -276,7 +286,7 @@ impl<F: Fs> Background<F> {
 
     fn write_piece(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
-        let recycled = if files.has_spare() { None } else { files.recycled.take() };
+        let recycled = if files.has_spare() { None } else { files.recycled.pop() };
         let spare = match (recycled, files.spare.take()) {
             (Some(recycled), _) => recycled.promote(folder)?,
             (None, Some(spare)) => spare,
@@ -367,10 +377,9 @@ impl<F: Fs> Background<F> {
         Reserve(Arc::new(move |bytes| {
             let Some(shared) = shared.upgrade() else { return };
             let orders = &mut *lock(&shared.orders);
-            if std::mem::replace(&mut orders.reserve, bytes) != bytes {
-                orders.spare = Need::Now;
-                shared.ordered.notify_all();
-            }
+            // Other programs can use up the free space, so the same number also needs a new check.
+            (orders.reserve, orders.spare) = (bytes, Need::Now);
+            shared.ordered.notify_all();
         }))
     }
 

@@ -9,8 +9,9 @@
 //!                                                start with such a batch
 //! 40 table bytes u64      48 payload bytes u64
 //! 56 table CRC-32 u32     60 header CRC-32 of the previous batch u32 (0 for the first batch)
-//! 64 kind u8              65 flags u8 (bit 0: sealed)      66 zero u8 × 2
-//! 68 entries u32          how many entries directly before the base have the same term as the base
+//! 64 kind u8              65 flags u8 (bit 0: sealed)
+//! 66 terms u16            68 entries u32         the distance from the last entry of an earlier term to the
+//!                                                base; both are 0 if it is unknown or too far away
 //! 72 table section        for each block its header and table, as raft_core::block lays them out
 //!    payload section      for each block its payload; covered by the checksums in the tables
 //!    zeros to a whole page
@@ -219,9 +220,8 @@ pub(crate) struct Draft {
     pub(crate) kind: BatchKind,
     pub(crate) sealed: bool,
     pub(crate) base: EntryId,
-    /// The first entry with the term of the base. If that entry was compacted, this is the first entry that
-    /// is left in the log.
-    pub(crate) term_start: LogIndex,
+    /// The last entry with an earlier term than the base, or `None` if it was compacted.
+    pub(crate) before_term: Option<EntryId>,
     pub(crate) blocks: Vec<Block>,
 }
 
@@ -240,16 +240,16 @@ impl Draft {
         appended.map_or(self.base, Block::last_id)
     }
 
-    /// The first entry with the term of [`last`](Self::last).
-    pub(crate) fn last_term_start(&self) -> LogIndex {
+    /// The last entry with an earlier term than [`last`](Self::last).
+    pub(crate) fn before_last_term(&self) -> Option<EntryId> {
         let appended = self.blocks.iter().filter(|_| self.kind != BatchKind::Fill).flat_map(Block::runs);
-        let (mut term, mut start) = (self.base.term, self.term_start);
+        let (mut term, mut before) = (self.base.term, self.before_term);
         for run in appended {
             if run.term != term {
-                (term, start) = (run.term, run.first);
+                (term, before) = (run.term, Some(EntryId::new(term, run.first.prev())));
             }
         }
-        start
+        before
     }
 
     /// Bytes on disk, in whole pages.
@@ -270,7 +270,7 @@ impl Draft {
             sequence: link.sequence,
             durable,
             base: self.base,
-            same_term: self.base.index.since(self.term_start).try_into().unwrap_or(u32::MAX),
+            before_term: self.before_term.and_then(|before| distance(before, self.base)).unwrap_or_default(),
             table_bytes: (out.len() - start - HEADER) as u64,
             payload_bytes: self.payload_bytes() as u64,
             table_crc: crc32fast::hash(&out[start + HEADER..]),
@@ -294,9 +294,8 @@ pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
     pub(crate) durable: u64,
     pub(crate) base: EntryId,
-    /// How many entries directly before the base have the same term as the base. Recovery uses this to find
-    /// the terms of damaged entries.
-    pub(crate) same_term: u32,
+    /// The [`distance`] from the last entry of an earlier term to the base, or zeros if it is unknown.
+    before_term: (u16, u32),
     pub(crate) table_bytes: u64,
     pub(crate) payload_bytes: u64,
     pub(crate) table_crc: u32,
@@ -305,7 +304,20 @@ pub(crate) struct BatchHeader {
     pub(crate) sealed: bool,
 }
 
+/// The numbers of terms and entries from one entry to a later one, if they fit into a header.
+fn distance(from: EntryId, to: EntryId) -> Option<(u16, u32)> {
+    let (terms, entries) = (to.term.0.checked_sub(from.term.0)?, to.index.0.checked_sub(from.index.0)?);
+    Some((terms.try_into().ok()?, entries.try_into().ok()?))
+}
+
 impl BatchHeader {
+    /// Whether the log contained `entry` when it wrote this batch, and all entries from there to the base
+    /// have the term of the base. Recovery uses this to find the terms of damaged entries.
+    pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
+        entry.index < self.base.index
+            && (entry.term == self.base.term || distance(entry, self.base) == Some(self.before_term))
+    }
+
     fn write(&self, place: Place, out: &mut [u8]) -> u32 {
         let mut put = |at: usize, bytes: &[u8]| out[at..at + bytes.len()].copy_from_slice(bytes);
         put(0, &MAGIC.to_le_bytes());
@@ -318,7 +330,8 @@ impl BatchHeader {
         put(56, &self.table_crc.to_le_bytes());
         put(60, &self.previous.to_le_bytes());
         put(64, &[self.kind as u8, u8::from(self.sealed) * SEALED]);
-        put(68, &self.same_term.to_le_bytes());
+        put(66, &self.before_term.0.to_le_bytes());
+        put(68, &self.before_term.1.to_le_bytes());
         let crc = place.header_crc(out);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         crc
@@ -343,7 +356,7 @@ impl BatchHeader {
             sequence: u64_at(bytes, 8),
             durable: u64_at(bytes, 16),
             base: EntryId::new(Term(u64_at(bytes, 24)), LogIndex(u64_at(bytes, 32))),
-            same_term: u32_at(bytes, 68),
+            before_term: (u16::from_le_bytes([bytes[66], bytes[67]]), u32_at(bytes, 68)),
             table_bytes: u64_at(bytes, 40),
             payload_bytes: u64_at(bytes, 48),
             table_crc: u32_at(bytes, 56),

@@ -243,8 +243,8 @@ impl<F: Fs> Changes<'_, F> {
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
         let marked = recovery.newest.is_none_or(|newest| newest.is_fresh_mark());
         let last = recovery.span.last();
-        let term_start = recovery.span.term_start(last);
-        let end = End { segment, offset: recovery.offset, link, last, term_start, marked };
+        let before_term = recovery.span.before_term(last);
+        let end = End { segment, offset: recovery.offset, link, last, before_term, marked };
         let durable = Arc::new(Durable::new(recovery.index, recovery.segments));
         let stats = Arc::new(LogStats::default());
         let node_id = metadata.node_id();

@@ -313,7 +313,8 @@ impl<F: Fs> Recovery<F> {
     ///   to that entry. `[Raft §5.3, Log Matching]` In this case, the damaged batches have truncated all
     ///   entries after the base.
     /// * If the base is after the end of the log, the entries up to the base are missing. Their terms are
-    ///   known if they all have the term of the base. `next` records where this term starts.
+    ///   known if they all have the term of the base. `next` records the entry before this term. It must be
+    ///   the last entry of the log, because a damaged batch may have replaced that entry.
     /// * Otherwise, the damaged batches may have truncated entries as well, and recovery refuses the log.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
@@ -326,9 +327,7 @@ impl<F: Fs> Recovery<F> {
             return Ok(());
         }
         let first = last.index.next();
-        let same_term_from = LogIndex(base.index.0.saturating_sub(u64::from(next.same_term)));
-        let is_known = base.term == last.term || base.term > last.term && same_term_from == first;
-        if base.index < first || !is_known {
+        if !next.has_one_term_after(last) {
             return Err(OpenError::Damaged(lost));
         }
         self.span.append(&[TermRun { first, term: base.term }], base);

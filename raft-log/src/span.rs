@@ -48,10 +48,10 @@ impl Span {
         Some(EntryId::new(self.runs[started - 1].term, index))
     }
 
-    /// The first entry in the span with the term of `entry`, which is the base or in the span.
-    pub(crate) fn term_start(&self, entry: EntryId) -> LogIndex {
-        let started = self.runs.partition_point(|run| run.first <= entry.index);
-        started.checked_sub(1).map_or(entry.index, |run| self.runs[run].first)
+    /// The last entry with an earlier term than `entry`, or `None` if it is before the base.
+    pub(crate) fn before_term(&self, entry: EntryId) -> Option<EntryId> {
+        let run = self.runs.partition_point(|run| run.first <= entry.index).checked_sub(1)?;
+        self.entry(self.runs[run].first.prev()).filter(|before| before.term < entry.term)
     }
 
     /// Compares a block with the span, and returns an entry of the block that is not in the span. `runs` and

@@ -58,6 +58,10 @@ impl<F: Fs> Spare<F> {
         Self::recycle(folder, self.file, folder.spare_path(), self.length)
     }
 
+    pub(crate) fn remove(self, folder: &Folder<F>) -> Result<(), IoFailure> {
+        folder.remove(&self.file.path)
+    }
+
     pub(crate) const fn length(&self) -> u64 {
         self.length
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_core::fs::Fs;
-use raft_core::{EntryId, LogIndex, NodeId};
+use raft_core::{EntryId, NodeId};
 
 use crate::background::Background;
 use crate::batch::{BatchKind, Draft, Link, Place};
@@ -39,8 +39,8 @@ pub(crate) struct End<F: Fs> {
     pub(crate) offset: u64,
     pub(crate) link: Link,
     pub(crate) last: EntryId,
-    /// The first entry that has the same term as `last`.
-    pub(crate) term_start: LogIndex,
+    /// The last entry with an earlier term than `last`.
+    pub(crate) before_term: Option<EntryId>,
     /// Whether the newest batch is a mark that records all earlier batches as durable.
     pub(crate) marked: bool,
 }
@@ -61,8 +61,8 @@ pub(crate) struct Tail<F: Fs> {
     watermark: u64,
     /// The last entry of the log, including the entries in the buffer.
     last: EntryId,
-    /// The first entry that has the same term as `last`.
-    term_start: LogIndex,
+    /// The last entry with an earlier term than `last`.
+    before_term: Option<EntryId>,
     /// Whether the newest batch is a mark that records all earlier batches as durable.
     marked: bool,
     /// The encoded batches that are not durable yet.
@@ -81,7 +81,7 @@ impl<F: Fs> Tail<F> {
         stats: Arc<LogStats>,
         end: End<F>,
     ) -> Self {
-        let End { segment, offset, link, last, term_start, marked } = end;
+        let End { segment, offset, link, last, before_term, marked } = end;
         let (watermark, buffer, changes) = (link.sequence - 1, Vec::new(), Vec::new());
         Self {
             background,
@@ -94,7 +94,7 @@ impl<F: Fs> Tail<F> {
             link,
             watermark,
             last,
-            term_start,
+            before_term,
             marked,
             buffer,
             changes,
@@ -212,8 +212,8 @@ impl<F: Fs> Tail<F> {
     }
 
     const fn mark(&self, sealed: bool) -> Draft {
-        let (base, term_start) = (self.last, self.term_start);
-        Draft { kind: BatchKind::Mark, sealed, base, term_start, blocks: Vec::new() }
+        let (base, before_term) = (self.last, self.before_term);
+        Draft { kind: BatchKind::Mark, sealed, base, before_term, blocks: Vec::new() }
     }
 
     fn encode(&mut self, draft: &Draft) {
@@ -230,6 +230,6 @@ impl<F: Fs> Tail<F> {
         self.changes.push(Change { kind: draft.kind, base: draft.base.index, position });
         self.link = header.next_link();
         self.marked = header.is_fresh_mark();
-        (self.last, self.term_start) = (draft.last(), draft.last_term_start());
+        (self.last, self.before_term) = (draft.last(), draft.before_last_term());
     }
 }

@@ -175,8 +175,8 @@ impl<F: Fs> Writer<F> {
     /// Starts a new batch.
     fn begin(&mut self, kind: BatchKind, base: EntryId) {
         self.group.bytes += PAGE;
-        let term_start = self.span.term_start(base);
-        self.group.drafts.push_back(Draft { kind, sealed: false, base, term_start, blocks: Vec::new() });
+        let before_term = self.span.before_term(base);
+        self.group.drafts.push_back(Draft { kind, sealed: false, base, before_term, blocks: Vec::new() });
     }
 
     /// Removes the entries up to and including `base` from the span.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use raft_core::fs::Fs;
+use raft_core::fs::{File, Fs};
 use raft_core::snapshot::SnapshotInfo;
 
 use crate::error::FsError;
@@ -60,4 +60,18 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
         inspected.push(Inspected { path, contents });
     }
     Ok(inspected)
+}
+
+/// Returns how many bytes in `dir` the next snapshot can use in addition to the free space of the disk. These
+/// are its own partial file, and the snapshots before the newest one. Unreadable files do not count.
+pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
+    let names = fs.read_dir(dir).unwrap_or_default();
+    let names: Vec<Name> = names.iter().filter_map(|name| name.parse().ok()).collect();
+    let is_reusable = |name: &&Name| match name {
+        Name::Snapshot(last) => names.iter().any(|other| matches!(other, Name::Snapshot(newer) if newer > last)),
+        Name::Creating(_) => true,
+        Name::Receiving(..) => false,
+    };
+    let length = |name: &Name| fs.open(&dir.join(name.to_string()), false).and_then(|file| file.len()).ok();
+    names.iter().filter(is_reusable).filter_map(length).sum()
 }

@@ -116,7 +116,7 @@ mod writer;
 
 pub use error::{FsError, JobError, OpenError, OptionsError, SyncFailedBefore, TransferError};
 pub use flaw::{FileError, Flaw, Part};
-pub use inspect::{Inspected, inspect};
+pub use inspect::{Inspected, inspect, reusable_bytes};
 pub use options::{MAX_CHUNK_BYTES, Options};
 pub use recovery::{Damaged, Findings, OpenReport};
 pub use store::SnapshotFiles;

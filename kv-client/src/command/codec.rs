@@ -214,10 +214,9 @@ impl<'a> Command<'a> {
     #[must_use]
     pub const fn may_take_long(bytes: &[u8]) -> bool {
         match bytes {
-            [_, OPERATION, APPEND, ..] => true,
-            [_, OPERATION, PUT, flags, ..] => *flags & (KEEP_VALUE | WITH_LEASE) != 0,
-            [_, OPERATION, DELETE, _flags, keys, ..] => *keys == 1,
-            [_, TRANSACTION | REVOKE_LEASE | EXPIRE_LEASES, ..] => true,
+            [_, OPERATION, PUT, flags, ..] => *flags & (KEEP_VALUE | WITH_LEASE | PREVIOUS) != 0,
+            [_, OPERATION, DELETE, flags, keys, ..] => *flags != 0 || *keys == 1,
+            [_, OPERATION | TRANSACTION | REVOKE_LEASE | EXPIRE_LEASES, ..] => true,
             _ => false,
         }
     }
@@ -234,6 +233,16 @@ impl<'a> Command<'a> {
             Self::GrantLease { .. } => true,
             _ => false,
         }
+    }
+
+    /// Whether the command copies an existing value. It can then add many more bytes to the store than
+    /// it contains.
+    #[must_use]
+    pub fn copies_values(&self) -> bool {
+        let copies = |operation: &Operation<'_>| {
+            matches!(operation, Operation::Put(Put { value: None, .. }) | Operation::Append { .. })
+        };
+        matches!(self, Self::Transaction(transaction) if transaction.any(copies))
     }
 
     fn check_limits(&self) -> Result<(), CommandError> {

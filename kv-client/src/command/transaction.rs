@@ -181,18 +181,6 @@ impl<'a> Transaction<'a> {
         ranges
     }
 
-    /// The leases to which the transaction or a nested one can attach keys.
-    #[must_use]
-    pub fn leases(&self) -> BTreeSet<u64> {
-        let operations = self.then.iter().chain(&self.or_else);
-        let leases = operations.flat_map(|operation| match operation {
-            Operation::Put(Put { lease: Some(lease), .. }) => BTreeSet::from([*lease]),
-            Operation::Transaction(nested) => nested.leases(),
-            _ => BTreeSet::new(),
-        });
-        leases.collect()
-    }
-
     /// Whether `wanted` is true for an operation of the transaction or of a nested one.
     pub(super) fn any(&self, wanted: fn(&Operation<'_>) -> bool) -> bool {
         self.then.iter().chain(&self.or_else).any(|operation| match operation {

@@ -190,7 +190,7 @@ fn ailment(raft: &raft_core::Status) -> Option<String> {
         ));
     }
     let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk works";
-    raft.disk_is_blocked.then(|| stuck.to_owned())
+    (raft.disk_is_full || raft.disk_hangs).then(|| stuck.to_owned())
 }
 
 /// Returns the status of a member without the progress of its log.
@@ -296,7 +296,7 @@ mod tests {
         let raft = Raft::new(id, Options::default(), 1, Time::ZERO, Recovered::default(), SnapshotMeta::NONE);
         let mut status = raft.expect("nothing is amiss").status();
         assert_eq!(ailment(&status), None);
-        status.disk_is_blocked = true;
+        status.disk_hangs = true;
         assert!(ailment(&status).unwrap().contains("disk is full"));
         status.first_hole = Some(LogIndex(7));
         assert!(ailment(&status).unwrap().starts_with("entry 7 of its log"));

@@ -24,9 +24,6 @@ pub(super) use version::Version;
 /// a key does not exist.
 const FIRST_REVISION: u64 = 1;
 
-/// The minimum number of keys that a slow command visits.
-const QUICK_DELETE: usize = 1000;
-
 /// The minimum number of changes that one call of [`Keys::release`] removes from memory.
 const RELEASED_AT_ONCE: usize = 1024;
 
@@ -158,18 +155,17 @@ impl Keys {
         self.commit(draft);
     }
 
-    /// Returns whether the leases have so many keys that the deletion of these keys takes long.
-    pub(super) fn have_many(&self, leases: impl IntoIterator<Item = u64>) -> bool {
-        let keys = leases.into_iter().flat_map(|lease| self.leases.keys_of(lease));
-        keys.take(QUICK_DELETE).count() == QUICK_DELETE
+    /// Returns the number of keys that a read of a range visits at most, in O(log n). A read of an
+    /// earlier revision also visits the keys that were deleted after that revision.
+    pub(super) fn count_with_deleted(&self, range: KeyRange<'_>) -> usize {
+        self.live.count(bounds(range, &[])) + self.gone.count(bounds(range, &[]))
     }
 
-    /// Returns whether the ranges contain so many keys that a command needs more than a few
-    /// milliseconds to visit them.
-    pub(super) fn are_many(&self, ranges: &[KeyRange<'_>]) -> bool {
-        // A read of an earlier revision also visits the keys that were deleted after that revision.
-        let visited = |bounds| self.live.count(bounds) + self.gone.count(bounds);
-        ranges.iter().map(|range| visited(bounds(*range, &[]))).sum::<usize>() >= QUICK_DELETE
+    /// Returns the last revision that has changed a key of a range, or 0. Deletions that were compacted
+    /// may not count. Visits all keys of the range.
+    pub(super) fn last_change(&self, range: KeyRange<'_>) -> u64 {
+        let bounds = bounds(range, &[]);
+        self.live.range(bounds).chain(self.gone.range(bounds)).map(Version::revision).max().unwrap_or(0)
     }
 
     /// Starts the next revision. Reads see the changes of this revision immediately.

@@ -108,17 +108,6 @@ fn failure(keys: &Keys, operation: &Operation<'_>) -> Option<Outcome> {
     }
 }
 
-/// Returns the total length of the existing values that a transaction can copy, in bytes.
-pub(super) fn copied(keys: &Keys, transaction: &Transaction<'_>) -> u64 {
-    let operations = transaction.then.iter().chain(&transaction.or_else);
-    operations
-        .map(|operation| match operation {
-            Operation::Transaction(nested) => copied(keys, nested),
-            operation => copied_by(keys, operation),
-        })
-        .sum()
-}
-
 /// Returns the length of the existing value that an operation copies, in bytes.
 fn copied_by(keys: &Keys, operation: &Operation<'_>) -> u64 {
     match operation {

@@ -10,13 +10,12 @@ use super::SnapshotPolicy;
 use crate::block::{Block, Blocks};
 use crate::error::Halt;
 use crate::snapshot::SnapshotView;
-use crate::state_machine::StateMachine;
+use crate::state_machine::{LONG_COST, StateMachine};
 use crate::types::{EntryId, LogIndex};
 
-/// The maximum number of entries and bytes that one flush applies. Heartbeats wait until the flush ends, so a
-/// flush may take only a few milliseconds. The limit for entries is for many small entries, and the limit for
-/// bytes is for large ones.
-const ENTRIES_PER_FLUSH: u64 = 1024;
+/// The maximum [cost](StateMachine::cost) and bytes of the entries that one flush applies. Heartbeats wait
+/// until the flush ends, so a flush may take only a few milliseconds.
+const COST_PER_FLUSH: u64 = 1024;
 const BYTES_PER_FLUSH: usize = 1 << 20;
 
 /// The state machine, and the entries and snapshots that wait for it.
@@ -43,8 +42,8 @@ pub(super) struct Applier<M: StateMachine> {
     written_before: u64,
     /// The number of bytes that this flush may still apply.
     budget: usize,
-    /// The last entry that this flush may apply.
-    flush_through: LogIndex,
+    /// The cost of the entries that this flush may still apply.
+    cost_left: u64,
     /// Whether a snapshot was requested.
     wanted: bool,
     /// The last entry of the snapshot that is being written.
@@ -138,7 +137,7 @@ impl<M: StateMachine> Applier<M> {
             written_bytes: 0,
             written_before: 0,
             budget: 0,
-            flush_through: applied.index,
+            cost_left: 0,
             wanted: false,
             creating: None,
         }
@@ -177,7 +176,7 @@ impl<M: StateMachine> Applier<M> {
     /// Starts a flush with a new budget.
     pub(super) const fn grant_budget(&mut self) {
         self.budget = BYTES_PER_FLUSH;
-        self.flush_through = LogIndex(self.applied.index.0 + ENTRIES_PER_FLUSH);
+        self.cost_left = COST_PER_FLUSH;
     }
 
     /// Applies entries until the budget of this flush is exhausted. Passes each batch and its replies to
@@ -193,8 +192,8 @@ impl<M: StateMachine> Applier<M> {
             let Some(Job::Apply(blocks)) = self.queue.pop_front_if(|job| matches!(job, Job::Apply(_))) else {
                 break;
             };
-            let long = first_long(state, &blocks, boundary);
-            let boundary = long.map_or(boundary, LogIndex::prev);
+            let excluded = first_excluded(state, &blocks, boundary, &mut self.cost_left);
+            let boundary = excluded.map_or(boundary, LogIndex::prev);
             let (now, later) = match blocks.last() {
                 Some(block) if block.last_index() > boundary => split(blocks, boundary),
                 _ => (blocks, Blocks::new()),
@@ -202,7 +201,7 @@ impl<M: StateMachine> Applier<M> {
             if !later.is_empty() {
                 self.queue.push_front(Job::Apply(later));
             }
-            if now.is_empty() && long.is_some() {
+            if now.is_empty() && excluded.is_some() {
                 break;
             }
             let Some(last) = now.last().map(Block::last_id) else { continue };
@@ -221,24 +220,20 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn has_budget(&self) -> bool {
-        self.budget > 0 && self.applied.index < self.flush_through
+        self.budget > 0 && self.cost_left > 0
     }
 
-    /// The last entry that the next batch may contain. A batch must fit in the budget of this flush. A batch
-    /// must also end at the next entry where a snapshot could be due.
+    /// The last entry that the next batch may contain: the next one at which a snapshot could be due.
     fn boundary(&self) -> LogIndex {
-        if self.creating.is_some() {
-            return self.flush_through;
-        }
         let next = match self.queue.front() {
             Some(Job::Apply(blocks)) => payload_bytes(blocks),
             _ => 0,
         };
-        if !self.has_grown_by(next) {
-            return self.flush_through;
+        if self.creating.is_some() || !self.has_grown_by(next) {
+            return LogIndex(u64::MAX);
         }
         let alignment = self.policy.alignment.max(1);
-        self.flush_through.min(LogIndex((self.applied.index.0 / alignment + 1) * alignment))
+        LogIndex((self.applied.index.0 / alignment + 1) * alignment)
     }
 
     fn is_snapshot_due(&self) -> bool {
@@ -269,6 +264,10 @@ impl<M: StateMachine> Applier<M> {
         self.wanted |= self.state.is_some() && self.applied.index.0 > taken.0;
     }
 
+    pub(super) const fn wants_snapshot(&self) -> bool {
+        self.wanted
+    }
+
     /// Returns a frozen copy of the state if a snapshot is due.
     pub(super) fn freeze_if_due(&mut self) -> Option<(EntryId, Box<dyn SnapshotView>)> {
         if !self.is_snapshot_due() {
@@ -293,8 +292,8 @@ impl<M: StateMachine> Applier<M> {
         let takes_long = |job: &mut Job| match job {
             Job::Restore(..) => true,
             Job::Apply(blocks) => {
-                let first = blocks.first().map(Block::first_index);
-                first.is_some_and(|first| first_long(state, blocks, first).is_some())
+                let first = blocks.iter().flat_map(Block::entries).next();
+                first.is_some_and(|first| state.cost(&first) >= LONG_COST)
             }
         };
         let (at, work) = match self.queue.pop_front_if(takes_long)? {
@@ -341,11 +340,17 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Returns the first entry that takes long to apply. Examines only the entries through `boundary`.
-fn first_long(state: &impl StateMachine, blocks: &[Block], boundary: LogIndex) -> Option<LogIndex> {
-    let entries = blocks.iter().flat_map(Block::entries).take_while(|entry| entry.id.index <= boundary);
-    let mut long = entries.filter(|entry| state.takes_long(entry));
-    long.next().map(|entry| entry.id.index)
+/// Subtracts the costs of the entries through `boundary` from `left`. Stops at the first entry that takes
+/// long, or for which nothing is left, and returns it.
+fn first_excluded(state: &impl StateMachine, blocks: &[Block], boundary: LogIndex, left: &mut u64) -> Option<LogIndex> {
+    for entry in blocks.iter().flat_map(Block::entries).take_while(|entry| entry.id.index <= boundary) {
+        let cost = state.cost(&entry).max(1);
+        if *left == 0 || cost >= LONG_COST {
+            return Some(entry.id.index);
+        }
+        *left = left.saturating_sub(cost);
+    }
+    None
 }
 
 const fn check_count(id: EntryId, expected: usize, found: usize) -> Result<(), Halt> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::unreadable::Unreadable;
 use super::proposals::Fate;
 use super::{Applied, Driver, MAX_WAITING_READS, Outcome};
 use crate::block::Block;
@@ -55,7 +56,11 @@ where
                 self.transport.accept_snapshot(transfer, sink);
             }
             Effect::RefuseSnapshot { transfer } => self.transport.refuse_snapshot(transfer),
-            Effect::PublishSnapshot(info) => self.snapshots.publish(info),
+            Effect::PublishSnapshot(info) => {
+                // The store publishes snapshots in the order of their indexes.
+                self.write_snapshot(now, true);
+                self.snapshots.publish(info);
+            }
             Effect::LogDamaged { reason, .. } => self.log_damage = Some(reason),
             Effect::Halt(halt) => {
                 self.halt.get_or_insert(halt);
@@ -80,6 +85,7 @@ where
     fn has_published(&mut self, info: &SnapshotInfo) {
         let [newest, _] = self.newest_snapshots;
         self.newest_snapshots = [info.meta.last.index, newest];
+        self.unreadable = Unreadable::default();
         self.applier.newest_snapshot_has(info.length);
     }
 
@@ -124,7 +130,9 @@ where
 
     fn send_snapshot(&mut self, now: Time, to: NodeId, term: Term) {
         match self.snapshots.source() {
-            Some((info, source)) => self.transport.send_snapshot(to, SnapshotOffer { term, info }, source),
+            Some((info, source)) => {
+ self.transport.send_snapshot(to, SnapshotOffer { term, info }, self.unreadable.observe(source));
+}
             None => {
                 self.raft.step(now, Input::SnapshotSent { to, complete: false });
                 self.has_new_input = true;
@@ -149,6 +157,7 @@ where
     pub(super) fn on_snapshot(&mut self, now: Time, event: SnapshotEvent) {
         match event {
             SnapshotEvent::Created(info) => {
+                self.turns.done(now);
                 self.applier.snapshot_done();
                 self.has_published(&info);
                 self.raft.step(now, Input::SnapshotCreated(info.meta));
@@ -194,9 +203,11 @@ where
         applier.covered_through(self.raft.snapshot().last.index);
         applier.log_has_written(self.log.written_bytes());
         let applied = applier.run(|blocks, replies| answer(proposals, outcomes, blocks, replies));
+        let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
         if let Some((at, view)) = self.applier.freeze_if_due() {
-            self.snapshots.create(self.raft.snapshot_meta(at), view);
+            self.turns.wait(now, self.raft.id(), (self.raft.snapshot_meta(at), view));
         }
+        self.write_snapshot(now, is_urgent);
         match applied {
             Ok(Some(through)) => {
                 self.raft.step(now, Input::Applied(through));
@@ -207,6 +218,12 @@ where
                 self.halt.get_or_insert(halt);
                 false
             }
+        }
+    }
+
+    fn write_snapshot(&mut self, now: Time, is_urgent: bool) {
+        if let Some((meta, view)) = self.turns.start(now, is_urgent) {
+            self.snapshots.create(meta, view);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant (commit-own-term): a leader commits entries of earlier terms only together with an entry of its
 //! own term. Otherwise a later leader could still replace the entries of earlier terms, although a majority
-//! has stored them. `[Raft §5.4.2, Figure 8]` See the picture in the documentation of the crate.
+//! has stored them. `[Raft §5.4.2, Figure 8]` [`Leader::advance_commit`] enforces this rule.
 //! Invariant (leader-append-only): a leader only appends entries to its log. A leader never replaces an
 //! entry, and removes only entries that a snapshot covers. `[Raft Figure 3]`
 
@@ -151,16 +151,17 @@ impl Leader {
     /// copy of an entry only if the copy is durable and undamaged.
     pub(super) fn advance_commit(&mut self, server: &mut Server) {
         let reached = self.reached(server, server.intact_through(), |progress| progress.match_index);
-        // Enforces commit-own-term: all entries from `term_start` on are of this term.
+        // Enforces commit-own-term: all entries from `term_start` on are of this term. `[Raft Figure 8]`
         if reached > server.commit_index && reached >= self.term_start {
             let before = std::mem::replace(&mut server.commit_index, reached);
-            self.uncommitted.committed(reached);
             self.reads.unpark(reached);
             self.progress.iter_mut().for_each(|(_, progress)| progress.knows_commit = false);
             if (before.next()..=reached).contains(&server.configurations.latest_index()) {
                 self.configuration_is_committed(server);
             }
         }
+        // The followers can commit entries without the leader's disk. These entries still need its memory.
+        self.uncommitted.committed(server.commit_index.min(server.writes.durable_last()));
     }
 
     /// The highest value that a quorum has reached. `own` is the value of this node, and `of` returns the
@@ -229,7 +230,7 @@ impl Leader {
         for (_, progress) in self.progress.iter_mut() {
             let is_stalled = match &progress.state {
                 ProgressState::Replicate(inflights) => {
-                    inflights.oldest_sent_at().is_some_and(|at| now >= at + election_timeout)
+                    inflights.waiting_since().is_some_and(|at| now >= at + election_timeout)
                 }
                 ProgressState::Snapshot { retry_at, .. } => now >= *retry_at,
                 ProgressState::Probe { .. } => false,

@@ -157,6 +157,7 @@ impl Leader {
         if has_forgotten {
             progress.probe();
         } else if is_news {
+            progress.advanced(server.now);
             progress.skip_hole(&server.damage);
         }
     }

@@ -39,10 +39,12 @@ pub struct Status {
     /// Whether the node may vote. A node that may not vote has lost entries and does not know which ones.
     /// Replace such a node by a new one.
     pub may_vote: bool,
-    /// Whether the disk is full, or hangs: for an election timeout, a write was pending and none was
-    /// completed. A leader in this state transfers leadership. A node whose disk hangs does not campaign, and
-    /// a node with a full disk campaigns later than others.
-    pub disk_is_blocked: bool,
+    /// Whether the disk is full or has little room. Such a node campaigns later than others. If it leads, it
+    /// transfers leadership to a voter with room.
+    pub disk_is_full: bool,
+    /// Whether a write was pending for an election timeout, and none was completed. Such a node does not
+    /// campaign. If it leads, it transfers leadership.
+    pub disk_hangs: bool,
     /// What this node knows about the other members, if it is the leader. Otherwise empty.
     pub peers: Vec<PeerStatus>,
 }
@@ -118,7 +120,8 @@ impl Raft {
             snapshot: server.snapshot.last,
             first_hole: server.first_hole(),
             may_vote: server.damage.floor_above(last).is_some(),
-            disk_is_blocked: server.disk_is_full || server.disk_hangs(),
+            disk_is_full: server.disk_is_full,
+            disk_hangs: server.disk_hangs(),
             peers: self.peers(),
         }
     }

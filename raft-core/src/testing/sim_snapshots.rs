@@ -163,8 +163,8 @@ impl SimSnapshots {
     }
 
     /// Calls `look` with the published snapshots.
-    pub fn with_image<T>(&self, look: impl FnOnce(&SnapshotImage) -> T) -> T {
-        look(&lock(&self.state).image)
+    pub fn with_image<T>(&self, look: impl FnOnce(&mut SnapshotImage) -> T) -> T {
+        look(&mut lock(&self.state).image)
     }
 
     fn submit(&self, job: Job) {

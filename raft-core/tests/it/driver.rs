@@ -13,7 +13,7 @@ use raft_core::transport::TransportEvent;
 use raft_core::{Block, LogIndex, Message, Options, OptionsError, RoleName};
 
 use crate::support::cluster::{Cluster, Machine, Settings};
-use crate::support::ledger::{MUTE, POISON};
+use crate::support::ledger::{COSTLY, MUTE, POISON};
 use crate::support::{Disk, ELECTION_TIMEOUT, append, entry, heartbeat, id, options, voters};
 
 // The following tests check proposals.
@@ -548,6 +548,19 @@ fn a_long_replay_of_small_entries_is_split_into_steps() {
         steps.push(node.applied() - before);
     }
     assert_eq!((node.applied(), steps.iter().max()), (5_003, Some(&1024)), "{steps:?}");
+}
+
+#[test]
+fn one_step_applies_fewer_entries_if_they_cost_more() {
+    let mut cluster = Cluster::alone(Settings::default());
+    let node = cluster.node(1);
+    let tickets = [COSTLY; 10].map(|command| node.proposes(command));
+    node.turns();
+    node.log.run();
+    for done in [4, 8, 10] {
+        node.turns();
+        assert_eq!(tickets.iter().filter_map(|ticket| node.outcome(*ticket)).count(), done);
+    }
 }
 
 /// A leader without a quorum may be partitioned for hours. The leader therefore steps down and ends its

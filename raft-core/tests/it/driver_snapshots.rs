@@ -209,6 +209,51 @@ fn a_restart_without_a_snapshot_applies_everything_again() {
     }
 }
 
+/// The first snapshot takes three heartbeat intervals on each node. So this is the length of a turn.
+#[test]
+fn the_members_write_their_snapshots_one_after_the_other() {
+    let mut cluster = Cluster::with_settings(3, snapshots_every(1000, 1));
+    cluster.elect(1);
+    for expected in [[[1, 1, 1]; 3], [[1, 0, 0], [1, 1, 0], [1, 1, 1]]] {
+        (1..=3).for_each(|number| cluster.node(number).snapshots_stall = true);
+        cluster.node(1).proposes(&"x".repeat(1000));
+        cluster.deliver();
+        cluster.heartbeats(1, 1);
+        for writing in expected {
+            assert_eq!([1, 2, 3].map(|number| cluster.node(number).snapshots.pending()), writing);
+            cluster.heartbeats(1, if writing == [1, 1, 1] { 1 } else { 3 });
+        }
+        (1..=3).for_each(|number| cluster.node(number).snapshots_stall = false);
+        cluster.deliver();
+        cluster.heartbeats(1, 20);
+    }
+}
+
+#[test]
+fn a_large_state_gets_a_snapshot_after_half_of_its_size() {
+    let mut cluster = Cluster::alone(snapshots_every(500, 1));
+    for (bytes, covered) in [(10_000, 3), (4_000, 3), (1_200, 5)] {
+        cluster.node(1).proposes(&"x".repeat(bytes));
+        cluster.deliver();
+        assert_eq!(cluster.node(1).driver.raft().snapshot().last.index, LogIndex(covered));
+    }
+}
+
+#[test]
+fn the_log_is_compacted_even_if_each_process_takes_only_one_snapshot() {
+    let mut cluster = Cluster::alone(Settings::default());
+    for _ in 0..3 {
+        let previous = cluster.node(1).driver.raft().snapshot().last;
+        cluster.node(1).driver.trigger_snapshot();
+        cluster.deliver();
+        cluster.node(1).proposes("x");
+        cluster.deliver();
+        assert_eq!(cluster.node(1).log.with_durable(LogImage::base), previous);
+        cluster.restart(1);
+        cluster.elect(1);
+    }
+}
+
 // The following tests check snapshots that a leader sends.
 
 /// Creates a cluster in which node 3 lacks entries that the leader has removed from its log.
@@ -317,4 +362,12 @@ fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
         Some("the state machine cannot load snapshot 3@2"),
         "the same snapshot also prevents a start"
     );
+}
+
+#[test]
+fn a_leader_replaces_a_snapshot_that_it_cannot_read() {
+    let mut cluster = cluster_with_an_outdated_node();
+    assert_eq!(cluster.node(1).snapshots.with_image(|image| image.damage(b"command 39")), 1);
+    cluster.heartbeats(1, 20);
+    assert_eq!(cluster.node(3).commands().len(), 41);
 }

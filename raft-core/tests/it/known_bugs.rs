@@ -164,16 +164,13 @@ fn a_snapshot_resets_the_size_of_uncommitted_entries() {
     assert!(node.proposes("some twenty bytes or so").is_ok());
 }
 
-/// Regression test for etcd#13527, hashicorp#503 and dragonboat#223: a node with a full disk ignores the
-/// leader's order to campaign, because other nodes may have room. Such a node campaigns two election timeouts
-/// later than other nodes. A cluster in which all disks are full still needs a leader, so that clients can
-/// delete data.
+/// Regression test for etcd#13527, hashicorp#503 and dragonboat#223: a node with a full disk campaigns two
+/// election timeouts later than other nodes, which may have room. A cluster in which all disks are full still
+/// needs a leader, so that clients can delete data.
 #[test]
 fn a_node_with_a_full_disk_campaigns_last() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
     node.step(Input::DiskFull(true));
-    node.receives(2, timeout_now(2));
-    assert_eq!((node.role(), node.sent()), (RoleName::Follower, vec![]));
     node.receives(2, append(2, entry(1, 1), &[], 0));
     let waits = node.raft.next_deadline().saturating_since(node.now);
     assert!(waits >= ELECTION_TIMEOUT * 2, "{waits:?}");

@@ -560,3 +560,29 @@ fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
     assert!(appends.clone().all(|(prev, _)| prev >= LogIndex(101)), "{:?}", appends.collect::<Vec<_>>());
     assert_eq!((net.node(3).last(), net.node(2).wants_to_send_snapshots_to()), (net.node(2).last(), vec![]));
 }
+
+/// The whole window needs longer than an election timeout, but acknowledgements continue to arrive.
+#[test]
+fn a_slow_link_gets_no_entry_twice() {
+    let mut node = leader(Options { max_inflight_messages: 20, ..options() });
+    (0..20).for_each(|_| drop(node.proposes("x")));
+    assert_eq!(node.appends_to(2).len(), 20);
+    for index in 3..23 {
+        node.time_passes(HEARTBEAT);
+        node.heartbeats();
+        node.receives(2, matched(2, index));
+        assert_eq!(node.appends_to(2).len(), 0, "after the acknowledgement of entry {index}");
+    }
+}
+
+/// The followers commit without the leader's disk, but the entries stay in the leader's memory.
+#[test]
+fn a_leader_refuses_proposals_while_too_many_wait_for_its_own_disk() {
+    let mut node = leader(Options { max_uncommitted_bytes: 1, ..options() });
+    node.disk_stalls();
+    node.proposes("x").unwrap();
+    [2, 3].into_iter().for_each(|peer| node.receives(peer, matched(2, 3)));
+    assert!(matches!((node.commit(), node.proposes("y")), (3, Err(ProposeError::Busy { .. }))));
+    node.disk_recovers();
+    node.proposes("y").unwrap();
+}

@@ -1,8 +1,8 @@
-//! Tests when a leader reports that too few voters have room on their disks for new entries.
+//! Tests nodes with too little room on their disks for new entries.
 
-use raft_core::{Input, RoleName};
+use raft_core::{Effect, Input, LogIndex, RoleName};
 
-use crate::support::{ELECTION_TIMEOUT, Network};
+use crate::support::{ELECTION_TIMEOUT, Network, Peer, append, entry, offer};
 
 /// A node that is down does not count as a node with room on its disk. Node 3 is down, so nodes 1 and 2 must
 /// store each write, and the disk of node 2 is full.
@@ -32,4 +32,27 @@ fn a_leader_that_was_paused_does_not_lack_room() {
     net.time_passes(ELECTION_TIMEOUT * 2);
     net.node(1).timer_looks();
     assert_eq!((net.node(1).role(), net.node(1).raft.lacks_room()), (RoleName::Leader, false));
+}
+
+/// The reset of the log waits for an earlier write, and that write waits for room.
+#[test]
+fn a_received_snapshot_makes_room_for_the_writes_that_wait() {
+    let mut node = Peer::with_log(&[1]).following_2_in(2);
+    node.receives(2, append(2, entry(1, 1), &[2, 2], 3));
+    node.step(Input::DiskFull(true));
+    node.disk_stalls();
+    node.receives(2, append(2, entry(2, 3), &[2], 3));
+    node.installs(2, &offer(2, node.snapshot_of(entry(2, 9))));
+    assert!(node.effects().iter().any(|effect| matches!(effect, Effect::Compact { through: LogIndex(3) })));
+}
+
+#[test]
+fn a_successor_with_room_comes_first() {
+    for (full, other) in [(2, 3), (3, 2)] {
+        let mut net = Network::of(3);
+        net.elect(1);
+        net.node(full).step(Input::DiskFull(true));
+        net.heartbeats(1, 2);
+        assert_eq!(net.node(1).hands_over_to(None).map(|id| id.get()), Ok(other));
+    }
 }

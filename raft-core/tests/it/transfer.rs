@@ -122,7 +122,7 @@ fn a_leader_whose_disk_is_full_transfers_leadership_at_once() {
     let mut net = Network::of(3);
     net.elect(1);
     net.node(1).step(Input::DiskFull(true));
-    assert!(net.node(1).raft.status().disk_is_blocked);
+    assert!(net.node(1).raft.status().disk_is_full);
     net.heartbeats(1, 1);
     assert_eq!(net.node(1).role(), RoleName::Follower);
     assert!([2, 3].contains(&net.node(2).leader().expect("a successor")));
@@ -150,16 +150,21 @@ fn a_single_node_stays_leader_while_its_disk_hangs() {
     assert_eq!(alone.role(), RoleName::Leader);
 }
 
-/// A node with a full disk ignores the order to campaign, because it could not store new entries as leader.
+/// If all disks have little room, no node is a better leader. This changes when the writes of the leader
+/// wait: it cannot apply the deletes that would make room.
 #[test]
-fn a_node_whose_disk_is_full_declines_to_campaign() {
-    let mut node = Peer::with_log(&[1]).following_2_in(2);
-    node.step(Input::DiskFull(true));
-    node.receives(2, timeout_now(2));
-    assert_eq!((node.role(), node.term()), (RoleName::Follower, 2));
-    node.step(Input::DiskFull(false));
-    node.receives(2, timeout_now(2));
-    assert_eq!((node.role(), node.term()), (RoleName::Candidate, 3));
+fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
+    let mut net = Network::of(3);
+    net.elect(1);
+    (2..=3).for_each(|number| net.node(number).step(Input::DiskFull(true)));
+    net.heartbeats(1, 2);
+    net.node(1).step(Input::DiskFull(true));
+    net.heartbeats(1, 20);
+    assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
+    net.node(1).disk_stalls();
+    net.node(1).proposes("delete").unwrap();
+    net.heartbeats(1, 6);
+    assert_eq!((net.node(3).role(), net.node(3).last_applied()), (RoleName::Leader, LogIndex(4)));
 }
 
 /// If the successor crashes before it campaigns, the leader stays, and gives up the transfer after an
@@ -224,7 +229,7 @@ fn a_leader_whose_disk_hangs_stays_while_all_disks_hang() {
     (1..=3).for_each(|number| net.node(number).disk_stalls());
     net.node(1).proposes("x").unwrap();
     net.heartbeats(1, 100);
-    assert!(net.node(1).raft.status().disk_is_blocked);
+    assert!(net.node(1).raft.status().disk_hangs);
     let read = net.node(2).is_asked_to_read();
     net.deliver();
     assert_eq!(net.node(2).outcome(read), Some(Ok(LogIndex(2))));

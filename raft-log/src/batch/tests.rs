@@ -14,7 +14,7 @@ fn block(first: u64, payloads: &[&[u8]]) -> Block {
 fn draft() -> Draft {
     let blocks = vec![block(5, &[b"one", b"", b"three"]), block(8, &[&[9; 5000]])];
     let base = EntryId::new(Term(1), LogIndex(4));
-    Draft { kind: BatchKind::Truncate, sealed: false, base, term_start: LogIndex(3), blocks }
+    Draft { kind: BatchKind::Truncate, sealed: false, base, before_term: Some(EntryId::ZERO), blocks }
 }
 
 fn encoded() -> (BatchHeader, Vec<u8>) {
@@ -36,8 +36,8 @@ fn a_batch_takes_whole_pages_and_its_blocks_are_read_back() {
     assert_eq!(draft().disk_bytes(), header.disk_bytes());
     let (again, blocks) = read(&bytes, PLACE).unwrap();
     assert_eq!(again, header);
-    assert_eq!((again.sequence, again.durable, again.previous, again.same_term), (12, 11, 0xABCD, 1));
-    assert_eq!(draft().last_term_start(), LogIndex(5));
+    assert_eq!((again.sequence, again.durable, again.previous, again.before_term), (12, 11, 0xABCD, (1, 4)));
+    assert_eq!(draft().before_last_term(), Some(draft().base));
     for (found, block) in blocks.iter().zip(draft().blocks) {
         assert_eq!((&found.header, found.last_id()), (&block.header(), block.last_id()));
         let table = &bytes[HEADER..][found.table.clone()];

@@ -4,13 +4,15 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use raft_core::block::EntryKind;
-use raft_core::storage::{ReadFailure, ReadRequest};
+use raft_core::block::{BlockBuilder, EntryKind};
+use raft_core::fs::Fs;
+use raft_core::snapshot::SnapshotMeta;
+use raft_core::storage::{LogStore, ReadFailure, ReadRequest, Write};
 use raft_core::testing::SimFs;
-use raft_core::{EntryId, LogIndex};
-use raft_log::{LogOptions, Verify, inspect};
+use raft_core::{EntryId, HardState, LogIndex, Term, WriteId};
+use raft_log::{LogOptions, OpenError, Verify, create, inspect};
 
-use crate::support::{DIR, SMALL, open_log};
+use crate::support::{DIR, SMALL, node_id, open_log};
 use crate::world::{Entry, State, Step, World, entries_of, snapshot};
 
 type Image = BTreeMap<String, Vec<u8>>;
@@ -297,4 +299,42 @@ fn an_error_about_damage_names_segment_offset_index_and_both_checksums() {
     for part in [name, "offset 4096", "entry 1", "checksum is 0x", "expected 0x"] {
         assert!(text.contains(part), "{text}");
     }
+}
+
+/// Writes the entries 1@1 and 2@1, and then one batch with entries of these terms from the index `first` on.
+/// Damages the header of this batch, and opens the log again. Returns its last entry.
+fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
+    let (fs, dir) = (SimFs::new(1), Path::new(DIR));
+    let options = LogOptions { segment_bytes: 16 * 4096, ..SMALL };
+    fs.create_dir_all(Path::new("/data")).unwrap();
+    create(dir, fs.clone(), &options, node_id()).unwrap();
+    let mut opening = open_log(&fs, dir, &options, &SnapshotMeta::NONE).unwrap();
+    for (id, first, terms, payload) in [(1, 1, &[1, 1][..], b"kept"), (2, first, terms, b"lost")] {
+        let append = (first..).zip(terms).map(|(index, term)| {
+            let mut builder = BlockBuilder::new();
+            builder.push(EntryKind::Normal, &[payload]);
+            builder.finish(LogIndex(index), Term(*term)).unwrap()
+        });
+        let hard_state = Some(HardState { current_term: Term(3), ..HardState::default() });
+        let (id, truncate_from, append) = (WriteId(id), Some(LogIndex(first)), append.collect());
+        opening.log.submit(Write { id, hard_state, truncate_from, append, ..Write::default() });
+        opening.run();
+    }
+    opening.log.mark();
+    drop(opening);
+    let segment = dir.join("0000000000000001.seg");
+    let mut bytes = fs.contents(&segment).unwrap();
+    let batch = bytes.windows(4).position(|part| part == b"lost").unwrap() / 4096 * 4096;
+    bytes[batch + 8] ^= 1;
+    fs.set_contents(&segment, bytes).unwrap();
+    Ok(open_log(&fs, dir, &options, &SnapshotMeta::NONE)?.opened.recovered.last)
+}
+
+/// In both logs, term 3 starts at index 3. In the second one, the lost batch has also replaced entry 2. If
+/// the log returned the old entry 2, its node would apply another command than the other nodes.
+#[test]
+fn a_lost_batch_does_not_bring_back_an_entry_that_it_has_replaced() {
+    assert_eq!(after_a_lost_batch(3, &[3]).unwrap(), EntryId::new(Term(3), LogIndex(3)));
+    let replaced = after_a_lost_batch(2, &[2, 3]);
+    assert!(matches!(replaced, Err(OpenError::Damaged(_))), "{replaced:?}");
 }

@@ -186,7 +186,7 @@ fn keys_and_bytes_are_counted() {
 fn takes_long(store: &Store, operation: Operation<'_>) -> bool {
     let entry = Entry::command(None, 0, &one(operation));
     let block = block(store.stats().applied_index.next().0, &[entry]);
-    block.entries().any(|entry| store.takes_long(&entry))
+    block.entries().any(|entry| store.cost(&entry) >= LONG_COST)
 }
 
 /// With access control, a put with a lease needs the permissions for all keys of the lease.
@@ -241,4 +241,18 @@ fn a_deletion_of_many_keys_takes_long_and_is_one_revision() {
     }
     assert_eq!(history(&store), 0);
     assert!(store.get_at(b"key-0000", 0).is_none());
+}
+
+#[test]
+fn a_command_takes_long_if_it_copies_or_returns_a_long_value() {
+    let mut store = Store::new();
+    run_one(&mut store, Operation::put(b"long", &vec![0; 1 << 20]));
+    let put = |value, previous| Operation::Put(Put { key: b"long", value, lease: Some(0), previous });
+    let delete = |previous| Operation::Delete(Delete { keys: Keys::One(b"long"), previous });
+    let append = Operation::Append { key: b"long", value: b"" };
+    let read = Operation::Transaction(Transaction::of(Operation::put(b"a", b"")).then(Operation::get(b"long")));
+    for operation in [put(None, false), put(Some(b""), true), delete(true), append, read] {
+        assert!(takes_long(&store, operation.clone()), "{operation:?}");
+    }
+    assert!(!takes_long(&store, put(Some(b""), false)) && !takes_long(&store, delete(false)));
 }

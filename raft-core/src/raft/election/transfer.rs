@@ -62,7 +62,8 @@ impl Leader {
     }
 
     /// The voter with the highest match index, among those that could win an election now. A successor that
-    /// loses its election would make this leader step down without replacing it.
+    /// loses its election would make this leader step down without replacing it. Voters with room on their
+    /// disks come first.
     fn best_successor(&self, server: &Server, is_welcome: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.configurations.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
@@ -73,7 +74,7 @@ impl Leader {
                 && progress.match_index >= server.commit_index
                 && self.could_win(server, progress)
         });
-        able.map(|(progress, id)| (progress.match_index, id)).max().map(|(_, id)| id)
+        able.map(|(progress, id)| (!progress.disk_is_full, progress.match_index, id)).max().map(|(.., id)| id)
     }
 
     /// Whether a quorum of voters would vote for `successor`, and could store their votes soon.
@@ -151,10 +152,14 @@ impl Leader {
     /// is no longer a voter. If no other node could win an election, this node continues to lead, and tries
     /// again at the next heartbeat.
     pub(in crate::raft) fn hand_over_if_necessary(&mut self, server: &mut Server) {
-        if !self.must_leave(server) {
+        let must_leave = self.must_leave(server);
+        if !must_leave && !server.disk_is_full {
             return;
         }
-        let is_welcome = |progress: &Progress| server.now >= progress.passed_over_until;
+        // A node with little room still applies deletes, so it is better than a leader that cannot serve.
+        let is_welcome = |progress: &Progress| {
+            server.now >= progress.passed_over_until && (must_leave || !progress.disk_is_full)
+        };
         if let Some(successor) = self.best_successor(server, is_welcome) {
             // The only possible error is that a transfer is already under way.
             let _begun = self.begin_transfer(server, Some(successor));
@@ -167,7 +172,7 @@ impl Leader {
         let disk_hangs = self.disk_hung && server.disk_hangs();
         let is_whole = server.damage.is_whole(server.terms.last());
         let is_removed = server.configurations.latest_index() <= server.commit_index && !server.is_voter();
-        disk_hangs || server.disk_is_full || !is_whole || is_removed
+        disk_hangs || !is_whole || is_removed
     }
 }
 
@@ -208,7 +213,7 @@ impl Server {
     /// transfers leadership only after its disk has hung for a whole election timeout. If all disks hang at
     /// the same time, the leader therefore stays.
     pub(in crate::raft) fn can_take_over(&self) -> bool {
-        self.may_campaign() && !self.disk_is_full && !self.disk_lags(self.options.election_timeout / 2)
+        self.may_campaign() && !self.disk_lags(self.options.election_timeout / 2)
     }
 }
 

@@ -238,6 +238,16 @@ impl Progress {
         }
         news
     }
+
+    /// Restarts the time limit for the next acknowledgement. On a slow link, the whole window can need
+    /// longer than this limit, although no message is lost.
+    pub(crate) fn advanced(&mut self, now: Time) {
+        if let ProgressState::Replicate(inflights) = &mut self.state
+            && let Some(next) = inflights.sent.front_mut()
+        {
+            next.since = now;
+        }
+    }
 }
 
 /// The AppendEntries messages that a peer has not acknowledged yet, oldest first. The number and the total
@@ -252,13 +262,14 @@ pub(crate) struct Inflights {
 struct Inflight {
     last: LogIndex,
     bytes: usize,
-    sent_at: Time,
+    /// When the leader sent the message, or when the peer acknowledged the previous one.
+    since: Time,
 }
 
 impl Inflights {
     pub(crate) fn add(&mut self, last: LogIndex, bytes: usize, sent_at: Time) {
         self.bytes += bytes;
-        self.sent.push_back(Inflight { last, bytes, sent_at });
+        self.sent.push_back(Inflight { last, bytes, since: sent_at });
     }
 
     fn free_through(&mut self, index: LogIndex) {
@@ -271,9 +282,9 @@ impl Inflights {
         self.sent.len() >= max_messages || (self.bytes >= max_bytes && !self.sent.is_empty())
     }
 
-    /// The send time of the oldest message in the window.
-    pub(crate) fn oldest_sent_at(&self) -> Option<Time> {
-        self.sent.front().map(|message| message.sent_at)
+    /// Since when the leader waits for the next acknowledgement.
+    pub(crate) fn waiting_since(&self) -> Option<Time> {
+        self.sent.front().map(|message| message.since)
     }
 }
 

@@ -13,7 +13,7 @@ use super::apply_history::{AppliedEntry, ApplyHistory};
 use crate::block::{Block, BlockBuilder, EntryKind, EntryRef};
 use crate::raft::input::Ticket;
 use crate::snapshot::SnapshotView;
-use crate::state_machine::{ApplyError, StateMachine};
+use crate::state_machine::{ApplyError, LONG_COST, StateMachine};
 use crate::testing::hash::TraceHash;
 use crate::types::LogIndex;
 
@@ -110,10 +110,10 @@ impl StateMachine for SimMachine {
     }
 
     /// About one in 32 entries takes long, so that nodes often use their background thread.
-    fn takes_long(&self, entry: &EntryRef<'_>) -> bool {
+    fn cost(&self, entry: &EntryRef<'_>) -> u64 {
         let command = EntryRef { payload: split(entry).1, ..*entry };
-        entry.crc.is_multiple_of(32)
-            || self.application.as_ref().is_some_and(|application| application.takes_long(&command))
+        let own = if entry.crc.is_multiple_of(32) { LONG_COST } else { 1 };
+        self.application.as_ref().map_or(own, |application| application.cost(&command).max(own))
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {

@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 
+use raft_core::block::EntryRef;
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::{Block, EntryKind};
@@ -11,6 +12,9 @@ pub(crate) const POISON: &str = "poison";
 
 /// `Ledger` returns no reply for this command, and so violates the contract of [`StateMachine`].
 pub(crate) const MUTE: &str = "mute";
+
+/// This command costs as much as 256 others.
+pub(crate) const COSTLY: &str = "costly";
 
 /// Records all commands in order. The reply to an entry is the number of commands applied so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +39,10 @@ impl StateMachine for Ledger {
             replies.push(self.commands.len());
         }
         Ok(())
+    }
+
+    fn cost(&self, entry: &EntryRef<'_>) -> u64 {
+        if entry.payload == COSTLY.as_bytes() { 256 } else { 1 }
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {

@@ -59,10 +59,10 @@ impl ProgressState {
             }
             Self::Replicate(Inflights { sent, bytes: _ }) => {
                 mixer.add(1);
-                mixer.list(sent, |mixer, Inflight { last, bytes, sent_at }| {
+                mixer.list(sent, |mixer, Inflight { last, bytes, since }| {
                     mixer.index(*last);
                     mixer.count(*bytes);
-                    mixer.flag(moment.is_recent(*sent_at));
+                    mixer.flag(moment.is_recent(*since));
                 });
             }
             Self::Snapshot { retry_at, last } => {

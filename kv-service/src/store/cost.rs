@@ -1,0 +1,82 @@
+//! Estimates how long a command takes, see [`StateMachine::cost`](raft_core::StateMachine::cost).
+//!
+//! Each key that a command visits costs 1. The values that it copies or returns cost extra. The
+//! estimate itself is fast, because it stops when it has reached [`LONG_COST`].
+
+use kv_client::command::{Command, Delete, KeyRange, Keys as Selection, Operation, Put, Query, Transaction};
+use raft_core::state_machine::LONG_COST;
+
+use super::state::State;
+
+/// The number of copied bytes that cost as much as the visit of one key.
+const BYTES_PER_COST: u64 = 1024;
+
+pub(super) fn of_command(state: &State, command: &Command<'_>) -> u64 {
+    let mut estimate = Estimate { state, cost: 0 };
+    match command {
+        Command::Transaction(transaction) => estimate.transaction(transaction),
+        Command::RevokeLease { lease } => estimate.lease(*lease),
+        Command::ExpireLeases { leases, .. } => leases.iter().for_each(|(lease, _)| estimate.lease(*lease)),
+        _ => {}
+    }
+    estimate.cost
+}
+
+pub(super) fn of_transaction(state: &State, transaction: &Transaction<'_>) -> u64 {
+    let mut estimate = Estimate { state, cost: 0 };
+    estimate.transaction(transaction);
+    estimate.cost
+}
+
+struct Estimate<'a> {
+    state: &'a State,
+    cost: u64,
+}
+
+impl Estimate<'_> {
+    /// Adds both branches, because earlier entries of the batch can change which of them runs.
+    fn transaction(&mut self, transaction: &Transaction<'_>) {
+        transaction.compare.iter().for_each(|comparison| self.keys(comparison.keys, None));
+        for operation in transaction.then.iter().chain(&transaction.or_else) {
+            match operation {
+                Operation::Put(Put { key, value, lease, previous }) => {
+                    self.keys(Selection::One(key), (*previous || value.is_none()).then_some(0));
+                    // With access control, the store checks all keys of the lease.
+                    if let Some(lease) = lease.filter(|_| self.state.access.is_enabled()) {
+                        self.lease(lease);
+                    }
+                }
+                Operation::Delete(Delete { keys, previous }) => self.keys(*keys, previous.then_some(0)),
+                Operation::Append { key, .. } => self.keys(Selection::One(key), Some(0)),
+                Operation::Increment { key, .. } => self.keys(Selection::One(key), None),
+                Operation::Read(Query::Get { key, revision }) => self.keys(Selection::One(key), Some(*revision)),
+                Operation::Read(Query::Range(query)) => {
+                    let range = KeyRange { start: &query.start, end: &query.end };
+                    self.keys(Selection::Range(range), (!query.keys_only).then_some(query.revision));
+                }
+                Operation::Transaction(nested) => self.transaction(nested),
+            }
+        }
+    }
+
+    /// Adds the visit of keys. If the command copies their values, `copied_at` is the revision of
+    /// these values, or 0 for the newest one.
+    fn keys(&mut self, selection: Selection<'_>, copied_at: Option<u64>) {
+        let keys = &self.state.keys;
+        self.cost += match selection {
+            Selection::One(_) => 1,
+            Selection::Range(range) => keys.count_with_deleted(range) as u64,
+        };
+        let Some(revision) = copied_at.filter(|_| self.cost < LONG_COST) else { return };
+        let bytes = match selection {
+            Selection::One(key) => keys.get_at(key, revision).map_or(0, |found| found.value().len()),
+            Selection::Range(range) => keys.range(range, &[], revision).map(|found| found.value().len()).sum(),
+        };
+        self.cost += bytes as u64 / BYTES_PER_COST;
+    }
+
+    fn lease(&mut self, lease: u64) {
+        let left = LONG_COST.saturating_sub(self.cost) as usize;
+        self.cost += self.state.keys.leases.keys_of(lease).take(left).count() as u64;
+    }
+}

@@ -1,0 +1,56 @@
+//! The members of a cluster write their snapshots one after the other.
+//!
+//! All members freeze their states at the same index. If they also wrote at the same time, each quorum would
+//! contain a busy disk. So each member waits for the members with lower ids. The members exchange no messages
+//! for this: each one assumes that the others need as long as it has needed for its own last snapshot.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::snapshot::{SnapshotMeta, SnapshotView};
+use crate::time::Time;
+use crate::types::NodeId;
+
+/// A frozen state, and what the snapshot store records about it.
+type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
+
+/// Decides when this node starts to write a frozen state.
+#[derive(Default)]
+pub(super) struct Turns {
+    waiting: Option<Frozen>,
+    frozen_at: Time,
+    /// When the turn of this node starts, or has started.
+    starts_at: Time,
+    /// How long the store has needed for the last snapshot.
+    took: Duration,
+}
+
+impl Turns {
+    /// Keeps a frozen state until it is the turn of the node `id`. If snapshots are frequent, the turns
+    /// overlap, so that the last member is done before the next snapshot is due.
+    pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) {
+        let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
+        let before = members.iter().filter(|member| member.id < id).count() as u32;
+        let idle = now.saturating_since(self.frozen_at).saturating_sub(self.took);
+        let turn = self.took.min(idle / members.len().max(1) as u32);
+        (self.waiting, self.frozen_at, self.starts_at) = (Some((meta, view)), now, now + turn * before);
+    }
+
+    /// Returns the frozen state if the turn of this node has come, or if the snapshot cannot wait.
+    pub(super) fn start(&mut self, now: Time, is_urgent: bool) -> Option<Frozen> {
+        let frozen = self.waiting.take_if(|_| is_urgent || now >= self.starts_at)?;
+        self.starts_at = now;
+        Some(frozen)
+    }
+
+    /// Records that the store has published the snapshot.
+    pub(super) fn done(&mut self, now: Time) {
+        self.took = now.saturating_since(self.starts_at);
+    }
+}
+
+impl fmt::Debug for Turns {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Turns").field("starts_at", &self.starts_at).finish_non_exhaustive()
+    }
+}
