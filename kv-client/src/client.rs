@@ -21,6 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::timeout_at;
 
 use self::cluster::Cluster;
 use self::sessions::Sessions;
@@ -60,6 +62,8 @@ pub struct Client {
     cluster: Arc<Cluster>,
     sessions: Arc<Sessions>,
     lines: Arc<Lines>,
+    /// Has a receiver for each lease that the client is revoking in the background.
+    revoking: watch::Sender<()>,
     deadline: Duration,
     reading: ReadOptions,
 }
@@ -94,6 +98,7 @@ impl Client {
             cluster,
             sessions: Arc::default(),
             lines: Arc::default(),
+            revoking: watch::Sender::new(()),
             deadline,
             reading: ReadOptions::default(),
         })
@@ -138,13 +143,16 @@ impl Client {
         Ok(members.value)
     }
 
-    /// Waits for the writes in flight and closes the session. Later writes fail with
+    /// Waits for the writes in flight and for the end of dropped leases, and closes the session. Later writes fail with
     /// [`Cause::Closed`](crate::Cause::Closed). A closed client can still read.
     ///
     /// # Errors
     /// No node closed the session in time. The session stays open until the cluster removes it.
     pub async fn close(&self) -> Result<(), Error> {
-        self.close_session(self.trial()).await
+        let trial = self.trial();
+        // A lease also ends without its revocation, so the session is closed in any case.
+        _ = timeout_at(trial.limit.ends_at, self.revoking.closed()).await;
+        self.close_session(trial).await
     }
 
     fn trial(&self) -> Trial {

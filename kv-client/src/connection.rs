@@ -55,12 +55,12 @@ struct Call {
     user: Option<UserId>,
     body: Body,
     tail: Bytes,
-    ticket: Ticket,
+    ticket: Pending,
 }
 
 /// The part of a request that the driver keeps until the request ends.
 #[derive(Debug)]
-struct Ticket {
+struct Pending {
     limit: Limit,
     end: oneshot::Sender<Result<Answered, Failed>>,
     /// The slot of the request, which becomes free when the request ends.
@@ -133,7 +133,7 @@ impl Connection {
                 .expect("the semaphore is never closed"),
         };
         let (end, ended) = oneshot::channel();
-        let ticket = Ticket { limit, end, _slot: slot };
+        let ticket = Pending { limit, end, _slot: slot };
         self.calls
             .send(Call { user, body, tail, ticket })
             .map_err(|_driver_gone| Failed::unsent(Problem::Closed))?;

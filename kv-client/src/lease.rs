@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::client::Client;
 use crate::command::{Operation, Put, Transaction};
@@ -25,7 +25,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Lease {
     id: u64,
     client: Client,
-    lost: watch::Receiver<bool>,
+    /// The earliest time at which the lease can expire. The channel closes when the renewals end.
+    end: watch::Receiver<Instant>,
     renewing: AbortHandle,
     is_released: bool,
 }
@@ -39,23 +40,22 @@ impl Client {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let began = Instant::now();
         let id = self.grant_lease(0, ttl).await?.value;
-        let (lose, lost) = watch::channel(false);
-        let client = self.clone();
-        let renewing = tokio::spawn(async move {
-            renew(&client, id, ttl, began).await;
-            lose.send_replace(true);
-        });
-        Ok(Lease { id, client: self.clone(), lost, renewing: renewing.abort_handle(), is_released: false })
+        let (renewed, end) = watch::channel(began + ttl);
+        let renewing = tokio::spawn(renew(self.clone(), id, ttl, began, renewed));
+        Ok(Lease { id, client: self.clone(), end, renewing: renewing.abort_handle(), is_released: false })
     }
 }
 
 /// Renews a lease until it may have ended. `began` is the start of the request that has created the
 /// lease. The store cannot end the lease within the time to live after that.
-async fn renew(client: &Client, id: u64, mut ttl: Duration, mut began: Instant) {
+async fn renew(client: Client, id: u64, mut ttl: Duration, mut began: Instant, ends: watch::Sender<Instant>) {
     while let end = began + ttl
-        && let Ok(Some(renewed)) = timeout_at(end, renewal(client, id, began + ttl / 3, end)).await
+        && let Ok(Some(renewed)) = timeout_at(end, renewal(&client, id, began + ttl / 3, end)).await
+        // The guard may already have reported the loss.
+        && Instant::now() < end
     {
         (began, ttl) = renewed;
+        ends.send_replace(began + ttl);
     }
 }
 
@@ -95,15 +95,22 @@ impl Lease {
     /// Whether the lease has ended, or may have ended.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        // The task that renews the lease also ends if its runtime is shut down.
-        *self.lost.borrow() || self.renewing.is_finished()
+        self.end.has_changed().is_err() || Instant::now() >= *self.end.borrow()
     }
 
     /// Returns when the lease has ended, or may have ended.
     pub async fn lost(&self) {
-        // The channel closes only when the runtime is shut down. After the shutdown, no task renews
-        // the lease.
-        _ = self.lost.clone().wait_for(|lost| *lost).await;
+        self.lost_within(Duration::ZERO).await;
+    }
+
+    /// Returns when the lease can end within `margin`, because its renewals fail. The caller has this time
+    /// to stop its work. `margin` must be well below two thirds of the time to live.
+    pub async fn lost_within(&self, margin: Duration) {
+        let mut end = self.end.clone();
+        loop {
+            let left = end.borrow_and_update().saturating_duration_since(Instant::now());
+            let Ok(Ok(())) = timeout(left.saturating_sub(margin), end.changed()).await else { return };
+        }
     }
 
     /// Returns the error for an operation after the loss of the lease.
@@ -136,13 +143,9 @@ impl Drop for Lease {
     /// Ends the lease in the background. If the request fails, the lease expires after its time to
     /// live.
     fn drop(&mut self) {
-        if self.is_released || *self.lost.borrow() {
-            return;
-        }
         self.renewing.abort();
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let (client, id) = (self.client.clone(), self.id);
-            runtime.spawn(async move { client.revoke_lease(id).await });
+        if !self.is_released {
+            self.client.revoke_soon(self.id);
         }
     }
 }

@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use tokio::sync::watch;
+
 use crate::client::Client;
 use crate::command::{
     Comparison, Operation, Order, Put, RangeQuery, SortBy, Target, Transaction, prefix_end,
@@ -28,6 +30,8 @@ pub struct Lock {
     lease: Lease,
     key: Vec<u8>,
     token: u64,
+    /// This channel closes when the key is deleted.
+    exists: watch::Receiver<()>,
 }
 
 impl Client {
@@ -58,11 +62,19 @@ impl Client {
         let key = candidate_key(name, lease.id());
         let put = Put { key: &key, value: Some(value.as_ref()), lease: Some(lease.id()), previous: false };
         let token = self.transaction(Transaction::of(Operation::Put(put))).await?.revision;
-        let lock = Lock { lease, key, token };
+        let (existing, exists) = watch::channel(());
+        let lock = Lock { lease, key, token, exists };
         tokio::select! {
             waited = lock.wait_for_turn(name) => waited?,
             () = lock.lease.lost() => return Err(lock.lease.error()),
         }
+        let deleted = deletion(self.clone().with_reads(ReadOptions::default()), lock.key.clone(), token);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = deleted => {}
+                () = existing.closed() => {}
+            }
+        });
         Ok(lock)
     }
 
@@ -81,6 +93,21 @@ impl Client {
 /// Returns the key of the candidate with this lease.
 fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
+}
+
+/// Returns when the key that was created at the revision `created` is deleted, for example by an operator.
+async fn deletion(client: Client, key: Vec<u8>, created: u64) {
+    let mut seen = created;
+    // The watch fails if its revision was compacted.
+    while client.watch(&key).since(seen + 1).only_deletes().next().await.is_err() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        if let Ok(Response { value, revision, .. }) = client.get(&key).await {
+            if value.is_none_or(|found| found.meta.create_revision != created) {
+                return;
+            }
+            seen = revision;
+        }
+    }
 }
 
 /// The order in which candidates are searched.
@@ -169,13 +196,22 @@ impl Lock {
     /// Whether the lock is lost, or may be lost.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.lease.is_lost()
+        self.lease.is_lost() || self.exists.has_changed().is_err()
     }
 
     /// Returns when the lock is lost, or may be lost. The caller must then stop the work that the
     /// lock protects.
     pub async fn lost(&self) {
-        self.lease.lost().await;
+        self.lost_within(Duration::ZERO).await;
+    }
+
+    /// Returns when the lock is lost, or can be lost within `margin`. See [`Lease::lost_within`].
+    pub async fn lost_within(&self, margin: Duration) {
+        let mut exists = self.exists.clone();
+        tokio::select! {
+            () = self.lease.lost_within(margin) => {}
+            _ = exists.changed() => {}
+        }
     }
 
     /// Releases the lock. The next candidate gets the lock at once.

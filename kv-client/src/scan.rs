@@ -2,6 +2,8 @@
 
 use std::vec;
 
+use futures_util::stream::{Stream, try_unfold};
+
 use crate::client::Client;
 use crate::command::RangeQuery;
 use crate::error::Error;
@@ -38,6 +40,11 @@ impl Scan {
                 None => return Ok(None),
             }
         }
+    }
+
+    /// Returns the remaining keys as a stream, which ends after the first error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Record, Error>> + Send + Unpin {
+        Box::pin(try_unfold(self, |mut scan| async { Ok(scan.next().await?.map(|record| (record, scan))) }))
     }
 
     /// Returns the next page, or `None` after the last one. Skips the rest of a page that

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use futures_util::stream::{Stream, try_unfold};
 
 use crate::client::{Client, Watcher};
 use crate::command::{ChangeRecord, ChangeRecords, KeyValue};
@@ -35,6 +36,9 @@ pub struct Change {
 /// A watch returns each revision that changes a watched key once, complete and in order. A watch
 /// continues after lost connections and leader changes. While the caller is busy, a watch needs no
 /// memory on the nodes, because a node reads missed changes from its history.
+///
+/// A watch sends nothing before the first call of [`next`](Self::next). To receive the changes before
+/// this call, use [`start`](Self::start) or [`since`](Self::since).
 #[derive(Debug)]
 pub struct Watch {
     watcher: Watcher,
@@ -43,11 +47,12 @@ pub struct Watch {
     ready: VecDeque<Update>,
     /// The first changes of a revision whose changes do not fit into one answer.
     begun: Option<Update>,
+    reports_progress: bool,
 }
 
 impl Watch {
     pub(crate) fn new(client: &Client, query: WatchQuery) -> Self {
-        Self { watcher: Watcher::new(client), query, ready: VecDeque::new(), begun: None }
+        Self { watcher: Watcher::new(client), query, ready: VecDeque::new(), begun: None, reports_progress: false }
     }
 
     /// Starts the watch with the changes of this revision (inclusive). To get all changes after a
@@ -81,6 +86,30 @@ impl Watch {
         self
     }
 
+    /// Starts the watch now. It then returns all changes after this call.
+    ///
+    /// # Errors
+    /// See [`next`](Self::next).
+    pub async fn start(mut self) -> Result<Self, Error> {
+        while self.query.revision == 0 {
+            self.poll().await?;
+        }
+        Ok(self)
+    }
+
+    /// Makes the watch report its progress every few seconds while no watched key changes. A report is
+    /// an update without changes. The watch has returned all changes up to its revision (inclusive).
+    #[must_use]
+    pub const fn with_progress(mut self) -> Self {
+        self.reports_progress = true;
+        self
+    }
+
+    /// Returns the updates as a stream, which ends only after an error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<Update, Error>> + Send + Unpin {
+        Box::pin(try_unfold(self, |mut watch| async { Ok(Some((watch.next().await?, watch))) }))
+    }
+
     /// Waits for the next revision that changes a watched key. `next` has no time limit, and also
     /// waits while the client can reach no node. The call can be cancelled without losing changes.
     ///
@@ -94,6 +123,9 @@ impl Watch {
                 return Ok(update);
             }
             self.poll().await?;
+            if self.reports_progress && self.ready.is_empty() && self.begun.is_none() {
+                return Ok(Update { revision: self.seen(), changes: Vec::new() });
+            }
         }
     }
 

@@ -1,6 +1,5 @@
 //! Replicates a counter over TCP. For simplicity, all three replicas run in this process.
-//!
-//! `cargo run -p kv-service --example replicated_counter`
+//! Run it with `cargo run -p kv-service --example replicated_counter`
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -41,10 +40,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     println!("1 + 2 + … + 100 = {sum}");
     for (number, replica) in (1..).zip(&replicas) {
-        println!(
-            "replica {number} reads {}",
-            replica.read(Consistency::Linearizable, |counter| counter.0).await?
-        );
+        let sum = replica.read(Consistency::Linearizable, |counter| counter.0).await?;
+        println!("replica {number} reads {sum}");
     }
     Ok(())
 }

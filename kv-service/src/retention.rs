@@ -28,6 +28,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two recorded measurements.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
+/// The time for which deleted values can exceed the size limit of the history. Without this time, one
+/// large deletion would end all watches and scans. Deleted values need no more memory than before.
+const DELETED_STAY: Duration = Duration::from_secs(30);
+
 /// The time without a request after which a session ends. This time is longer than the time limit
 /// of any request.
 const SESSION_IDLE: Duration = Duration::from_secs(3600);
@@ -86,7 +90,7 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
             let seen = observed.borrow();
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
-        let limits = if lacks_room { Limits { history_bytes: 0, ..limits } } else { limits };
+        let limits = if lacks_room { Limits { quota: 0, ..limits } } else { limits };
         if leads && let Some(revision) = history.excess(&limits, now, &stats) {
             match clock.propose(&node, term, &Command::Compact { revision }).await {
                 Ok(_) => tracing::debug!(revision, "removed the history before this revision"),
@@ -137,6 +141,8 @@ struct History {
     marks: VecDeque<Mark>,
     /// The number of bytes that were added to the history until the last measurement.
     written: u64,
+    /// The [`live_bytes`] of the measurements within [`DELETED_STAY`].
+    live: VecDeque<(Instant, u64)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -155,6 +161,8 @@ impl History {
             self.marks.clear();
         }
         self.written = written;
+        while self.live.pop_front_if(|(at, _)| *at + DELETED_STAY < now).is_some() {}
+        self.live.push_back((now, live_bytes(stats)));
         while self.marks.get(1).is_some_and(|mark| mark.revision <= oldest_revision) {
             self.marks.pop_front();
         }
@@ -175,10 +183,13 @@ impl History {
     /// rare.
     fn excess(&self, limits: &Limits, now: Instant, stats: &Stats) -> Option<u64> {
         let room = limits.quota.saturating_sub(live_bytes(stats));
-        let allowed = limits.history_bytes.min(room - room / 8);
+        let most_live = self.live.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        // A key needs up to a third more memory in the history.
+        let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
+        let allowed = limits.history_bytes.saturating_add(deleted).min(room - room / 8);
         let oldest = stats.oldest_revision;
         let by_size = (self.bytes_after(oldest) > allowed).then(|| {
-            let fits = |mark: &&Mark| self.written - mark.written <= allowed - allowed / 4;
+            let fits = |mark: &&Mark| self.written - mark.written <= allowed - allowed.min(limits.history_bytes) / 4;
             self.marks.iter().find(fits).map_or(stats.revision, |mark| mark.revision)
         });
         let is_older = |age: Duration| move |mark: &&Mark| now.saturating_duration_since(mark.at) >= age;
@@ -235,6 +246,17 @@ mod tests {
     #[test]
     fn all_history_is_removed_when_the_keys_need_the_whole_quota() {
         assert_eq!(first_excess(10, 8000), Some((1, 11)));
+    }
+
+    #[test]
+    fn a_large_deletion_stays_in_the_history_for_some_time() {
+        let (mut history, start) = (History::default(), Instant::now());
+        history.measured(start, &stats(5, 1, 5000));
+        let deleted = Stats { history_written: 5050, ..stats(6, 1, 0) };
+        for (after, expected) in [(MARK_EVERY, None), (DELETED_STAY, None), (DELETED_STAY + PAUSE, Some(6))] {
+            history.measured(start + after, &deleted);
+            assert_eq!(history.excess(&LIMITS, start + after, &deleted), expected, "{after:?}");
+        }
     }
 
     #[test]

@@ -76,6 +76,13 @@ const LONG_READS_AT_ONCE: usize = 2;
 /// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
 const DOWNLOADS_AT_ONCE: usize = 2;
 
+/// The maximum number of proposed writes that copy values. The quota does not count a copy before its
+/// entry is applied, and one short request can copy several MiB.
+const COPIES_AT_ONCE: usize = 128;
+
+/// The maximum number of watches that search the history in one turn of the node's loop.
+const SEARCHES_AT_ONCE: usize = 16;
+
 /// Executes the requests of all clients of a node.
 pub(crate) struct Service {
     parts: Parts,
@@ -89,6 +96,8 @@ pub(crate) struct Service {
     has_diverged: AtomicBool,
     /// Limits the number of long reads, so that they do not slow down writes.
     long_reads: Arc<Semaphore>,
+    copies: Arc<Semaphore>,
+    searches: Semaphore,
     /// Limits the number of backups that the node sends at the same time.
     pub(crate) downloads: Arc<Semaphore>,
 }
@@ -160,6 +169,8 @@ impl Service {
             logins: Logins::default(),
             has_diverged: AtomicBool::new(false),
             long_reads: Arc::new(Semaphore::new(LONG_READS_AT_ONCE)),
+            copies: Arc::new(Semaphore::new(COPIES_AT_ONCE)),
+            searches: Semaphore::new(SEARCHES_AT_ONCE),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_AT_ONCE)),
         }
     }
@@ -200,7 +211,7 @@ impl Service {
             reply.send(self.refused(Refusal::Access(error)));
             return Submitted::done();
         }
-        if request.effect == Effect::Grows && !self.follows() && self.lacks_room() {
+        if matches!(request.effect, Effect::Grows | Effect::Copies) && !self.follows() && self.lacks_room() {
             reply.send(self.refused(Refusal::NoRoom));
             return Submitted::done();
         }
@@ -218,6 +229,7 @@ impl Service {
             Body::Write { .. } if effect == Effect::None => {
                 return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));
             }
+            Body::Write { tag } if effect == Effect::Copies => return self.write_copy(tag, user, command, share, reply),
             Body::Write { tag } => return self.write(tag, user, command, share, reply),
             Body::Read { consistency, min_revision, query } => {
                 let read = Read::new(Subject::Query(query), user, deadline, share, reply);
@@ -225,7 +237,7 @@ impl Service {
                 return self.read(read.with(consistency, min_revision).waiting(waits));
             }
             Body::Watch(query) => self.watch(query, user, deadline, share, reply),
-            Body::RenewLease { lease } => self.renew_lease(lease, reply),
+            Body::RenewLease { lease } => self.renew_lease(lease, user, reply),
             Body::Lease { lease, after } => self.show_lease(lease, after, user, reply),
             Body::Leases { after } => self.list_leases(after, user, reply),
             Body::Hash { revision } => {
@@ -262,12 +274,30 @@ impl Service {
         self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
     }
 
+    /// Proposes a write that copies values, as soon as fewer than [`COPIES_AT_ONCE`] are in progress.
+    fn write_copy(self: &Arc<Self>, tag: Option<SessionTag>, user: UserId, body: Bytes, share: Share, reply: Reply) -> Submitted {
+        if let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() {
+            return self.write(tag, user, body, (share, permit), reply);
+        }
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let permit = Arc::clone(&service.copies).acquire_owned().await;
+            if service.lacks_room() {
+                reply.send(service.refused(Refusal::NoRoom));
+            } else if reply.demand() != Demand::Over {
+                service.write(tag, user, body, (share, permit), reply).await;
+            }
+        });
+        Submitted::done()
+    }
+
+    /// Proposes a command, and keeps `share` until its outcome is known.
     fn write(
         self: &Arc<Self>,
         tag: Option<SessionTag>,
         user: UserId,
         body: Bytes,
-        share: Share,
+        share: impl Send + 'static,
         reply: Reply,
     ) -> Submitted {
         let envelope = Envelope { tag, user, cluster_time_micros: self.cluster_time() };

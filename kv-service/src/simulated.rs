@@ -2,7 +2,7 @@
 //! also run the parts of the service that depend on time: the cluster clock and the end of leases.
 //!
 //! Clients run transactions on several keys, through any node (`commands`). Owners renew their
-//! leases through the leader (`server`), and watches read the changes from all nodes. A simple
+//! leases through the leader (`server`), and compete for a `lock`. Watches read the changes from all nodes. A simple
 //! model of the store executes the same log, and the module `witness` compares the nodes with this
 //! model.
 //!
@@ -10,6 +10,7 @@
 //! range of seeds to repeat, for example `42..43`.
 
 mod commands;
+mod lock;
 mod server;
 mod witness;
 
@@ -77,6 +78,7 @@ impl StateMachine for Machine {
         for (entry, applied) in batch.iter().flat_map(Block::entries).zip(&applied) {
             lock(&self.witness).check_reply(&entry, applied)?;
         }
+        lock(&self.witness).check_hash(lock(&self.store).checkpoint())?;
         replies.extend(applied.iter().map(hash));
         Ok(())
     }
@@ -123,22 +125,25 @@ fn seeds() -> Range<u64> {
     number(first)..number(end)
 }
 
-fn plan(seed: u64) -> Plan {
+/// Simulates one cluster. Returns the number of refused writes of former lock holders.
+fn run(seed: u64) -> u64 {
     let plan = Plan::draw(seed);
     let mut plan = if seed.is_multiple_of(2) { plan } else { plan.small() };
-    plan.setup.application = Some(Arc::new(Simulated::new(&plan.setup.options)));
-    plan
+    let application = Arc::new(Simulated::new(&plan.setup.options));
+    plan.setup.application = Some(Arc::clone(&application) as _);
+    run_seed(seed, &plan).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+    lock(&application.witness).lock.refused
 }
 
 #[test]
-fn transactions_watches_and_leases_are_exact_in_simulated_clusters_under_all_faults() {
+fn transactions_watches_leases_and_locks_are_exact_in_simulated_clusters_under_all_faults() {
     let seeds = seeds();
-    let next = AtomicU64::new(seeds.start);
+    let (next, refused) = (AtomicU64::new(seeds.start), AtomicU64::new(0));
     let work = || {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed < seeds.end
         {
-            run_seed(seed, &plan(seed)).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
+            refused.fetch_add(run(seed), Ordering::Relaxed);
         }
     };
     std::thread::scope(|scope| {
@@ -146,4 +151,7 @@ fn transactions_watches_and_leases_are_exact_in_simulated_clusters_under_all_fau
             scope.spawn(work);
         }
     });
+    let (clusters, refused) = (seeds.end - seeds.start, refused.into_inner());
+    println!("{clusters} clusters, {refused} refused writes of former lock holders");
+    assert!(refused >= clusters / 10, "too few locks have passed on");
 }

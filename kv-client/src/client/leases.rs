@@ -58,6 +58,14 @@ impl Client {
         })
     }
 
+    /// Revokes a lease in the background. [`close`](Self::close) waits for the result.
+    pub(crate) fn revoke_soon(&self, lease: u64) {
+        let (client, revoking) = (self.clone(), self.revoking.subscribe());
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move { drop((client.revoke_lease(lease).await, revoking)) });
+        }
+    }
+
     /// Lists all leases, in ascending order of their ids.
     ///
     /// # Errors

@@ -65,6 +65,17 @@ impl Client {
         self.read(Query::Range(self.pinned(query)), view::page).await
     }
 
+    /// Counts the keys that start with `prefix`, without reading them. At the newest revision, the time
+    /// does not depend on their number.
+    ///
+    /// # Errors
+    /// See [`range`](Self::range).
+    pub async fn count(&self, prefix: impl AsRef<[u8]>) -> Result<Response<u64>, Error> {
+        let (start, end) = (prefix.as_ref().to_vec(), prefix_end(prefix.as_ref()));
+        let query = RangeQuery { start, end, limit: 1, keys_only: true, total: true, ..RangeQuery::default() };
+        self.range(query).await?.try_map(|page| Ok(page.total))
+    }
+
     /// Sets the revision of the query to the one in [`ReadOptions`], unless the query already has a
     /// revision.
     const fn pinned(&self, mut query: RangeQuery) -> RangeQuery {

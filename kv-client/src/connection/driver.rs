@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Answered, Call, FRAME_LIMITS, Failed, SLOTS, Ticket};
+use super::{Answered, Call, FRAME_LIMITS, Failed, SLOTS, Pending};
 use crate::error::Problem;
 use crate::protocol::{Reply, Request, SIGN_OF_LIFE, decode_head};
 use raft_net::connector::{BoxStream, write_some};
@@ -66,7 +66,7 @@ pub(super) struct Driver {
     /// Requests that were not sent yet.
     waiting: VecDeque<Call>,
     /// Requests that were sent, by their id.
-    sent: HashMap<u64, Ticket>,
+    sent: HashMap<u64, Pending>,
     next_id: u64,
     /// The maximum time without any bytes from the node while a reply is missing.
     patience: Duration,
@@ -267,7 +267,7 @@ impl Driver {
     }
 }
 
-impl Ticket {
+impl Pending {
     fn give_up(self, sent: bool) {
         let problem = Problem::NoReply(self.limit.length);
         self.end(Err(Failed { sent, problem }));

@@ -54,6 +54,8 @@ pub(crate) struct Shared {
     /// write of the run has ended.
     last: AtomicU64,
     next_id: AtomicU64,
+    /// The number of clients that were created.
+    clients: AtomicU64,
     stopped: AtomicBool,
 }
 
@@ -68,7 +70,7 @@ impl Shared {
             changes: AtomicU64::new(0),
             revision: AtomicU64::new(1),
             last: AtomicU64::new(0),
-            next_id: AtomicU64::new(1),
+            next_id: AtomicU64::new(1), clients: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
         }
     }
@@ -96,11 +98,13 @@ impl Shared {
         self.next_id.fetch_add(1, SeqCst)
     }
 
-    /// Creates a client whose list of endpoints starts with this node.
+    /// Creates a client whose list of endpoints starts with this node. Every second client stays at this
+    /// node, which then forwards its writes.
     pub(crate) fn client(&self, first: usize, deadline: Duration) -> Client {
         let mut endpoints = self.addresses.clone();
         endpoints.rotate_left(first);
-        Client::new(endpoints, Options { deadline, ..Options::default() }).expect("there are endpoints")
+        let endpoints_only = self.clients.fetch_add(1, SeqCst) % 2 == 1;
+        Client::new(endpoints, Options { deadline, endpoints_only, ..Options::default() }).expect("there are endpoints")
     }
 }
 

@@ -84,14 +84,17 @@ impl Service {
         // A client returns the changes of a revision only when it has received all of them. So the
         // client needs an answer at the end of the revision.
         let continues = !query.after.is_empty();
-        let mut pause = LEAST_PAUSE;
+        let (mut pause, mut is_behind) = (LEAST_PAUSE, false);
         loop {
             let mut registration = match query.single() {
                 Some(key) => self.parts.shared.watches.register_key(key).await,
                 None => self.parts.shared.watches.register_range(&query.start, &query.end).await,
             };
             let starts = query.revision == 0;
-            let more = match self.look_for_changes(query.clone(), user, reply).await {
+            let permit = if is_behind { self.searches.acquire().await.ok() } else { None };
+            let looked = self.look_for_changes(query.clone(), user, reply).await;
+            drop(permit);
+            is_behind = match looked {
                 Ok(Look::Over) => return None,
                 Ok(Look::Full) => {
                     sleep(pause).await;
@@ -105,7 +108,7 @@ impl Service {
                 Err(refusal) => return Some(self.refused(refusal)),
             };
             let is_complete = starts || (continues && query.after.is_empty());
-            if !is_complete && !more {
+            if !is_complete && !is_behind {
                 reply.waits(registration.id());
                 match self.wait(&mut registration, until, reply).await {
                     Ok(revision) if revision > query.revision => {

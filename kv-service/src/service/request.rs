@@ -47,6 +47,8 @@ pub(super) enum Effect {
     Shrinks,
     /// The request can make the store larger.
     Grows,
+    /// The request copies values, so it can make the store larger by much more than its own length.
+    Copies,
 }
 
 impl Request {
@@ -86,6 +88,7 @@ fn check(body: &Body, command: &[u8]) -> Result<(Effect, u32), CommandError> {
             }
             let effect = match &command {
                 Command::Transaction(transaction) if transaction.is_read_only() => Effect::None,
+                command if command.copies_values() => Effect::Copies,
                 command if command.needs_room() => Effect::Grows,
                 _ => Effect::Shrinks,
             };

@@ -30,6 +30,10 @@ const IDLE: Duration = Duration::from_secs(5);
 /// The maximum time between two checks whether the node has a leader.
 const CHECK: Duration = Duration::from_millis(500);
 
+/// A node that has a leader can still be unable to apply entries, for example because its disk hangs. The
+/// watches of such a node end after this multiple of the time that they wait for a leader.
+const STUCK: u32 = 3;
+
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -141,7 +145,8 @@ impl Watches {
     /// has stopped.
     async fn run(&self, node: &NodeHandle<Store>, patience: Duration) -> Option<()> {
         let observed = node.observe();
-        let (mut busy_at, mut led_at) = (Instant::now(), Instant::now());
+        let [mut busy_at, mut led_at, mut current_at] = [Instant::now(); 3];
+        let mut before = LogIndex::ZERO;
         loop {
             let watches = self.clone();
             let (applied, is_done) = read(node, move |store| watches.compare(store)).await?;
@@ -149,10 +154,13 @@ impl Watches {
             if observed.borrow().leader.is_some() {
                 led_at = now;
             }
+            if std::mem::replace(&mut before, applied) < applied {
+                current_at = now;
+            }
             {
                 let mut state = self.state();
-                if led_at + patience <= now {
-                    // A node without a leader may be separated from the cluster. The clients can
+                if led_at + patience <= now || current_at + STUCK * patience.max(2 * CHECK) <= now {
+                    // This node may be missing changes of the cluster. The clients can
                     // continue their watches at another node.
                     state.waiting.clear();
                 }
@@ -164,10 +172,20 @@ impl Watches {
                     return Some(());
                 }
             }
-            if is_done
-                && let Ok(Err(ReadError::Stopped)) = timeout(CHECK, node.wait_applied(applied.next())).await
-            {
-                return None;
+            // An idle cluster applies nothing either. A linearizable read succeeds only in that case.
+            let is_in_doubt = current_at + CHECK <= now;
+            if is_done {
+                tokio::select! {
+                    biased;
+                    waited = timeout(CHECK, node.wait_applied(applied.next())) => {
+                        if let Ok(Err(ReadError::Stopped)) = waited {
+                            return None;
+                        }
+                    }
+                    Ok(()) = async { node.read(Consistency::Linearizable, |_| ()).await }, if is_in_doubt => {
+                        current_at = Instant::now();
+                    }
+                }
             }
         }
     }

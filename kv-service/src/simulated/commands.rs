@@ -1,7 +1,7 @@
 //! The commands of the simulated clients.
 
 use kv_client::command::{
-    Command, Comparison, Delete, Envelope, KeyRange, Keys, Operation, Put, Relation, SessionTag, Target,
+    Command, Comparison, Delete, Envelope, KeyRange, Keys, Operation, Put, Query, RangeQuery, Relation, SessionTag, Target,
     Transaction,
 };
 use raft_core::testing::cluster::Command as Drawn;
@@ -58,7 +58,10 @@ fn draw<'a>(dice: &mut Dice, sequence: u64, text: &'a [u8]) -> Command<'a> {
             let put = Put { key: list, value: Some(text), lease: Some(1 + lease), previous: false };
             Transaction::of(Operation::Put(put))
         }
-        8 => Transaction::of(Operation::put(list, text)),
+        8 => {
+            let past = RangeQuery { revision: sequence * dice.below(6), total: true, limit: 2, ..RangeQuery::default() };
+            Transaction::of(Operation::put(list, text)).then(Operation::Read(Query::Range(past)))
+        }
         _ => return Command::Compact { revision: sequence * (1 + dice.below(4)) },
     })
 }

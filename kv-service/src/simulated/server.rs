@@ -23,7 +23,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The pause before a read is repeated.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The numbers of the requests that are not renewals. Renewals have greater numbers.
+/// The numbers of two requests. Renewals and the commands for the lock have greater numbers.
 const READ_TIME: u64 = 0;
 const END_LEASES: u64 = 1;
 
@@ -187,7 +187,15 @@ impl Service for Server {
         self.keep_time(view, requests);
         self.end_leases(view, store, requests);
         self.read_leases(view, requests);
-        lock(&self.witness).watch(store, &mut self.dice)
+        let witness = &mut *lock(&self.witness);
+        witness.watch(store, &mut self.dice)?;
+        while view.leads
+            && let Some(entry) = witness.lock.unsent.pop()
+        {
+            self.last_request += 1;
+            requests.push(Request::Propose(self.last_request, entry));
+        }
+        Ok(())
     }
 
     fn is_idle(&self) -> bool {

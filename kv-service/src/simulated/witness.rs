@@ -12,7 +12,8 @@ use raft_core::block::{EntryKind, EntryRef};
 use raft_core::testing::draw::Dice;
 use raft_core::time::Time;
 
-use crate::store::{Applied, Changed, Position, Store};
+use super::lock::Lock;
+use crate::store::{Applied, Changed, Checkpoint, Position, Store};
 
 /// The maximum number of times that an owner renews its lease before it stops.
 const MAX_RENEWALS: u64 = 2;
@@ -34,6 +35,9 @@ pub(super) struct Witness {
     /// thousandths. `None` means that clocks have no limits.
     drift: Option<u32>,
     processes: u64,
+    pub(super) lock: Lock,
+    /// The state hash after each entry at which a batch has ended.
+    hashes: BTreeMap<u64, u128>,
 }
 
 /// The owner of a lease.
@@ -64,7 +68,7 @@ impl Witness {
             WatchQuery { revision: 1, ..WatchQuery::key(b"l1") },
         ];
         let (owners, expired) = (BTreeMap::new(), Vec::new());
-        Self { model: Model::default(), watches, owners, expired, now: Time::ZERO, drift, processes: 0 }
+        Self { model: Model::default(), watches, owners, expired, now: Time::ZERO, drift, processes: 0, lock: Lock::default(), hashes: BTreeMap::new() }
     }
 
     /// Returns the number of a new process.
@@ -79,6 +83,11 @@ impl Witness {
         if entry.id.index.0 <= self.model.applied {
             return Ok(());
         }
+        if let Ok((_, command)) = Envelope::split(entry.payload)
+            && let Ok(Command::Transaction(transaction)) = Command::parse(command)
+        {
+            self.lock.check(&transaction, applied.outcome)?;
+        }
         let expected = self.execute(entry);
         let Applied { outcome, results, revision } = applied.clone();
         let found = Reply { outcome, results, revision };
@@ -86,6 +95,14 @@ impl Witness {
             return Ok(());
         }
         Err(format!("the reply to entry {} is {found:?}, expected {expected:?}", entry.id))
+    }
+
+    /// Checks that all nodes have the same state hash after the same entry.
+    pub(super) fn check_hash(&mut self, Checkpoint { index, hash }: Checkpoint) -> Result<(), String> {
+        match *self.hashes.entry(index.0).or_insert(hash) {
+            expected if expected == hash => Ok(()),
+            expected => Err(format!("the state hash after entry {index} is {hash:x}, expected {expected:x}")),
+        }
     }
 
     fn execute(&mut self, entry: &EntryRef<'_>) -> Reply {
@@ -134,6 +151,7 @@ impl Witness {
             };
             owner.plan_renewal(granted, self.now);
             self.owners.insert(granted, owner);
+            self.lock.join(lease);
         }
         reply
     }
@@ -168,6 +186,7 @@ impl Witness {
 
     /// Reads the next changes of some watches from this node, and compares them with the model.
     pub(super) fn watch(&mut self, store: &Store, dice: &mut Dice) -> Result<(), String> {
+        self.lock.look(store, &self.model)?;
         let stats = store.stats();
         for query in &mut self.watches {
             if query.revision > stats.revision || dice.chance(700) {

@@ -11,6 +11,9 @@ use super::keys::{Change, Version};
 /// The maximum number of changes that one read visits, so that the read is quick.
 const QUICK_CHANGES: usize = 1000;
 
+/// The maximum number of keys whose revisions a read checks, so that it can skip the history.
+const QUICK_KEYS: usize = 100;
+
 /// The maximum size of the records in an answer, in bytes. The limit is small, because the answers
 /// to many watches can wait in memory for a client that does not read. An answer with only one
 /// change can be longer.
@@ -50,6 +53,14 @@ impl Store {
             return None;
         }
         let range = KeyRange { start: &query.start, end: &query.end };
+        let (keys, newest) = (&self.state.keys, self.state.keys.revision());
+        if newest.saturating_sub(query.revision) > QUICK_KEYS as u64
+            && keys.count_with_deleted(range) <= QUICK_KEYS
+            && keys.last_change(range) < query.revision
+        {
+            let next = Position { revision: newest + 1, after: Vec::new() };
+            return Some(Changed { next, ..Changed::default() });
+        }
         let (mut records, mut count) = (Vec::new(), 0);
         let from = Position { revision: query.revision, after: query.after.clone() };
         let next = self.walk(&from, |Change { new, old, .. }| {

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn the_example_of_a_replicated_state_machine_has_at_most_70_lines_and_works() {
+fn the_example_of_a_replicated_state_machine_has_at_most_60_lines_and_works() {
     let source = include_str!("../../examples/replicated_counter.rs");
-    assert!(source.lines().count() <= 70);
+    assert!(source.lines().count() <= 60);
     let output = ran("replicated_counter");
     assert_eq!(output.matches("5050").count(), 4, "{output}");
 }

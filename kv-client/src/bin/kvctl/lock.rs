@@ -1,5 +1,7 @@
 //! The commands `lock` and `elect`.
 
+mod job;
+
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -10,16 +12,17 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::{Client, Lock};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::cli::Global;
 use crate::exit::{KeyNotFound, LockLost, LockTaken};
 use crate::format::{self, Format};
 use crate::value;
+use job::Job;
 
-/// The maximum time that a command can take to end after the loss of the lock. After this time,
-/// `kvctl` kills the command.
+/// The maximum time that a command can take to end after SIGTERM. After this time, `kvctl` kills the
+/// command.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The time after which `kvctl` prints that it waits for a lock.
@@ -62,11 +65,11 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
         return Err(LockLost.into());
     };
     let mut command = Command::new(program);
-    command.args(arguments).kill_on_drop(true);
+    command.args(arguments);
     command.env("KV_LOCK_KEY", lock.key().escape_ascii().to_string());
     command.env("KV_LOCK_TOKEN", lock.token().to_string());
-    let child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
-    let status = guard(&lock, child).await?;
+    let job = Job::start(&mut command).with_context(|| format!("cannot start {}", program.display()))?;
+    let status = guard(&lock, job, PATIENCE.min(args.ttl / 10)).await?;
     lock.release().await?;
     Ok(code(status))
 }
@@ -83,24 +86,20 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
     if let Ok(taken) = timeout(limit.saturating_sub(SILENCE), taking).await {
         return Ok(taken?);
     }
-    // Without a majority of the nodes, this fails with the reason.
+    // The wait also times out if no majority is up. This read then returns that error.
     client.winner(args.name.as_bytes()).await?;
     Err(LockTaken.into())
 }
 
-/// Waits until the command ends. Stops the command if the lock is lost.
-async fn guard(lock: &Lock, mut child: Child) -> Result<ExitStatus> {
+/// Waits until the command ends. If the lock is about to expire, stops the command before another machine
+/// can get the lock.
+async fn guard(lock: &Lock, mut job: Job, patience: Duration) -> Result<ExitStatus> {
     tokio::select! {
-        status = child.wait() => return Ok(status?),
-        () = lock.lost() => {}
+        status = job.finish() => return Ok(status?),
+        () = lock.lost_within(patience) => {}
     }
-    if let Some(id) = child.id().and_then(|id| rustix::process::Pid::from_raw(id.cast_signed())) {
-        // The command may have ended at this moment.
-        _ = rustix::process::kill_process(id, rustix::process::Signal::TERM);
-    }
-    if timeout(PATIENCE, child.wait()).await.is_err() {
-        child.kill().await?;
-    }
+    // The end of this function kills all processes that are left.
+    drop(timeout(patience, job.terminate()).await);
     Err(LockLost.into())
 }
 

@@ -29,6 +29,9 @@ pub(crate) struct GetArgs {
     /// Print only the keys, without values
     #[arg(long, requires = "prefix")]
     keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, requires = "prefix", conflicts_with_all = ["limit", "after", "keys_only"])]
+    count_only: bool,
     #[command(flatten)]
     read: ReadArgs,
 }
@@ -36,6 +39,7 @@ pub(crate) struct GetArgs {
 pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
     let client = client.clone().with_reads(args.read.options(global));
     match args.prefix {
+        true if args.count_only => Ok(writeln!(io::stdout(), "{}", client.count(args.key.0).await?.value)?),
         true => many(&client, global, args).await,
         false => one(&client, global, args.key.0).await,
     }

@@ -3,17 +3,22 @@
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::process::Stdio;
 
 use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::command::KeyMeta;
 use kv_client::{Change, Client};
 use serde::Serialize;
+use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
 use crate::value::Key;
+
+/// The maximum length of a value in a variable. Linux refuses variables of 128 KiB.
+const VARIABLE_BYTES: usize = 100_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
@@ -26,7 +31,8 @@ pub(crate) struct WatchArgs {
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
     /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY,
-    /// KV_VALUE and KV_REVISION describe the change. If the command fails, the watch continues
+    /// KV_VALUE and KV_REVISION describe the change. Standard input also contains the value. KV_VALUE is
+    /// unset if the value has more than 100 kB, or contains a 0 byte. If the command fails, the watch continues
     #[arg(long, value_name = "COMMAND")]
     exec: Option<OsString>,
 }
@@ -109,8 +115,17 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(command).kill_on_drop(true);
     shell.env("KV_EVENT", event(change)).env("KV_REVISION", revision.to_string());
-    shell.env("KV_KEY", text(&change.key)).env("KV_VALUE", text(value));
-    let status = shell.status().await.context("cannot start sh")?;
+    shell.env("KV_KEY", text(&change.key)).env_remove("KV_VALUE").stdin(Stdio::piped());
+    if value.len() <= VARIABLE_BYTES && !value.contains(&0) {
+        shell.env("KV_VALUE", text(value));
+    }
+    let mut shell = shell.spawn().context("cannot start sh")?;
+    let mut input = shell.stdin.take().expect("it is piped");
+    let status = tokio::select! {
+        status = shell.wait() => status?,
+        // The command does not have to read its input.
+        _ = async move { input.write_all(value).await } => shell.wait().await?,
+    };
     if !status.success() {
         eprintln!("warning: the command failed for revision {revision}: {status}");
     }

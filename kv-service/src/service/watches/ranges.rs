@@ -5,13 +5,8 @@
 //! subtrees that end before the key. A search takes O((k + 1) log n) steps for n ranges and k
 //! results.
 //!
-//! New ranges are in a short separate list until the tree is rebuilt. Removed ranges stay in the
-//! tree until the next rebuild, and the caller ignores them.
-
-/// The minimum number of new ranges for a rebuild of the tree. A rebuild also requires that the
-/// number of new ranges is at least an eighth of the number of ranges in the tree. So the time of
-/// all rebuilds is proportional to the number of added ranges.
-const NEW: usize = 128;
+//! A tree never changes. Each new range becomes a tree, and trees of similar sizes are merged. So there
+//! are O(log n) trees. Removed ranges stay until the next merge, and the caller ignores them.
 
 /// The end of a range. The derived order puts a range without an end last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,17 +25,18 @@ struct Range {
 /// A set of ranges with ids.
 #[derive(Debug, Default)]
 pub(super) struct Ranges {
+    /// Each tree has more than twice as many ranges as the next one.
+    trees: Vec<Tree>,
+    /// The number of new ranges since all trees were merged.
+    added: usize,
+}
+
+#[derive(Debug)]
+struct Tree {
     sorted: Vec<Range>,
     /// For each position in `sorted`, the position of the range with the greatest end in the
     /// subtree of this position.
     last_end: Vec<usize>,
-    new: Vec<Range>,
-}
-
-impl Range {
-    fn contains(&self, key: &[u8]) -> bool {
-        &self.start[..] <= key && self.end.is_after(key)
-    }
 }
 
 impl End {
@@ -57,17 +53,27 @@ impl Ranges {
     /// returns false for the id of a removed range.
     pub(super) fn add(&mut self, start: Vec<u8>, end: Vec<u8>, id: u64, is_wanted: impl Fn(u64) -> bool) {
         let end = if end.is_empty() { End::Never } else { End::Before(end) };
-        self.new.push(Range { start, end, id });
-        if self.new.len() < NEW.max(self.sorted.len() / 8) {
-            return;
+        let mut sorted = vec![Range { start, end, id }];
+        // A large tree can consist of removed ranges, so from time to time all trees are merged.
+        let all = self.trees.first().is_some_and(|largest| self.added >= largest.sorted.len());
+        self.added = if all { 0 } else { self.added + 1 };
+        while let Some(tree) = self.trees.pop_if(|tree| all || tree.sorted.len() <= 2 * sorted.len()) {
+            sorted.extend(tree.sorted.into_iter().filter(|range| is_wanted(range.id)));
         }
-        self.sorted.append(&mut self.new);
-        self.sorted.retain(|range| is_wanted(range.id));
-        self.sorted.sort_by(|left, right| left.start.cmp(&right.start));
-        self.last_end = vec![0; self.sorted.len()];
-        self.build(0, self.sorted.len());
+        sorted.sort_by(|left, right| left.start.cmp(&right.start));
+        let mut tree = Tree { last_end: vec![0; sorted.len()], sorted };
+        tree.build(0, tree.sorted.len());
+        self.trees.push(tree);
     }
 
+    /// Calls `found` with the id of each range that contains the key. Some of these ranges may
+    /// already be removed.
+    pub(super) fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
+        self.trees.iter().for_each(|tree| tree.find(0, tree.sorted.len(), key, &mut found));
+    }
+}
+
+impl Tree {
     /// Builds the subtree of the positions `from..to`. Returns the position of the range with the
     /// greatest end in this subtree.
     fn build(&mut self, from: usize, to: usize) -> Option<usize> {
@@ -81,24 +87,19 @@ impl Ranges {
         Some(last)
     }
 
-    /// Calls `found` with the id of each range that contains the key. Some of these ranges may
-    /// already be removed.
-    pub(super) fn find(&self, key: &[u8], mut found: impl FnMut(u64)) {
-        self.new.iter().filter(|range| range.contains(key)).for_each(|range| found(range.id));
-        let mut subtrees = vec![(0_usize, self.sorted.len())];
-        while let Some((from, to)) = subtrees.pop() {
-            let root = from.midpoint(to);
-            if from == to || !self.sorted[self.last_end[root]].end.is_after(key) {
-                continue;
+    /// Searches the subtree of the positions `from..to`.
+    fn find(&self, from: usize, to: usize, key: &[u8], found: &mut impl FnMut(u64)) {
+        let root = from.midpoint(to);
+        if from == to || !self.sorted[self.last_end[root]].end.is_after(key) {
+            return;
+        }
+        self.find(from, root, key, found);
+        let range = &self.sorted[root];
+        if &range.start[..] <= key {
+            if range.end.is_after(key) {
+                found(range.id);
             }
-            subtrees.push((from, root));
-            let range = &self.sorted[root];
-            if &range.start[..] <= key {
-                if range.end.is_after(key) {
-                    found(range.id);
-                }
-                subtrees.push((root + 1, to));
-            }
+            self.find(root + 1, to, key, found);
         }
     }
 }

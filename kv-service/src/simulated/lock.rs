@@ -1,0 +1,80 @@
+//! The owners of the simulated leases compete for one lock.
+//!
+//! Each holder writes twice with its fencing token: when it gets the lock, and when it has lost the
+//! lock. The second write stands for a process that was suspended, and must fail.
+
+use kv_client::command::{
+    Command, Comparison, KeyValues, Operation, Order, Outcome, Put, RangeQuery, SortBy, Target, Transaction,
+};
+use kv_client::model::Model;
+
+use super::commands::encode;
+use crate::store::Store;
+
+/// The key that the lock protects.
+const GUARDED: &[u8] = b"guarded";
+
+#[derive(Debug, Default)]
+pub(super) struct Lock {
+    /// The entries that wait for a leader.
+    pub(super) unsent: Vec<Vec<u8>>,
+    /// The key and the token of the holder.
+    holder: Option<(Vec<u8>, u64)>,
+    /// The newest revision at which the candidates have read the lock.
+    seen: u64,
+    /// The number of late writes that the store has refused.
+    pub(super) refused: u64,
+}
+
+impl Lock {
+    /// Makes the owner of a new lease a candidate. Later leases can have the same id, and so the same key.
+    pub(super) fn join(&mut self, lease: u64) {
+        let key = format!("x/{lease}").into_bytes();
+        let put = Operation::Put(Put { key: &key, value: Some(b""), lease: Some(lease), previous: false });
+        self.send(Transaction::of(put).when(Comparison::absent(&key)));
+    }
+
+    /// Reads the oldest candidate from any node, and checks that the previous holder has lost its key.
+    pub(super) fn look(&mut self, store: &Store, model: &Model) -> Result<(), String> {
+        if store.stats().revision <= self.seen {
+            return Ok(());
+        }
+        self.seen = store.stats().revision;
+        let order = Order { by: SortBy::CreateRevision, descending: false };
+        let page = store.range(&RangeQuery { start: b"x/".to_vec(), order, limit: 1, ..RangeQuery::default() });
+        let oldest = KeyValues::new(&page.records).flatten().next();
+        let holder = oldest.map(|pair| (pair.key.to_vec(), pair.meta.create_revision));
+        if holder == self.holder {
+            return Ok(());
+        }
+        let former = std::mem::replace(&mut self.holder, holder.clone());
+        if let Some((key, token)) = &former
+            && let Some((_, Some((meta, _)))) = model.versions[key].last()
+            && meta.create_revision == *token
+        {
+            return Err(format!("the lock passes to {holder:?}, but {former:?} still holds it"));
+        }
+        for (key, token) in [former, holder].into_iter().flatten() {
+            let fence = Comparison::equal(&key, Target::CreateRevision(token));
+            self.send(Transaction::of(Operation::put(GUARDED, b"")).when(fence));
+        }
+        Ok(())
+    }
+
+    /// Checks that only the holder changes the protected key.
+    pub(super) fn check(&mut self, transaction: &Transaction<'_>, outcome: Outcome) -> Result<(), String> {
+        let [Comparison { target: Target::CreateRevision(token), .. }] = transaction.compare[..] else {
+            return Ok(());
+        };
+        let is_late = self.holder.as_ref().is_none_or(|(_, held)| *held != token);
+        if is_late && matches!(outcome, Outcome::Ran { succeeded: true, .. }) {
+            return Err(format!("a write with the token {token} succeeds, but the holder is {:?}", self.holder));
+        }
+        self.refused += u64::from(is_late);
+        Ok(())
+    }
+
+    fn send(&mut self, transaction: Transaction<'_>) {
+        self.unsent.push(encode(None, 0, &Command::Transaction(transaction)));
+    }
+}
