@@ -120,6 +120,14 @@ impl Ports {
             move |source| StartError::Listen { port, address, source }
         };
         let (client, peer) = (&config.client_listen, &config.peer_listen);
+        for (port, address) in [("client", client), ("peer", peer)] {
+            if config.encryption.is_none() && !address.is_loopback() {
+                tracing::warn!(
+                    "the {port} port {address} is open to the network without TLS, so other machines can read and \
+                     change the data: create certificates with kvctl cert, and set --tls-ca, --tls-cert and --tls-key"
+                );
+            }
+        }
         Ok(Self {
             client: network.listen_for_clients(client).await.map_err(failed("client", client))?,
             peer: network.listen_for_peers(peer).await.map_err(failed("peer", peer))?,
@@ -272,8 +280,8 @@ fn attend(node: NodeHandle<Store>, duties: Duties) -> impl Future<Output = Infal
         let leases = leases.keep(node.clone(), clock.clone());
         let clock = clock::keep(clock, node.clone(), election_timeout);
         let room = room::keep(dir, node, log_reserve);
-        let comparing = service.keep_comparing();
-        tokio::join!(belong, upgrade, clock, retention, watching, leases, room, comparing);
+        let (comparing, saving) = (service.keep_comparing(), service.keep_access_saved());
+        tokio::join!(belong, upgrade, clock, retention, watching, leases, room, comparing, saving);
         pending().await
     }
 }

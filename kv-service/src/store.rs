@@ -245,14 +245,20 @@ impl Store {
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
     }
 
-    /// Prepares the store for a new cluster. The next change gets a later revision, and the next entry
-    /// has a later index. The history before is removed, and the users must log in again.
-    pub(crate) fn skip(&mut self, count: u64) {
+    /// Replaces the key that signs tokens. The tokens of the original store are not valid for this one,
+    /// and this one cannot create tokens for the original.
+    pub(crate) fn replace_secret(&mut self) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);
             access.replace_secret(rand::random());
             self.state.set_access(access);
         }
+    }
+
+    /// Prepares the store for a new cluster. The next change gets a later revision, and the next entry
+    /// has a later index. The history before is removed, and the users must log in again.
+    pub(crate) fn skip(&mut self, count: u64) {
+        self.replace_secret();
         self.state.applied = LogIndex(self.state.applied.0 + count);
         self.state.keys.skip_to(self.state.keys.revision() + count);
         self.checkpoints.clear();

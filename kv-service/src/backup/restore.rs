@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
+use std::time::UNIX_EPOCH;
 
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::fs::{Fs, StdFs};
@@ -27,7 +28,7 @@ use crate::store::Stats;
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
 
-/// The number of revisions and log entries that a restored store skips. The lost cluster may have
+/// The minimum number of revisions and log entries that a restored store skips. The lost cluster may have
 /// used numbers after those of the backup. They must not get another meaning: a client that watches
 /// would miss changes, and a session could answer the requests of another client.
 const SKIPPED: u64 = 1_000_000_000;
@@ -87,7 +88,10 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 /// Writes the term, the id of the new cluster, and the snapshot.
 fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    store.skip(SKIPPED);
+    // An earlier restore of the same backup has used numbers, too. The clock gives a later restore higher
+    // numbers, because a cluster needs more than a microsecond for each revision.
+    let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
+    store.skip(SKIPPED.max(now.saturating_sub(store.stats().revision)));
     let stats = store.stats();
     let folder = DataFolder::lock(dir)?;
     let (sinks, errors) = sinks();

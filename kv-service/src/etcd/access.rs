@@ -70,8 +70,11 @@ impl Api {
     /// The client must log in first.
     pub(super) fn identified(self: Arc<Self>, path: &str, headers: &HeaderMap) -> Result<Arc<Self>, Status> {
         let access = self.service.access();
-        if !access.is_enabled() || LOGINS.contains(&path) {
+        if !access.is_enabled() {
             return Ok(self);
+        }
+        if LOGINS.contains(&path) {
+            return Ok(Arc::new(Self { budget: self.budget.before_login(), ..Self::clone(&self) }));
         }
         let token = token(headers).ok_or_else(errors::no_user)?.to_str().unwrap_or_default();
         let user = service::user_of(&access, token).ok_or_else(errors::logged_out)?;

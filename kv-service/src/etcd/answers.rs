@@ -17,6 +17,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::HeaderMap;
 use prost::Message;
 use serde::Serialize;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::status::{Code, Status, add_result};
@@ -98,9 +99,23 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     [0, a, b, c, d]
 }
 
+/// Runs a handler as its own task, which ends when the result is dropped. A handler that calls
+/// [`Answers::room_soon`] needs this, because the connection polls no stream whose client does not read.
+pub(super) fn in_task(
+    handler: impl Future<Output = Result<(), Status>> + Send + 'static,
+) -> impl Future<Output = Result<(), Status>> {
+    let mut task = JoinSet::from_iter([handler]);
+    async move { task.join_next().await.and_then(Result::ok).unwrap_or_else(|| Err(super::errors::stopped())) }
+}
+
 impl Answers {
     pub(super) fn new(encoding: Encoding, unsent: Unsent) -> Self {
         Self(Arc::new(Buffer { encoding, unsent, state: Mutex::default() }))
+    }
+
+    /// The counter for the unread bytes of this stream.
+    pub(super) fn unsent(&self) -> Unsent {
+        self.0.unsent.clone()
     }
 
     /// Adds a message to the stream.
@@ -247,5 +262,25 @@ impl Body for Outgoing {
             Self::Text(text) => SizeHint::with_exact(text.len() as u64),
             _ => SizeHint::new(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handler_releases_its_data_although_its_stream_is_never_polled() {
+        let (answers, data) = (Answers::new(Encoding::Grpc, Unsent::default()), Arc::new([0; 1 << 16]));
+        let kept = Arc::downgrade(&data);
+        let stream = in_task(async move {
+            loop {
+                answers.room_soon().await?;
+                answers.send_part(&*data);
+            }
+        });
+        tokio::time::sleep(2 * STALL_TIMEOUT).await;
+        assert_eq!(kept.strong_count(), 0);
+        assert_eq!(stream.await.unwrap_err().code, Code::DeadlineExceeded);
     }
 }

@@ -102,7 +102,7 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let unsent = self.api.unsent_changes.clone();
+        let unsent = self.api.unsent_changes.part();
         self.encoding.stream(unsent, |answers| handler(self.api, requests, answers))
     }
 }

@@ -7,10 +7,19 @@ use serde_json::{Value, json};
 use super::errors::invalid;
 use super::status::Status;
 
+/// The maximum number of fields, items, objects and arrays in a message. Each of them needs much more memory
+/// than its text. The largest transaction has fewer.
+const MOST_PARTS: usize = 50_000;
+
 /// Parses a text that contains exactly one message. An empty text is a message without fields.
 pub(super) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
     if text.trim_ascii().is_empty() {
         return Ok(M::default());
+    }
+    // Keys and values are in Base64, so they do not contain these characters.
+    let parts = text.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count();
+    if parts > MOST_PARTS {
+        return Err(invalid(format!("the request has {parts} parts (expected at most {MOST_PARTS})")));
     }
     if !text.windows(4).any(|part| part == b"null") {
         return serde_json::from_slice(text).map_err(wrong);
@@ -83,6 +92,14 @@ mod tests {
         assert_eq!(read::<PutRequest>(br#"{"lease": null}"#).unwrap(), PutRequest::default());
         assert_eq!(read::<PutRequest>(b" ").unwrap(), PutRequest::default());
         assert!(read::<PutRequest>(br#"{"key": 5}"#).is_err());
+    }
+
+    #[test]
+    fn a_wrong_request_needs_little_memory() {
+        let quoted = read::<PutRequest>(format!("{:?}", "é".repeat(100_000)).as_bytes()).unwrap_err();
+        assert!(error(&quoted).len() < 2000);
+        let parts = format!(r#"{{"x": [{} null]}}"#, r#"{"": 0},"#.repeat(MOST_PARTS));
+        assert!(read::<PutRequest>(parts.as_bytes()).unwrap_err().text.contains("parts"));
     }
 
     #[test]

@@ -32,6 +32,9 @@ use super::{Api, errors, kv};
 /// milliseconds.
 const TTL_MS: u64 = 60_000;
 
+/// The approximate memory of a stream that observes an election, in bytes.
+const OBSERVER_BYTES: u32 = 16 << 10;
+
 /// A candidate for a lock or an election. If the value is dropped before the candidate has won, the
 /// node deletes the key of the candidate.
 struct Candidate {
@@ -97,7 +100,10 @@ pub(super) async fn observe(
     mut requests: Requests<LeaderRequest>,
     answers: Answers,
 ) -> Result<(), Status> {
-    let Some((LeaderRequest { name }, _share)) = requests.next().await? else { return Ok(()) };
+    // The stream has no time limit, so it must not keep the memory of its request.
+    let Some(name) = requests.next().await?.map(|(request, _share)| request.name.to_vec()) else { return Ok(()) };
+    drop(requests);
+    let _memory = api.open.try_take(OBSERVER_BYTES).ok_or_else(errors::too_many_requests)?;
     loop {
         let Served { answer, header, .. } = first(&mut Call::within(&api), &name).await?;
         let since = header.revision.cast_unsigned() + 1;

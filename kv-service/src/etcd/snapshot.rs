@@ -10,7 +10,7 @@ use kv_client::etcd::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::answers::{Answers, Encoding, Outgoing};
+use super::answers::{Answers, Encoding, Outgoing, in_task};
 use super::requests::Requests;
 use super::status::{Code, Status};
 use super::{Api, ETCD_VERSION, errors};
@@ -27,7 +27,7 @@ struct Download {
 }
 
 impl Download {
-    /// Freezes the state after all writes that were acknowledged before.
+    /// Freezes the state after all writes that were acknowledged before this call.
     async fn start(api: &Api) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
@@ -92,9 +92,9 @@ pub(super) async fn file(api: &Api) -> Response<Outgoing> {
         Err(status) => return Encoding::Json.failed(&status),
     };
     let length = download.length;
-    let mut response = Encoding::Json.stream(api.unsent.clone(), |answers| async move {
+    let mut response = Encoding::Json.stream(api.unsent.clone(), |answers| in_task(async move {
         download.pass_on(&answers, |part, _left| answers.send_part(&part)).await
-    });
+    }));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CONTENT_LENGTH, length.into());

@@ -6,6 +6,9 @@ use std::fmt::Write;
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
+/// The maximum length of the text of an error, in bytes. A text can quote a request of any length.
+const TEXT_BYTES: usize = 512;
+
 /// The gRPC status codes that the node uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Code {
@@ -33,7 +36,11 @@ pub(super) struct Status {
 
 impl Status {
     pub(super) fn new(code: Code, text: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, text: text.into() }
+        let mut text = text.into();
+        if text.len() > TEXT_BYTES {
+            text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES)]).into();
+        }
+        Self { code, text }
     }
 
     /// Returns the HTTP status of the response to a JSON client.

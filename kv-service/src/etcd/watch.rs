@@ -162,7 +162,7 @@ impl Watches {
             (Ok(()), Some(memory)) => {
                 let watch_id = self.id(request.watch_id);
                 self.answers.send(&WatchResponse { watch_id, ..created });
-                let place = Arc::new(Place::new(self.api.unsent_changes.clone()));
+                let place = Arc::new(Place::new(self.answers.unsent()));
                 let follower = Follower {
                     api: Arc::clone(&self.api),
                     answers: self.answers.clone(),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use kv_client::command::UserId;
 use kv_client::protocol::SIGN_OF_LIFE;
 use raft_net::connector::{BoxStream, write_some};
 use raft_net::frame::{FrameDecoder, WriteBuffer};
@@ -35,6 +36,8 @@ const LONG: Duration = Duration::from_secs(3600);
 pub(crate) struct Connection {
     service: Arc<Service>,
     caller: Caller,
+    /// See [`Introduced::secret`].
+    secret: Option<[u8; 32]>,
     reader: ReadHalf<BoxStream>,
     writer: WriteHalf<BoxStream>,
     decoder: FrameDecoder,
@@ -70,13 +73,17 @@ enum Event {
 
 impl Connection {
     pub(crate) fn new(introduced: Introduced, front: &Front) -> Self {
-        let Introduced { stream, inbox, decoder, caller } = introduced;
+        let Introduced { stream, inbox, decoder, caller, secret } = introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
-        let admission = Admission::new(front.budget.clone());
+        let admission = Admission::new(match front.service.needs_login(caller.user) {
+ true => front.budget.before_login(),
+ false => front.budget.clone(),
+});
         Self {
             service: Arc::clone(&front.service),
             caller,
+            secret,
             reader,
             writer,
             decoder,
@@ -151,6 +158,10 @@ impl Connection {
 
     /// Submits the requests that have arrived, up to the maximum number of waiting requests.
     async fn take_requests(&mut self) -> Result<(), ConnectionError> {
+        // A new secret ends all logins, because the old one may have been stolen.
+        if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
+            self.caller.user = UserId::NONE;
+        }
         while !self.inbox.is_empty() && self.outbox.view().has_room() && self.admission.admits(&self.inbox) {
             let Some(frame) = self.decoder.decode(&mut self.inbox)? else { break };
             requests::take(&self.service, self.caller, frame, self.admission.take(), &self.outbox).await?;

@@ -63,6 +63,8 @@ pub(crate) struct Introduced {
     pub(crate) inbox: BytesMut,
     pub(crate) decoder: FrameDecoder,
     pub(crate) caller: service::Caller,
+    /// The key that signed tokens when the client logged in.
+    pub(crate) secret: Option<[u8; 32]>,
 }
 
 /// Detects the protocol of a client. In the native protocol, also receives the client's hello
@@ -79,7 +81,7 @@ pub(crate) async fn introduce(
 ) -> Result<Caller, ConnectionError> {
     let decoder = FrameDecoder::new(HELLO_LIMITS);
     let mut caller =
-        Introduced { stream, inbox: BytesMut::new(), decoder, caller: service::Caller::default() };
+        Introduced { stream, inbox: BytesMut::new(), decoder, caller: service::Caller::default(), secret: None };
     match timeout(HELLO_TIMEOUT, caller.exchange(access, service, room)).await {
         Ok(Ok(Protocol::Native)) => Ok(Caller::Native(caller)),
         Ok(Ok(Protocol::Http(version))) => {
@@ -111,6 +113,7 @@ impl Introduced {
         }
         let hello: ClientHello = decode_head(&self.frame().await?.head)?;
         let judged = judge(&hello, access, service, room).await;
+        self.secret = service.access().secret().copied();
         let answer = match &judged {
             Ok((welcome, _)) => ServerHello::Welcome(welcome.clone()),
             Err(refusal) => ServerHello::Refused(refusal.clone()),

@@ -7,6 +7,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The maximum length of a short request, in bytes.
 const SHORT: u32 = 4 << 10;
 
+/// The memory for the long requests of all clients that have not logged in, in bytes.
+const ANONYMOUS: usize = 32 << 20;
+
 /// The limit for the memory that the requests of all clients use. All clones share the same limit.
 ///
 /// Short requests have a separate limit. So clients that send long requests slowly cannot delay
@@ -15,6 +18,8 @@ const SHORT: u32 = 4 << 10;
 pub(crate) struct Budget {
     short: Arc<Semaphore>,
     long: Arc<Semaphore>,
+    /// Replaces `long` for clients that have not logged in.
+    anonymous: Arc<Semaphore>,
 }
 
 /// The memory of one request as a part of the [`Budget`]. Other requests can use this memory after
@@ -35,9 +40,15 @@ impl Budget {
     /// Creates a budget of `bytes` bytes for long requests, and of a quarter of `bytes` for short
     /// requests. `bytes` must be at least the length of the longest request.
     pub(crate) fn new(bytes: usize) -> Self {
-        let [short, long] =
-            [bytes / 4, bytes].map(|bytes| Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))));
-        Self { short, long }
+        let [short, long, anonymous] =
+            [bytes / 4, bytes, ANONYMOUS].map(|bytes| Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))));
+        Self { short, long, anonymous }
+    }
+
+    /// Returns the budget for a client that must log in first. Its long requests cannot delay those of
+    /// users.
+    pub(crate) fn before_login(&self) -> Self {
+        Self { long: Arc::clone(&self.anonymous), ..self.clone() }
     }
 
     fn part(&self, bytes: u32) -> Arc<Semaphore> {

@@ -26,22 +26,28 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The maximum number of leases in an answer.
 const MOST_LISTED: usize = 30_000;
 
+/// The maximum number of keys whose permissions a renewal checks, because it runs on the node's task.
+const CHECKED_KEYS: usize = 100;
+
 impl Service {
-    pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, reply: Reply) {
+    pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let answered = service.renewed(lease).await;
+            let answered = service.renewed(lease, user).await;
             reply.send(service.answered(answered, Bytes::new()));
         });
     }
 
-    async fn renewed(&self, lease: u64) -> Result<Answer, Refusal> {
+    async fn renewed(&self, lease: u64, user: UserId) -> Result<Answer, Refusal> {
         loop {
             let term = self.own_term()?;
             let Shared { clock, leases, .. } = self.parts.shared.clone();
-            let renew = move |store: &Store| (leases.renew(term, &clock, lease, store), store.stats());
+            let renew = move |store: &Store| {
+ store.access().rights(user)?.renew(store.keys_of_lease(lease).take(CHECKED_KEYS))?;
+ Ok((leases.renew(term, &clock, lease, store), store.stats()))
+};
             let renewal = self.parts.node.read(Consistency::Linearizable, renew).await;
-            let (renewal, stats) = renewal.map_err(|error| self.read_refusal(error))?;
+            let (renewal, stats) = renewal.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;
             self.seen.note(stats.revision, stats.applied_index);
             if self.own_term()? != term {
                 continue;

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use kv_client::command::{AccessChange, AccessError, Command, Outcome, PasswordHash, Secret, UserId};
+use kv_client::command::{AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId};
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
 use raft_core::node::Consistency;
 use ring::{hmac, pbkdf2};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Service;
 use super::reply::Reply;
@@ -32,6 +32,12 @@ const MOST_LOGINS: usize = 10_000;
 /// The maximum time for which a request waits until a node that has just started knows the users.
 const PATIENCE: Duration = Duration::from_secs(1);
 
+/// The time between two checks whether the users and roles have changed.
+const CHECK: Duration = Duration::from_millis(100);
+
+/// The minimum time between two snapshots that save the users and roles.
+const SAVE_PAUSE: Duration = Duration::from_secs(5);
+
 /// The successful logins of this node. A client that connects again with the same password needs no
 /// new calculation.
 #[derive(Debug)]
@@ -39,7 +45,7 @@ pub(super) struct Logins {
     /// The user of each login, by a hash of the name and the password.
     known: Mutex<HashMap<[u8; 32], UserId>>,
     /// Allows one calculation at a time, so that wrong passwords cannot overload the node.
-    turn: Semaphore,
+    turn: Arc<Semaphore>,
     waiting: Semaphore,
     /// Whether this node has applied all entries that were committed before its start. Until then, it
     /// may not know that the cluster has users.
@@ -50,7 +56,7 @@ impl Default for Logins {
     fn default() -> Self {
         Self {
             known: Mutex::default(),
-            turn: Semaphore::new(1),
+            turn: Arc::new(Semaphore::new(1)),
             waiting: Semaphore::new(MOST_WAITING),
             is_up_to_date: AtomicBool::new(false),
         }
@@ -79,6 +85,29 @@ impl Service {
             timeout(PATIENCE, self.catch_up()).await.map_err(late)??;
         }
         Ok(self.access())
+    }
+
+    /// Takes a snapshot after the users and roles have changed. After a restart, a node serves its snapshot
+    /// until it has a leader. Without this task, it would serve it with outdated permissions, or to all
+    /// clients. Returns when the node has stopped.
+    pub(crate) async fn keep_access_saved(&self) {
+        let node = &self.parts.node;
+        loop {
+            sleep(CHECK).await;
+            let access = self.access();
+            if access.is_enabled() {
+                let Some(status) = node.status().await else { return };
+                if status.raft.snapshot.index.0 < access.changed_at() {
+                    node.trigger_snapshot().await;
+                    sleep(SAVE_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Whether a client with this user must log in before it can send other requests.
+    pub(crate) fn needs_login(&self, user: UserId) -> bool {
+        user == UserId::NONE && self.access().is_enabled()
     }
 
     async fn catch_up(&self) -> Result<(), Refusal> {
@@ -123,6 +152,7 @@ impl Service {
         let Some(key) = access.secret() else { return Ok(None) };
         let (name, password) = match credentials {
             Credentials::Token(Secret(token)) => return Ok(user_of(access, token)),
+            Credentials::Password { password, .. } if password.0.len() > MAX_PASSWORD_BYTES => return Ok(None),
             Credentials::Password { user, password } => (user, password),
         };
         let Some((user, Some(hash))) = access.find(name) else { return Ok(None) };
@@ -133,14 +163,16 @@ impl Service {
             return Ok(Some(user));
         }
         let _waiting = self.logins.waiting.try_acquire().map_err(|_all_taken| Refusal::Busy)?;
-        let _turn = self.logins.turn.acquire().await.map_err(|_never_closed| Refusal::Busy)?;
+        let turn = Arc::clone(&self.logins.turn).acquire_owned().await;
         // Another client with the same password may have logged in during the wait.
         if is_known() {
             return Ok(Some(user));
         }
         let (hash, password) = (hash.clone(), password.clone());
-        let is_right = tokio::task::spawn_blocking(move || verify(&hash, &password)).await;
-        if !is_right.map_err(|_stopping| Refusal::Busy)? {
+        // The client can cancel the call, but not the thread. So the thread keeps the permit.
+        let verified = tokio::task::spawn_blocking(move || (verify(&hash, &password), turn)).await;
+        let (is_right, _turn) = verified.map_err(|_stopping| Refusal::Busy)?;
+        if !is_right {
             return Ok(None);
         }
         self.logins.remember(login, user);

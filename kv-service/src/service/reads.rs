@@ -177,7 +177,10 @@ impl Service {
     pub(crate) async fn freeze(&self, user: UserId) -> Result<Box<dyn SnapshotView>, Refusal> {
         let freeze = move |store: &Store| {
             store.access().rights(user)?.everything()?;
-            Ok(store.freeze())
+            // A reader of the backup must not be able to log in at this cluster.
+            let mut copy = store.clone();
+            copy.replace_secret();
+            Ok(copy.freeze())
         };
         let frozen = self.parts.node.read(node::Consistency::Linearizable, freeze).await;
         frozen.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)

@@ -10,6 +10,9 @@ use tokio::sync::Notify;
 /// client.
 const MOST: usize = 4 << 20;
 
+/// The same limit for one of several streams, see [`Unsent::part`].
+const MOST_IN_PART: usize = MOST / 8;
+
 /// Shorter answers are not counted. The maximum number of concurrent calls limits their total size.
 const COUNTED: usize = 16 << 10;
 
@@ -25,6 +28,8 @@ pub(crate) struct Unsent(Arc<Counter>);
 struct Counter {
     bytes: AtomicUsize,
     fewer: Notify,
+    /// The counter to which the bytes of this one also belong.
+    whole: Option<Unsent>,
 }
 
 /// Counted bytes. The counter decreases when the last part of the bytes is dropped, for example
@@ -35,15 +40,22 @@ struct Counted<T: AsRef<[u8]>> {
 }
 
 impl Unsent {
+    /// Returns a counter for one stream. Its limit is lower, so that a stream that the client does not
+    /// read leaves room for the other streams.
+    pub(crate) fn part(&self) -> Self {
+        Self(Arc::new(Counter { whole: Some(self.clone()), ..Counter::default() }))
+    }
+
     /// Whether the node may read more from the store.
     pub(crate) fn has_room(&self) -> bool {
-        self.0.bytes.load(Ordering::Relaxed) <= MOST
+        let bytes = self.0.bytes.load(Ordering::Relaxed);
+        self.0.whole.as_ref().map_or(bytes <= MOST, |whole| bytes <= MOST_IN_PART && whole.has_room())
     }
 
     /// Waits until the client has read enough of its earlier answers.
     pub(crate) async fn room(&self) {
         loop {
-            let fewer = self.0.fewer.notified();
+            let fewer = self.0.whole.as_ref().unwrap_or(self).0.fewer.notified();
             if self.has_room() {
                 return;
             }
@@ -64,13 +76,15 @@ impl Unsent {
     /// [`counted`](Self::counted), or calls [`remove`](Self::remove).
     pub(crate) fn add(&self, bytes: usize) {
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.0.whole.iter().for_each(|whole| whole.add(bytes));
     }
 
     /// Removes counted bytes.
     pub(crate) fn remove(&self, bytes: usize) {
-        if self.0.bytes.fetch_sub(bytes, Ordering::Relaxed) > MOST {
+        if self.0.bytes.fetch_sub(bytes, Ordering::Relaxed) > MOST_IN_PART {
             self.0.fewer.notify_waiters();
         }
+        self.0.whole.iter().for_each(|whole| whole.remove(bytes));
     }
 
     /// Removes bytes from the counter when they are dropped. The caller has counted them with
@@ -97,6 +111,18 @@ mod tests {
     use tokio::time::{Duration, timeout};
 
     use super::*;
+
+    #[test]
+    fn an_unread_stream_leaves_room_for_others_until_all_together_reach_the_limit() {
+        let whole = Unsent::default();
+        let (unread, other) = (whole.part(), whole.part());
+        let _unread = unread.count(vec![0; MOST_IN_PART + 1]);
+        assert!(!unread.has_room() && other.has_room());
+        let rest = whole.part().count(vec![0; MOST - MOST_IN_PART]);
+        assert!(!other.has_room());
+        drop(rest);
+        assert!(other.has_room());
+    }
 
     #[tokio::test]
     async fn a_read_waits_until_the_client_has_read_enough() {

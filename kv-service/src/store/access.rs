@@ -20,6 +20,8 @@ pub struct Access {
     enabled: bool,
     /// The number of changes.
     revision: u64,
+    /// The index of the entry with the last change.
+    changed_at: u64,
     /// The key with which the nodes sign tokens. The first change sets it, and each `Enable` replaces it.
     secret: Option<[u8; 32]>,
     users: BTreeMap<UserId, User>,
@@ -55,6 +57,12 @@ impl Access {
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// The index of the entry with the last change, or 0.
+    #[must_use]
+    pub const fn changed_at(&self) -> u64 {
+        self.changed_at
     }
 
     /// The key with which the nodes sign tokens, or `None` if there was never a user.
@@ -180,7 +188,7 @@ impl Access {
             }
         }
         self.secret.get_or_insert(*secret);
-        self.revision += 1;
+        (self.revision, self.changed_at) = (self.revision + 1, entry);
         Ok(())
     }
 
@@ -241,6 +249,15 @@ impl Rights<'_> {
     /// [`AccessError::Denied`]: the user may not read all of them.
     pub fn read(self, keys: Keys<'_>) -> Result<(), AccessError> {
         self.check(Use::Read, keys)
+    }
+
+    /// Whether the user may renew a lease with these keys. Otherwise, each user could keep the lock of
+    /// a dead program.
+    ///
+    /// # Errors
+    /// [`AccessError::Denied`]: the user may not write all of them.
+    pub fn renew<'k>(self, mut keys: impl Iterator<Item = &'k [u8]>) -> Result<(), AccessError> {
+        self.everything().or_else(|_| keys.try_for_each(|key| self.check(Use::Write, Keys::One(key))))
     }
 
     /// Whether the user may run this query.

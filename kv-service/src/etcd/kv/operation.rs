@@ -83,7 +83,7 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
     };
     // All properties of a key are greater than a negative number, but less than its unsigned form.
     let is_negative = number < 0;
-    let relation = match compare.result() {
+    let relation = match known(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
         CompareResult::NotEqual => Relation::NotEqual,
         CompareResult::Greater if is_negative => Relation::Less,
@@ -92,7 +92,7 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
         CompareResult::Less => Relation::Less,
     };
     let number = number.cast_unsigned();
-    let target = match compare.target() {
+    let target = match known(compare.target, "invalid compare target")? {
         CompareTarget::Version => Target::Version(number),
         CompareTarget::Create => Target::CreateRevision(number),
         CompareTarget::Mod => Target::ModRevision(number),
@@ -107,7 +107,7 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
 
 /// Converts a read to a query. The store answers the query with at most one page.
 pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
-    let revision = u64::try_from(request.revision).unwrap_or(0);
+    let (revision, order) = (u64::try_from(request.revision).unwrap_or(0), order(request)?);
     let Keys::Range(range) = keys(&request.key, &request.range_end)? else {
         return Ok(Query::Get { key: request.key.to_vec(), revision });
     };
@@ -118,7 +118,7 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
         after: Vec::new(),
         revision,
         limit: if request.count_only { 1 } else { limit },
-        order: order(request),
+        order,
         keys_only: request.keys_only || request.count_only,
         // Without a limit and without bounds for the revisions, the result contains all keys of the
         // range. The store then does not need to count them separately.
@@ -127,15 +127,21 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
     }))
 }
 
-fn order(request: &RangeRequest) -> Order {
-    let by = match request.sort_target() {
+/// Decodes the number of an enum, or returns `error`.
+fn known<T: TryFrom<i32>>(number: i32, error: &str) -> Result<T, Status> {
+    T::try_from(number).map_err(|_unknown| errors::invalid(format!("etcdserver: {error}")))
+}
+
+fn order(request: &RangeRequest) -> Result<Order, Status> {
+    const INVALID: &str = "invalid sort option";
+    let by = match known(request.sort_target, INVALID)? {
         SortTarget::Key => SortBy::Key,
         SortTarget::Version => SortBy::Version,
         SortTarget::Create => SortBy::CreateRevision,
         SortTarget::Mod => SortBy::ModRevision,
         SortTarget::Value => SortBy::Value,
     };
-    Order { by, descending: request.sort_order() == SortOrder::Descend }
+    Ok(Order { by, descending: known::<SortOrder>(request.sort_order, INVALID)? == SortOrder::Descend })
 }
 
 pub(super) fn bounds(request: &RangeRequest) -> RevisionBounds {

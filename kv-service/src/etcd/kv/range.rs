@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 
 use super::{key_value, operation};
 use crate::etcd::Api;
-use crate::etcd::answers::{Answers, Encoding, Outgoing, prefix};
+use crate::etcd::answers::{Answers, Encoding, Outgoing, in_task, prefix};
 use crate::etcd::call::{Call, Served, unexpected};
 use crate::etcd::errors;
 use crate::etcd::exchange::Exchange;
@@ -66,7 +66,7 @@ pub(in crate::etcd) async fn range(exchange: Exchange) -> Response<Outgoing> {
             encoding.write(&response, &mut bytes);
             encoding.whole(api.unsent.count(bytes))
         }
-        Ok(Found::Long(long)) => encoding.stream(api.unsent.clone(), |answers| long.send(encoding, answers)),
+        Ok(Found::Long(long)) => encoding.stream(api.unsent.clone(), |answers| in_task(long.send(encoding, answers))),
         Err(status) => encoding.failed(&status),
     }
 }

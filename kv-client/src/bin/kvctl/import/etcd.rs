@@ -31,6 +31,9 @@ use source::Source;
 const CHANGES_AT_ONCE: usize = 100;
 const BYTES_AT_ONCE: usize = 1 << 20;
 
+/// The maximum length of the value of a candidate for a lock or an election.
+const CANDIDATE_BYTES: usize = 4 << 10;
+
 /// The pause between two checks which leases have ended in etcd.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
 
@@ -74,6 +77,9 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
     let first = client.prefix("").next_page().await?;
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(is_empty, "the cluster already contains keys: delete them first, with kvctl del --prefix \"\"");
+    if args.from_user.is_some() && !client.access().await?.enabled {
+        eprintln!("warning: users and roles are not copied, and the new cluster requires no login: see kvctl auth");
+    }
     let mut signals = Signals::new().context("cannot watch for signals")?;
     let mut mirror =
         Mirror { source: Source::connect(args).await?, client, leases: Leases::renewed_by(client), keys: 0 };
@@ -104,7 +110,19 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
             }
         }
     }
+    // A lease without keys can be the session of a client that takes a lock later.
+    for lease in mirror.source.leases().await? {
+        mirror.adopt(lease).await?;
+    }
     let keys = mirror.compare(position.last()).await?;
+    let (copied, newest) = (position.last(), mirror.source.revision().await?);
+    ensure!(
+        newest == copied,
+        "the new cluster has the {keys} keys of revision {copied}, but etcd has reached revision {newest} since then: \
+         either a client still writes to etcd, or leases have expired. See the missing changes with \
+         etcdctl watch --prefix '' --rev {}",
+        copied + 1
+    );
     println!("both clusters have the same {keys} keys; start the clients with the addresses of the new one");
     Ok(0)
 }
@@ -121,8 +139,10 @@ impl Mirror<'_> {
     /// Copies all keys at one revision, and returns this revision.
     async fn copy(&mut self) -> Result<i64> {
         let (bar, mut after, mut revision) = (progress::keys(None), Vec::new(), 0);
+        let put = |pair| Event { r#type: EventType::Put.into(), kv: Some(pair), prev_kv: None };
+        let mut candidates = Vec::new();
         loop {
-            let page = self.source.page(&after, revision).await?;
+            let mut page = self.source.page(&after, revision).await?;
             let header = page.header.context("etcd sends no revision")?;
             if revision == 0 {
                 revision = header.revision;
@@ -131,8 +151,8 @@ impl Mirror<'_> {
             }
             let Some(last) = page.kvs.last() else { break };
             after = last.key.to_vec();
-            let put = |pair| Event { r#type: EventType::Put.into(), kv: Some(pair), prev_kv: None };
             let count = page.kvs.len() as u64;
+            candidates.extend(page.kvs.extract_if(.., |pair| is_candidate(pair)));
             self.apply(page.kvs.into_iter().map(put).collect()).await?;
             self.keys += count;
             bar.inc(count);
@@ -140,6 +160,8 @@ impl Mirror<'_> {
                 break;
             }
         }
+        candidates.sort_by_key(|pair| pair.create_revision);
+        self.apply(candidates.into_iter().map(put).collect()).await?;
         bar.finish_and_clear();
         Ok(revision)
     }
@@ -150,7 +172,8 @@ impl Mirror<'_> {
             events.iter().filter_map(|event| Some((event.r#type() == EventType::Put, event.kv.as_ref()?)));
         let (mut changes, mut keys, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
         for (is_put, pair) in pairs {
-            if changes.len() == CHANGES_AT_ONCE || bytes > BYTES_AT_ONCE || !keys.insert(&pair.key) {
+            let is_full = changes.len() == CHANGES_AT_ONCE || bytes > BYTES_AT_ONCE;
+            if is_full || is_candidate(pair) || !keys.insert(&pair.key) {
                 self.commit(std::mem::take(&mut changes)).await?;
                 keys = BTreeSet::from([&pair.key]);
                 bytes = 0;
@@ -232,6 +255,13 @@ impl Mirror<'_> {
         self.leases.add(id, ttl);
         Ok(())
     }
+}
+
+/// Whether a key may wait for a lock or an election. The oldest candidate wins, so candidates need
+/// different create revisions, in the same order as in etcd. Libraries name candidates in different ways,
+/// but all of them use a lease and a short value.
+fn is_candidate(pair: &KeyValue) -> bool {
+    pair.lease != 0 && pair.value.len() <= CANDIDATE_BYTES
 }
 
 /// Returns the operation that repeats a change of etcd.

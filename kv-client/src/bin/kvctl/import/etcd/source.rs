@@ -189,10 +189,13 @@ impl Source {
         }
     }
 
+    pub(super) async fn revision(&mut self) -> Result<i64> {
+        Ok(self.page(&[], 0).await?.header.context("etcd sends no revision")?.revision)
+    }
+
     /// Determines the revision at which the watch is complete.
     pub(super) async fn finish(&mut self, position: &mut Position) -> Result<()> {
-        let newest = self.page(&[], 0).await?.header.context("etcd sends no revision")?;
-        position.until = Some(newest.revision);
+        position.until = Some(self.revision().await?);
         position.request_progress();
         Ok(())
     }
