@@ -55,12 +55,12 @@ struct Call {
     user: Option<UserId>,
     body: Body,
     tail: Bytes,
-    ticket: Pending,
+    caller: Caller,
 }
 
 /// The part of a request that the driver keeps until the request ends.
 #[derive(Debug)]
-struct Pending {
+struct Caller {
     limit: Limit,
     end: oneshot::Sender<Result<Answered, Failed>>,
     /// The slot of the request, which becomes free when the request ends.
@@ -133,9 +133,9 @@ impl Connection {
                 .expect("the semaphore is never closed"),
         };
         let (end, ended) = oneshot::channel();
-        let ticket = Pending { limit, end, _slot: slot };
+        let caller = Caller { limit, end, _slot: slot };
         self.calls
-            .send(Call { user, body, tail, ticket })
+            .send(Call { user, body, tail, caller })
             .map_err(|_driver_gone| Failed::unsent(Problem::Closed))?;
         // The driver answers each call that it has received. The channel closes without an answer
         // only when the runtime is shut down.

@@ -7,7 +7,6 @@
 #![allow(
     clippy::all,
     clippy::allow_attributes_without_reason,
-    clippy::too_many_lines,
     clippy::use_self,
     unused_qualifications,
     reason = "generated code"

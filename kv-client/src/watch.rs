@@ -52,7 +52,13 @@ pub struct Watch {
 
 impl Watch {
     pub(crate) fn new(client: &Client, query: WatchQuery) -> Self {
-        Self { watcher: Watcher::new(client), query, ready: VecDeque::new(), begun: None, reports_progress: false }
+        Self {
+            watcher: Watcher::new(client),
+            query,
+            ready: VecDeque::new(),
+            begun: None,
+            reports_progress: false,
+        }
     }
 
     /// Starts the watch with the changes of this revision (inclusive). To get all changes after a

@@ -27,6 +27,7 @@ use std::fmt;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::io::ErrorKind::{InvalidInput, PermissionDenied};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
@@ -87,9 +88,14 @@ pub(crate) struct Findings {
 }
 
 impl DataFolder {
-    /// Creates the folder durably if it does not exist, and locks it.
+    /// Creates the folder durably if it does not exist, and locks it. Only its owner can read a new
+    /// folder, because it contains all values and the key that signs tokens.
     pub(crate) fn lock(path: &Path) -> Result<Self, FolderError> {
+        let is_new = !path.exists();
         make_folder(&StdFs, path)?;
+        if is_new && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)) {
+            tracing::warn!(%error, "cannot protect {} from other users of this machine", path.display());
+        }
         let file = path.join(LOCK);
         let lock = StdFs.lock(&file).or_else(|error| match error.kind() {
             // The method `is_in_use` holds the lock for a moment in another process, and must not

@@ -112,7 +112,7 @@ const fn reason(refusal: &Refusal) -> usize {
     }
 }
 
-/// The node whose write times are on the page.
+/// The node whose write latencies `/metrics` reports.
 type Node = NodeHandle<Store>;
 
 #[cfg(test)]

@@ -189,7 +189,8 @@ impl History {
         let allowed = limits.history_bytes.saturating_add(deleted).min(room - room / 8);
         let oldest = stats.oldest_revision;
         let by_size = (self.bytes_after(oldest) > allowed).then(|| {
-            let fits = |mark: &&Mark| self.written - mark.written <= allowed - allowed.min(limits.history_bytes) / 4;
+            let fits =
+                |mark: &&Mark| self.written - mark.written <= allowed - allowed.min(limits.history_bytes) / 4;
             self.marks.iter().find(fits).map_or(stats.revision, |mark| mark.revision)
         });
         let is_older = |age: Duration| move |mark: &&Mark| now.saturating_duration_since(mark.at) >= age;

@@ -136,7 +136,8 @@ mod tests {
         let snapshots = dir.path().join(super::SNAPSHOTS);
         std::fs::create_dir(&snapshots).unwrap();
         for (index, kind, bytes) in [(1, "snap", 1), (2, "snap", 20), (3, "part", 300)] {
-            std::fs::write(snapshots.join(format!("{index:016x}-{:016x}.{kind}", 1)), vec![0; bytes]).unwrap();
+            std::fs::write(snapshots.join(format!("{index:016x}-{:016x}.{kind}", 1)), vec![0; bytes])
+                .unwrap();
         }
         assert_eq!(super::measure(dir.path().to_owned()).await.unwrap().reusable, 301);
     }

@@ -229,7 +229,9 @@ impl Service {
             Body::Write { .. } if effect == Effect::None => {
                 return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));
             }
-            Body::Write { tag } if effect == Effect::Copies => return self.write_copy(tag, user, command, share, reply),
+            Body::Write { tag } if effect == Effect::Copies => {
+                return self.write_copy(tag, user, command, share, reply);
+            }
             Body::Write { tag } => return self.write(tag, user, command, share, reply),
             Body::Read { consistency, min_revision, query } => {
                 let read = Read::new(Subject::Query(query), user, deadline, share, reply);
@@ -275,7 +277,14 @@ impl Service {
     }
 
     /// Proposes a write that copies values, as soon as fewer than [`COPIES_AT_ONCE`] are in progress.
-    fn write_copy(self: &Arc<Self>, tag: Option<SessionTag>, user: UserId, body: Bytes, share: Share, reply: Reply) -> Submitted {
+    fn write_copy(
+        self: &Arc<Self>,
+        tag: Option<SessionTag>,
+        user: UserId,
+        body: Bytes,
+        share: Share,
+        reply: Reply,
+    ) -> Submitted {
         if let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() {
             return self.write(tag, user, body, (share, permit), reply);
         }

@@ -1,6 +1,8 @@
 // Shows the status of the cluster. The page requests the status from its node every second, because
 // the node can also reach the members that the browser cannot reach.
 
+import { UNKNOWN, age, bytes, duration, list, number, plural, rate } from './texts.js';
+
 /** The time between two requests for the status, in milliseconds. */
 const POLL_PAUSE = 1000;
 /** The node answers sooner than this, even if other members do not answer. In milliseconds. */
@@ -11,8 +13,8 @@ const HISTORY = 120;
 const RECENT = 5;
 /** An election usually takes less time, in milliseconds. */
 const ELECTION = 3000;
-/** Longer times are slow: the p99 of disk syncs, the round trip to a member, and the p99 of a write stage. */
-const SLOW = { sync: 100, trip: 250, stage: 20 };
+/** Longer times are slow, as for `kvctl doctor`: the median sync, round trips, delays, and the p99 of a stage. */
+const SLOW = { sync: 20, trip: 50, delay: 20, stage: 20 };
 /** A member is behind if it lacks the entries of more seconds than this. */
 const BEHIND = 2;
 /** A disk is almost full if a larger part of it is in use. */
@@ -74,41 +76,16 @@ class Recorder {
   p99(kind) {
     return quantile(this.recent(kind), 0.99);
   }
+
+  isStarved() {
+    return quantile(this.recent('delay'), 0.9) > SLOW.delay;
+  }
 }
 
 function since(durations, earlier) {
   const subtract = (counts, before = []) => counts.map((count, at) => Math.max(0, count - (before[at] ?? 0)));
   const kinds = Object.keys(durations);
   return Object.fromEntries(kinds.map((kind) => [kind, subtract(durations[kind], earlier[kind])]));
-}
-
-// ------------------------------------------------------------------------------------- Texts
-
-const whole = new Intl.NumberFormat('en', { maximumFractionDigits: 0 });
-const compact = new Intl.NumberFormat('en', { notation: 'compact', maximumSignificantDigits: 3 });
-const tenths = new Intl.NumberFormat('en', { maximumFractionDigits: 1 });
-const UNKNOWN = '–';
-
-const number = (value) => (value == null ? UNKNOWN : (value < 1e10 ? whole : compact).format(value));
-const list = (nodes, type) => new Intl.ListFormat('en', { type }).format(nodes.map((node) => node.name));
-const plural = (count, word) => `${number(count)} ${word}${count === 1 ? '' : 's'}`;
-
-/** Writes a value with a suitable unit. Each unit is `step` times the previous one. */
-function withUnit(value, step, units) {
-  if (value == null) return UNKNOWN;
-  let at = 0;
-  for (; value >= step && at < units.length - 1; at += 1) value /= step;
-  return `${(value < 10 ? tenths : whole).format(value)} ${units[at]}`;
-}
-
-const duration = (ms) => withUnit(ms == null ? null : 1000 * ms, 1000, ['µs', 'ms', 's']);
-const bytes = (value) => withUnit(value, 1024, ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB', 'EiB']);
-const rate = (value) => (value == null ? UNKNOWN : `${(value < 1e5 ? whole : compact).format(value)}/s`);
-
-function age(ms) {
-  const units = { day: 86400, hour: 3600, minute: 60, second: 1 };
-  const [unit, size] = Object.entries(units).find(([, size]) => ms >= 1000 * size) ?? ['second', 1];
-  return plural(Math.floor(ms / 1000 / size), unit);
 }
 
 // ---------------------------------------------------------------------------------- Diagnosis
@@ -187,11 +164,16 @@ function stateOfSlow({ name, status, member, recorder }, { leader }) {
   }
   const written = sum(leader?.recorder.newest?.counts.write ?? []);
   const behind = lag > Math.max(1000, BEHIND * written) ? `, ${number(lag)} behind` : '';
-  if (recorder.p99('sync') > SLOW.sync) {
+  // A node without CPU time also syncs and answers late.
+  if (recorder.isStarved()) {
+    const action = 'Give the node more CPU time, or move other programs away.';
+    return state('warn', `Too little CPU${behind}`, `${name} gets too little CPU time.`, action);
+  }
+  if (quantile(recorder.recent('sync'), 0.5) > SLOW.sync) {
     const action = 'Check the disk, and whether other programs use it.';
     return state('warn', `Slow disk${behind}`, `The disk of ${name} is slow.`, action);
   }
-  if (member?.round_trip_micros > 1000 * SLOW.trip) {
+  if (member?.round_trip_micros > 1000 * SLOW.trip && !leader.recorder.isStarved()) {
     const title = `The network between ${leader.name} and ${name} is slow.`;
     return state('warn', `Slow network${behind}`, title, 'Check the connection between the two machines.');
   }

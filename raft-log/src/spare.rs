@@ -23,6 +23,10 @@ use crate::segment::Segment;
 /// The log writes a new spare file in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
 
+/// The bytes of one write. Linux caches the data of a write as one unit. With larger units, each later sync
+/// of a single page takes longer.
+static ZEROS: [u8; 64 << 10] = [0; _];
+
 /// The file that becomes the next segment.
 pub(crate) struct Spare<F: Fs> {
     file: Created<F>,
@@ -70,7 +74,9 @@ impl<F: Fs> Spare<F> {
     /// sync of the log waits for at most one piece.
     pub(crate) fn extend(&mut self, length: u64) -> Result<(), IoFailure> {
         let bytes = (length - self.length).min(PIECE_BYTES as u64);
-        self.file.write(&vec![0; bytes as usize], self.length)?;
+        for done in (0..bytes).step_by(ZEROS.len()) {
+            self.file.write(&ZEROS[..ZEROS.len().min((bytes - done) as usize)], self.length + done)?;
+        }
         self.sync()?;
         self.length += bytes;
         Ok(())

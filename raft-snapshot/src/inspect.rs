@@ -68,7 +68,9 @@ pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
     let names = fs.read_dir(dir).unwrap_or_default();
     let names: Vec<Name> = names.iter().filter_map(|name| name.parse().ok()).collect();
     let is_reusable = |name: &&Name| match name {
-        Name::Snapshot(last) => names.iter().any(|other| matches!(other, Name::Snapshot(newer) if newer > last)),
+        Name::Snapshot(last) => {
+            names.iter().any(|other| matches!(other, Name::Snapshot(newer) if newer > last))
+        }
         Name::Creating(_) => true,
         Name::Receiving(..) => false,
     };

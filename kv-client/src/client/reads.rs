@@ -72,7 +72,8 @@ impl Client {
     /// See [`range`](Self::range).
     pub async fn count(&self, prefix: impl AsRef<[u8]>) -> Result<Response<u64>, Error> {
         let (start, end) = (prefix.as_ref().to_vec(), prefix_end(prefix.as_ref()));
-        let query = RangeQuery { start, end, limit: 1, keys_only: true, total: true, ..RangeQuery::default() };
+        let query =
+            RangeQuery { start, end, limit: 1, keys_only: true, total: true, ..RangeQuery::default() };
         self.range(query).await?.try_map(|page| Ok(page.total))
     }
 

@@ -1,17 +1,18 @@
 //! The driver, which is the task that owns the stream of a connection.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::mem;
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use foldhash::HashMap;
 use raft_net::frame::{Frame, FrameDecoder, WriteBuffer};
 use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep};
 
-use super::{Answered, Call, FRAME_LIMITS, Failed, SLOTS, Pending};
+use super::{Answered, Call, Caller, FRAME_LIMITS, Failed, SLOTS};
 use crate::error::Problem;
 use crate::protocol::{Reply, Request, SIGN_OF_LIFE, decode_head};
 use raft_net::connector::{BoxStream, write_some};
@@ -66,7 +67,7 @@ pub(super) struct Driver {
     /// Requests that were not sent yet.
     waiting: VecDeque<Call>,
     /// Requests that were sent, by their id.
-    sent: HashMap<u64, Pending>,
+    sent: HashMap<u64, Caller>,
     next_id: u64,
     /// The maximum time without any bytes from the node while a reply is missing.
     patience: Duration,
@@ -100,7 +101,7 @@ impl Driver {
             head: Vec::new(),
             queue,
             waiting: VecDeque::new(),
-            sent: HashMap::new(),
+            sent: HashMap::default(),
             next_id: 0,
             patience: SILENCE + round_trip,
             silent_until: None,
@@ -146,7 +147,7 @@ impl Driver {
     }
 
     fn accept(&mut self, calls: &mut Vec<Call>) {
-        if let Some(earliest) = calls.iter().map(|call| call.ticket.limit.ends_at).min() {
+        if let Some(earliest) = calls.iter().map(|call| call.caller.limit.ends_at).min() {
             self.wake_by(earliest);
         }
         self.waiting.extend(calls.drain(..));
@@ -162,23 +163,23 @@ impl Driver {
     fn encode_waiting(&mut self) {
         while self.out.remaining() < WRITE_AHEAD_BYTES {
             let Some(call) = self.waiting.pop_front() else { return };
-            if !call.ticket.end.is_closed() {
+            if !call.caller.end.is_closed() {
                 self.encode(call);
             }
         }
     }
 
-    fn encode(&mut self, Call { user, body, tail, ticket }: Call) {
+    fn encode(&mut self, Call { user, body, tail, caller }: Call) {
         let (id, now) = (self.next_id, Instant::now());
-        let request = Request { id, deadline_ms: told(ticket.limit.ends_at - now), user, body };
+        let request = Request { id, deadline_ms: told(caller.limit.ends_at - now), user, body };
         self.head.clear();
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("plain data written to memory cannot fail");
         if let Err(too_long) = self.out.push(&self.head, [&tail]) {
-            return ticket.end(Err(Failed { sent: false, problem: Problem::TooLong(too_long) }));
+            return caller.end(Err(Failed { sent: false, problem: Problem::TooLong(too_long) }));
         }
         self.unflushed = true;
-        self.sent.insert(self.next_id, ticket);
+        self.sent.insert(self.next_id, caller);
         self.next_id += 1;
         if self.silent_until.is_none() {
             self.expect_sign(now);
@@ -200,7 +201,7 @@ impl Driver {
             }
             let reply: Reply = decode_head(&head).map_err(Problem::Head)?;
             match self.sent.remove(&reply.id) {
-                Some(ticket) => ticket.end(Ok(Answered { reply, tail })),
+                Some(caller) => caller.end(Ok(Answered { reply, tail })),
                 None if reply.id < self.next_id => {} // The request has already reached its time limit.
                 None => return Err(Problem::Unexpected { expected: "reply to a request" }),
             }
@@ -216,17 +217,17 @@ impl Driver {
     fn expire(&mut self) -> Result<(), Problem> {
         let now = Instant::now();
         for call in mem::take(&mut self.waiting) {
-            match call.ticket.limit.ends_at <= now {
-                true => call.ticket.give_up(false),
+            match call.caller.limit.ends_at <= now {
+                true => call.caller.give_up(false),
                 false => self.waiting.push_back(call),
             }
         }
-        for (_, ticket) in self.sent.extract_if(|_, ticket| ticket.limit.ends_at <= now) {
-            ticket.give_up(true);
+        for (_, caller) in self.sent.extract_if(|_, caller| caller.limit.ends_at <= now) {
+            caller.give_up(true);
         }
         self.check_for_life(now)?;
-        let waiting = self.waiting.iter().map(|call| &call.ticket);
-        let deadlines = self.sent.values().chain(waiting).map(|ticket| ticket.limit.ends_at);
+        let waiting = self.waiting.iter().map(|call| &call.caller);
+        let deadlines = self.sent.values().chain(waiting).map(|caller| caller.limit.ends_at);
         let earliest = deadlines.chain(self.silent_until).min();
         self.armed = false;
         if let Some(earliest) = earliest {
@@ -259,15 +260,15 @@ impl Driver {
             queued.push_back(call);
         }
         for call in queued {
-            call.ticket.end(Err(Failed { sent: false, problem: problem.clone() }));
+            call.caller.end(Err(Failed { sent: false, problem: problem.clone() }));
         }
-        for (_, ticket) in self.sent.drain() {
-            ticket.end(Err(Failed { sent: true, problem: problem.clone() }));
+        for (_, caller) in self.sent.drain() {
+            caller.end(Err(Failed { sent: true, problem: problem.clone() }));
         }
     }
 }
 
-impl Pending {
+impl Caller {
     fn give_up(self, sent: bool) {
         let problem = Problem::NoReply(self.limit.length);
         self.end(Err(Failed { sent, problem }));

@@ -159,7 +159,7 @@ pub enum MoveRefusal {
     },
     /// No other voter has answered within an election timeout.
     #[error("the leader has not heard from another voter within an election timeout")]
-    Nobody,
+    NoSuccessor,
     /// Another transfer is in progress.
     #[error("leadership is already being moved to node {to:016x}")]
     InProgress {

@@ -202,7 +202,7 @@ fn the_format_of_refused_membership_changes_has_not_changed() {
     let refusals = [
         (MoveRefusal::LeadsAlready { id: 9 }, "0009"),
         (MoveRefusal::NotVoter { id: 9 }, "0109"),
-        (MoveRefusal::Nobody, "02"),
+        (MoveRefusal::NoSuccessor, "02"),
         (MoveRefusal::InProgress { to: 9 }, "0309"),
         (MoveRefusal::NotTaken { to: 9 }, "0409"),
         (MoveRefusal::OnlyVoter, "05"),

@@ -70,7 +70,8 @@ impl Shared {
             changes: AtomicU64::new(0),
             revision: AtomicU64::new(1),
             last: AtomicU64::new(0),
-            next_id: AtomicU64::new(1), clients: AtomicU64::new(0),
+            next_id: AtomicU64::new(1),
+            clients: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
         }
     }
@@ -104,7 +105,8 @@ impl Shared {
         let mut endpoints = self.addresses.clone();
         endpoints.rotate_left(first);
         let endpoints_only = self.clients.fetch_add(1, SeqCst) % 2 == 1;
-        Client::new(endpoints, Options { deadline, endpoints_only, ..Options::default() }).expect("there are endpoints")
+        Client::new(endpoints, Options { deadline, endpoints_only, ..Options::default() })
+            .expect("there are endpoints")
     }
 }
 

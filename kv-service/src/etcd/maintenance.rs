@@ -51,7 +51,9 @@ pub(super) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
     }
     let (served, status) = node_status(&mut call).await?;
     if request.action() == AlarmAction::Deactivate && status.store.lacks_room {
-        return Err(errors::invalid("the alarm ends by itself when there is room: delete keys, or add space"));
+        return Err(errors::invalid(
+            "the alarm ends by itself when there is room: delete keys, or add space",
+        ));
     }
     let no_space = AlarmMember { member_id: id(&status.node_id), alarm: AlarmType::Nospace.into() };
     let alarms = status.store.lacks_room.then_some(no_space).into_iter();

@@ -101,7 +101,9 @@ pub(super) async fn observe(
     answers: Answers,
 ) -> Result<(), Status> {
     // The stream has no time limit, so it must not keep the memory of its request.
-    let Some(name) = requests.next().await?.map(|(request, _share)| request.name.to_vec()) else { return Ok(()) };
+    let Some(name) = requests.next().await?.map(|(request, _share)| request.name.to_vec()) else {
+        return Ok(());
+    };
     drop(requests);
     let _memory = api.open.try_take(OBSERVER_BYTES).ok_or_else(errors::too_many_requests)?;
     loop {

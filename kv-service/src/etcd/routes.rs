@@ -123,7 +123,9 @@ async fn dispatch(exchange: Exchange, path: &str) -> Response<Outgoing> {
         ("etcdserverpb.Maintenance", "Defragment") => exchange.unary(maintenance::defragment).await,
         ("etcdserverpb.Maintenance", "Hash") => exchange.unary(maintenance::hash).await,
         ("etcdserverpb.Maintenance", "HashKV") => exchange.unary(maintenance::hash_kv).await,
-        ("etcdserverpb.Maintenance", "Snapshot") => exchange.stream(|api, requests, answers| in_task(snapshot::stream(api, requests, answers))),
+        ("etcdserverpb.Maintenance", "Snapshot") => {
+            exchange.stream(|api, requests, answers| in_task(snapshot::stream(api, requests, answers)))
+        }
         ("etcdserverpb.Maintenance", "MoveLeader") => exchange.unary(maintenance::move_leader).await,
         ("etcdserverpb.Auth", method) => dispatch_access(exchange, method).await,
         ("v3lockpb.Lock", "Lock") => exchange.unary(queue::lock).await,

@@ -92,9 +92,9 @@ pub(super) async fn file(api: &Api) -> Response<Outgoing> {
         Err(status) => return Encoding::Json.failed(&status),
     };
     let length = download.length;
-    let mut response = Encoding::Json.stream(api.unsent.clone(), |answers| in_task(async move {
-        download.pass_on(&answers, |part, _left| answers.send_part(&part)).await
-    }));
+    let mut response = Encoding::Json.stream(api.unsent.clone(), |answers| {
+        in_task(async move { download.pass_on(&answers, |part, _left| answers.send_part(&part)).await })
+    });
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CONTENT_LENGTH, length.into());

@@ -130,6 +130,7 @@ impl Page {
         to.gauge("etcd_debugging_mvcc_current_revision", "The same as kv_store_revision", store.revision)?;
         let help = "The same as kv_store_oldest_revision";
         to.gauge("etcd_debugging_mvcc_compact_revision", help, store.oldest_revision)?;
+        to.gauge("etcd_debugging_mvcc_watcher_total", "The same as kv_watches", store.watches)?;
         let all = store.bytes + store.history_bytes;
         to.gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store with its history", all)?;
         to.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The same as kv_store_bytes", store.bytes)?;
@@ -141,6 +142,8 @@ impl Page {
         let help = "Messages to other members that were dropped, for example because a connection ended";
         to.counter("kv_peer_dropped_messages", help, traffic.messages_dropped.get())?;
         let (sent, received) = (traffic.bytes_sent.get(), traffic.bytes_received.get());
+        to.counter("etcd_network_peer_sent_bytes", "The same as kv_peer_sent_bytes_total", sent)?;
+        to.counter("etcd_network_peer_received_bytes", "The same as kv_peer_received_bytes_total", received)?;
         to.counter("kv_peer_sent_bytes", "Bytes sent to other members", sent)?;
         to.counter("kv_peer_received_bytes", "Bytes received from other members", received)
     }

@@ -77,9 +77,9 @@ impl Connection {
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
         let admission = Admission::new(match front.service.needs_login(caller.user) {
- true => front.budget.before_login(),
- false => front.budget.clone(),
-});
+            true => front.budget.before_login(),
+            false => front.budget.clone(),
+        });
         Self {
             service: Arc::clone(&front.service),
             caller,

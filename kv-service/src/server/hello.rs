@@ -80,8 +80,13 @@ pub(crate) async fn introduce(
     room: Room,
 ) -> Result<Caller, ConnectionError> {
     let decoder = FrameDecoder::new(HELLO_LIMITS);
-    let mut caller =
-        Introduced { stream, inbox: BytesMut::new(), decoder, caller: service::Caller::default(), secret: None };
+    let mut caller = Introduced {
+        stream,
+        inbox: BytesMut::new(),
+        decoder,
+        caller: service::Caller::default(),
+        secret: None,
+    };
     match timeout(HELLO_TIMEOUT, caller.exchange(access, service, room)).await {
         Ok(Ok(Protocol::Native)) => Ok(Caller::Native(caller)),
         Ok(Ok(Protocol::Http(version))) => {

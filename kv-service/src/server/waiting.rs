@@ -5,8 +5,7 @@
 //! an answer needs only one lookup, and the list of requests is searched only when the timer
 //! expires.
 
-use std::collections::HashMap;
-
+use foldhash::HashMap;
 use kv_client::protocol::Refusal;
 use tokio::time::Instant;
 

@@ -146,7 +146,7 @@ impl Service {
                 TransferError::LeadsAlready { id } => MoveRefusal::LeadsAlready { id: id.get() },
                 TransferError::InProgress { to } => MoveRefusal::InProgress { to: to.get() },
                 _ if self.votes_alone() => MoveRefusal::OnlyVoter,
-                _ => MoveRefusal::Nobody,
+                _ => MoveRefusal::NoSuccessor,
             },
             Err(HandOverError::NotElected { to, .. }) => MoveRefusal::NotTaken { to: to.get() },
             Err(_) => return Err(Refusal::Unknown(Reason::Stopping)),

@@ -40,8 +40,8 @@ impl Budget {
     /// Creates a budget of `bytes` bytes for long requests, and of a quarter of `bytes` for short
     /// requests. `bytes` must be at least the length of the longest request.
     pub(crate) fn new(bytes: usize) -> Self {
-        let [short, long, anonymous] =
-            [bytes / 4, bytes, ANONYMOUS].map(|bytes| Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))));
+        let [short, long, anonymous] = [bytes / 4, bytes, ANONYMOUS]
+            .map(|bytes| Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))));
         Self { short, long, anonymous }
     }
 

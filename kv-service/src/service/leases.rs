@@ -43,11 +43,12 @@ impl Service {
             let term = self.own_term()?;
             let Shared { clock, leases, .. } = self.parts.shared.clone();
             let renew = move |store: &Store| {
- store.access().rights(user)?.renew(store.keys_of_lease(lease).take(CHECKED_KEYS))?;
- Ok((leases.renew(term, &clock, lease, store), store.stats()))
-};
+                store.access().rights(user)?.renew(store.keys_of_lease(lease).take(CHECKED_KEYS))?;
+                Ok((leases.renew(term, &clock, lease, store), store.stats()))
+            };
             let renewal = self.parts.node.read(Consistency::Linearizable, renew).await;
-            let (renewal, stats) = renewal.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;
+            let (renewal, stats) =
+                renewal.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;
             self.seen.note(stats.revision, stats.applied_index);
             if self.own_term()? != term {
                 continue;

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use kv_client::command::{AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId};
+use kv_client::command::{
+    AccessChange, AccessError, Command, MAX_PASSWORD_BYTES, Outcome, PasswordHash, Secret, UserId,
+};
 use kv_client::protocol::{Answer, Body, Credentials, Reason, Refusal, encode_head};
 use raft_core::node::Consistency;
 use ring::{hmac, pbkdf2};
@@ -152,7 +154,9 @@ impl Service {
         let Some(key) = access.secret() else { return Ok(None) };
         let (name, password) = match credentials {
             Credentials::Token(Secret(token)) => return Ok(user_of(access, token)),
-            Credentials::Password { password, .. } if password.0.len() > MAX_PASSWORD_BYTES => return Ok(None),
+            Credentials::Password { password, .. } if password.0.len() > MAX_PASSWORD_BYTES => {
+                return Ok(None);
+            }
             Credentials::Password { user, password } => (user, password),
         };
         let Some((user, Some(hash))) = access.find(name) else { return Ok(None) };

@@ -1,8 +1,8 @@
 //! The commands of the simulated clients.
 
 use kv_client::command::{
-    Command, Comparison, Delete, Envelope, KeyRange, Keys, Operation, Put, Query, RangeQuery, Relation, SessionTag, Target,
-    Transaction,
+    Command, Comparison, Delete, Envelope, KeyRange, Keys, Operation, Put, Query, RangeQuery, Relation,
+    SessionTag, Target, Transaction,
 };
 use raft_core::testing::cluster::Command as Drawn;
 use raft_core::testing::draw::Dice;
@@ -59,7 +59,12 @@ fn draw<'a>(dice: &mut Dice, sequence: u64, text: &'a [u8]) -> Command<'a> {
             Transaction::of(Operation::Put(put))
         }
         8 => {
-            let past = RangeQuery { revision: sequence * dice.below(6), total: true, limit: 2, ..RangeQuery::default() };
+            let past = RangeQuery {
+                revision: sequence * dice.below(6),
+                total: true,
+                limit: 2,
+                ..RangeQuery::default()
+            };
             Transaction::of(Operation::put(list, text)).then(Operation::Read(Query::Range(past)))
         }
         _ => return Command::Compact { revision: sequence * (1 + dice.below(4)) },

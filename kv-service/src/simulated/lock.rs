@@ -41,7 +41,8 @@ impl Lock {
         }
         self.seen = store.stats().revision;
         let order = Order { by: SortBy::CreateRevision, descending: false };
-        let page = store.range(&RangeQuery { start: b"x/".to_vec(), order, limit: 1, ..RangeQuery::default() });
+        let page =
+            store.range(&RangeQuery { start: b"x/".to_vec(), order, limit: 1, ..RangeQuery::default() });
         let oldest = KeyValues::new(&page.records).flatten().next();
         let holder = oldest.map(|pair| (pair.key.to_vec(), pair.meta.create_revision));
         if holder == self.holder {
@@ -68,7 +69,10 @@ impl Lock {
         };
         let is_late = self.holder.as_ref().is_none_or(|(_, held)| *held != token);
         if is_late && matches!(outcome, Outcome::Ran { succeeded: true, .. }) {
-            return Err(format!("a write with the token {token} succeeds, but the holder is {:?}", self.holder));
+            return Err(format!(
+                "a write with the token {token} succeeds, but the holder is {:?}",
+                self.holder
+            ));
         }
         self.refused += u64::from(is_late);
         Ok(())

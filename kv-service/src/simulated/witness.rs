@@ -68,7 +68,17 @@ impl Witness {
             WatchQuery { revision: 1, ..WatchQuery::key(b"l1") },
         ];
         let (owners, expired) = (BTreeMap::new(), Vec::new());
-        Self { model: Model::default(), watches, owners, expired, now: Time::ZERO, drift, processes: 0, lock: Lock::default(), hashes: BTreeMap::new() }
+        Self {
+            model: Model::default(),
+            watches,
+            owners,
+            expired,
+            now: Time::ZERO,
+            drift,
+            processes: 0,
+            lock: Lock::default(),
+            hashes: BTreeMap::new(),
+        }
     }
 
     /// Returns the number of a new process.

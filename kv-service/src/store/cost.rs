@@ -49,7 +49,9 @@ impl Estimate<'_> {
                 Operation::Delete(Delete { keys, previous }) => self.keys(*keys, previous.then_some(0)),
                 Operation::Append { key, .. } => self.keys(Selection::One(key), Some(0)),
                 Operation::Increment { key, .. } => self.keys(Selection::One(key), None),
-                Operation::Read(Query::Get { key, revision }) => self.keys(Selection::One(key), Some(*revision)),
+                Operation::Read(Query::Get { key, revision }) => {
+                    self.keys(Selection::One(key), Some(*revision))
+                }
                 Operation::Read(Query::Range(query)) => {
                     let range = KeyRange { start: &query.start, end: &query.end };
                     self.keys(Selection::Range(range), (!query.keys_only).then_some(query.revision));
@@ -70,7 +72,9 @@ impl Estimate<'_> {
         let Some(revision) = copied_at.filter(|_| self.cost < LONG_COST) else { return };
         let bytes = match selection {
             Selection::One(key) => keys.get_at(key, revision).map_or(0, |found| found.value().len()),
-            Selection::Range(range) => keys.range(range, &[], revision).map(|found| found.value().len()).sum(),
+            Selection::Range(range) => {
+                keys.range(range, &[], revision).map(|found| found.value().len()).sum()
+            }
         };
         self.cost += bytes as u64 / BYTES_PER_COST;
     }

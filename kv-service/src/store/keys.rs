@@ -132,10 +132,7 @@ impl Keys {
     }
 
     /// Returns the selected keys that exist now, with their current versions.
-    pub(super) fn select<'a>(
-        &'a self,
-        selection: &Selection<'a>,
-    ) -> impl Iterator<Item = &'a Version> {
+    pub(super) fn select<'a>(&'a self, selection: &Selection<'a>) -> impl Iterator<Item = &'a Version> {
         let (one, range) = match *selection {
             Selection::One(key) => (self.get(key), None),
             Selection::Range(range) => (None, Some(self.range(range, &[], 0))),

@@ -51,44 +51,53 @@ fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
     [kind, VERSION, a, b, c, d]
 }
 
-fn small(kind: u8, body: &[&[u8]]) -> SmallRecord {
-    let mut record = SmallRecord::from_slice(&head(kind, body.iter().map(|part| part.len()).sum()));
-    body.iter().for_each(|part| record.extend_from_slice(part));
+/// Each write in a session creates four records. With the lengths of the parts as constants, each of them
+/// takes only a few instructions.
+#[inline(always)]
+fn small<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
+    let length = HEAD_BYTES + body.iter().map(|part| part.len()).sum::<usize>();
+    let mut record = SmallRecord::from_elem(0, length);
+    record[..HEAD_BYTES].copy_from_slice(&head(kind, length - HEAD_BYTES));
+    let mut at = HEAD_BYTES;
+    for part in body {
+        record[at..at + part.len()].copy_from_slice(part);
+        at += part.len();
+    }
     record
 }
 
 pub(super) fn header(numbers: [u64; 4]) -> SmallRecord {
     let [applied, revision, oldest, cluster_time] = numbers.map(u64::to_le_bytes);
-    small(HEADER, &[&applied, &revision, &oldest, &cluster_time])
+    small(HEADER, [&applied, &revision, &oldest, &cluster_time])
 }
 
 pub(super) fn session(id: u64, UserId(user): UserId, lowest: u64, last_active: u64) -> SmallRecord {
     let [id, user, lowest, last_active] = [id, user, lowest, last_active].map(u64::to_le_bytes);
-    small(SESSION, &[&id, &user, &lowest, &last_active])
+    small(SESSION, [&id, &user, &lowest, &last_active])
 }
 
 pub(super) fn reply(session: u64, sequence: u64, applied: &Applied) -> SmallRecord {
     let [session, sequence, revision] = [session, sequence, applied.revision].map(u64::to_le_bytes);
-    small(REPLY, &[&session, &sequence, &revision, &applied.outcome.to_bytes(), &applied.results])
+    small(REPLY, [&session, &sequence, &revision, &applied.outcome.to_bytes(), &applied.results])
 }
 
 /// Creates the record of a deletion in the history.
 pub(super) fn delete(revision: u64, key: &[u8]) -> SmallRecord {
-    small(DELETE, &[&revision.to_le_bytes(), key])
+    small(DELETE, [&revision.to_le_bytes(), key])
 }
 
 pub(super) fn lease(Lease { id, ttl_ms, granted, deadline }: Lease) -> SmallRecord {
     let [id, ttl_ms, granted, deadline] = [id, ttl_ms, granted, deadline].map(u64::to_le_bytes);
-    small(LEASE, &[&id, &ttl_ms, &granted, &deadline])
+    small(LEASE, [&id, &ttl_ms, &granted, &deadline])
 }
 
 pub(super) fn access(access: &Access) -> SmallRecord {
-    small(ACCESS, &[&postcard::to_stdvec(access).expect("plain data written to memory cannot fail")])
+    small(ACCESS, [&postcard::to_stdvec(access).expect("plain data written to memory cannot fail")])
 }
 
 pub(super) fn end(counts: [u64; 5], hash: u128) -> SmallRecord {
     let [keys, changes, leases, sessions, replies] = counts.map(u64::to_le_bytes);
-    small(END, &[&keys, &changes, &leases, &sessions, &replies, &hash.to_le_bytes()])
+    small(END, [&keys, &changes, &leases, &sessions, &replies, &hash.to_le_bytes()])
 }
 
 /// Writes a record that contains a key with its value.

@@ -19,12 +19,14 @@
 //! client uses a removed session, the store refuses the request with an error, because the request
 //! may already be applied.
 
+use std::collections::VecDeque;
+
+use bytes::Bytes;
 use imbl::OrdMap;
 #[cfg(doc)]
 use kv_client::command::SESSION_WINDOW;
 use kv_client::command::{KEPT_RESULT_BYTES, KEPT_SESSION_BYTES, Outcome, SessionTag, UserId};
-
-use bytes::Bytes;
+use triomphe::Arc;
 
 use super::Applied;
 use super::hash::HashSum;
@@ -42,8 +44,8 @@ pub(super) struct Session {
     pub(super) lowest: u64,
     /// The cluster time of the last request or of the opening, in microseconds.
     pub(super) last_active: u64,
-    /// The stored replies from `lowest` on, by their sequence number.
-    pub(super) replies: OrdMap<u64, Applied>,
+    /// The stored replies from `lowest` on, in ascending order of their sequence numbers.
+    pub(super) replies: VecDeque<(u64, Applied)>,
     /// The total length of all stored results, in bytes.
     result_bytes: usize,
 }
@@ -51,6 +53,14 @@ pub(super) struct Session {
 impl Session {
     fn belongs_to(&self, user: Option<UserId>) -> bool {
         user.is_none_or(|user| user == self.user)
+    }
+
+    /// Returns the position of a reply, or else the position at which it belongs.
+    fn search(&self, sequence: u64) -> Result<usize, usize> {
+        match self.replies.back() {
+            Some((last, _)) if *last < sequence => Err(self.replies.len()),
+            _ => self.replies.binary_search_by_key(&sequence, |(sequence, _)| *sequence),
+        }
     }
 
     pub(super) fn record(&self, id: u64) -> record::SmallRecord {
@@ -73,7 +83,7 @@ pub(super) enum Admission {
 /// Invariant (sum): `sum` is the hash of the records of all sessions and replies.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
-    map: OrdMap<u64, Session>,
+    map: OrdMap<u64, Arc<Session>>,
     sum: HashSum,
 }
 
@@ -111,8 +121,8 @@ impl Sessions {
     fn remove(&mut self, id: u64) {
         let Some(session) = self.map.remove(&id) else { return };
         self.sum.remove(&session.record(id));
-        for (&sequence, applied) in &session.replies {
-            self.sum.remove(&record::reply(id, sequence, applied));
+        for (sequence, applied) in &session.replies {
+            self.sum.remove(&record::reply(id, *sequence, applied));
         }
     }
 
@@ -135,7 +145,9 @@ impl Sessions {
     /// the client no longer needs. See [`close`](Self::close) for `user`.
     pub(super) fn admit(&mut self, tag: SessionTag, user: Option<UserId>, now: u64) -> Admission {
         let id = tag.session;
-        let Some(session) = self.map.get_mut(&id).filter(|session| session.belongs_to(user)) else {
+        let Some(session) =
+            self.map.get_mut(&id).map(Arc::make_mut).filter(|session| session.belongs_to(user))
+        else {
             return Admission::Refused(Outcome::SessionUnknown { session: id });
         };
         if tag.sequence < session.lowest {
@@ -145,20 +157,21 @@ impl Sessions {
         session.lowest = session.lowest.max(tag.lowest_unacknowledged);
         session.last_active = now;
         self.sum.add(&session.record(id));
-        while let Some(&(sequence, ref applied)) = session.replies.get_min()
-            && sequence < session.lowest
+        while let Some((sequence, applied)) =
+            session.replies.pop_front_if(|(sequence, _)| *sequence < session.lowest)
         {
-            self.sum.remove(&record::reply(id, sequence, applied));
+            self.sum.remove(&record::reply(id, sequence, &applied));
             session.result_bytes -= applied.results.len();
-            session.replies.remove(&sequence);
         }
-        session.replies.get(&tag.sequence).cloned().map_or(Admission::New, Admission::Applied)
+        session
+            .search(tag.sequence)
+            .map_or(Admission::New, |at| Admission::Applied(session.replies[at].1.clone()))
     }
 
     /// Stores the reply to a new request, unless the request has closed its own session.
     pub(super) fn remember(&mut self, tag: SessionTag, applied: &Applied) {
         let mut applied = applied.clone();
-        if let Some(session) = self.map.get_mut(&tag.session) {
+        if let Some(session) = self.map.get_mut(&tag.session).map(Arc::make_mut) {
             let length = applied.results.len();
             if (length > KEPT_RESULT_BYTES || session.result_bytes + length > KEPT_SESSION_BYTES)
                 && let Outcome::Ran { dropped, .. } = &mut applied.outcome
@@ -167,7 +180,8 @@ impl Sessions {
             }
             session.result_bytes += applied.results.len();
             self.sum.add(&record::reply(tag.session, tag.sequence, &applied));
-            session.replies.insert(tag.sequence, applied);
+            let at = session.search(tag.sequence).expect_err("the request is new");
+            session.replies.insert(at, (tag.sequence, applied));
         }
     }
 
@@ -186,25 +200,25 @@ impl Sessions {
     /// number.
     pub(super) fn push_reply(&mut self, id: u64, sequence: u64, applied: Applied) -> Option<()> {
         let last = self.map.get_max()?.0;
-        let session = self.map.get_mut(&id).filter(|_| last == id)?;
-        if session.replies.get_max().is_some_and(|&(last, _)| last >= sequence) {
+        let session = self.map.get_mut(&id).map(Arc::make_mut).filter(|_| last == id)?;
+        if session.replies.back().is_some_and(|&(last, _)| last >= sequence) {
             return None;
         }
         self.sum.add(&record::reply(id, sequence, &applied));
         session.result_bytes += applied.results.len();
-        session.replies.insert(sequence, applied);
+        session.replies.push_back((sequence, applied));
         Some(())
     }
 
     fn insert(&mut self, id: u64, user: UserId, lowest: u64, last_active: u64) {
-        let session = Session { user, lowest, last_active, replies: OrdMap::new(), result_bytes: 0 };
+        let session = Session { user, lowest, last_active, replies: VecDeque::new(), result_bytes: 0 };
         self.sum.add(&session.record(id));
-        self.map.insert(id, session);
+        self.map.insert(id, Arc::new(session));
     }
 
     /// All sessions, in ascending order of their ids.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Session)> {
-        self.map.iter().map(|(&id, session)| (id, session))
+        self.map.iter().map(|(&id, session)| (id, &**session))
     }
 
     pub(super) fn len(&self) -> u64 {

@@ -94,3 +94,21 @@ async fn a_new_cluster_continues_from_a_backup() {
     }
     cluster.settle().await;
 }
+
+#[tokio::test]
+async fn a_second_restore_of_the_same_backup_uses_no_revision_of_the_first_one() {
+    let mut cluster = Cluster::start(1);
+    let mut last = cluster.client().put("key", "value").await.unwrap().revision;
+    let file = cluster.scratch().join("backup");
+    cluster.kvctl(&["snapshot", "save", file.to_str().unwrap()]).await.succeeds();
+    let node = &mut cluster.nodes[0];
+    for _ in 0..2 {
+        node.wipe();
+        let dir = node.dir.to_str().unwrap();
+        let flags = ["--dir", dir, "--name", &node.name, "--client", &node.client, "--peer", &node.peer];
+        snapshot("restore", &file, &flags).succeeds();
+        node.start();
+        assert!(node.own_client().get("key").await.unwrap().revision > last);
+        last = node.own_client().put("key", "again").await.unwrap().revision;
+    }
+}

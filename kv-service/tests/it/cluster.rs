@@ -197,6 +197,13 @@ impl Node {
         self.flags.push("--join-existing".to_owned());
     }
 
+    /// Kills the node, and starts it with additional flags.
+    pub(crate) fn restart_with(&mut self, flags: &[&str]) {
+        self.kill();
+        self.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
+        self.start();
+    }
+
     pub(crate) fn join_instead(&mut self, join: &str) {
         self.join = join.to_owned();
     }
@@ -243,6 +250,13 @@ impl Node {
     /// Returns the id of the node's process.
     pub(crate) fn pid(&self) -> u32 {
         self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name)).id()
+    }
+
+    /// Returns a size from the status of the process in bytes: `VmRSS` is its memory, and `VmHWM` its peak.
+    pub(crate) fn memory(&self, name: &str) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the process runs");
+        let line = status.lines().find(|line| line.starts_with(name)).expect("the name exists");
+        line.split_whitespace().find_map(|word| word.parse::<u64>().ok()).expect("it has a number") * 1024
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -357,6 +371,12 @@ fn free_addresses(count: usize) -> Vec<String> {
     let bind = |_| TcpListener::bind((host, 0)).or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)));
     let ports: Vec<_> = (0..count).map(|at| bind(at).expect("a free port")).collect();
     ports.iter().map(|port| port.local_addr().expect("it is bound").to_string()).collect()
+}
+
+/// Returns the number in an environment variable that makes a test longer, or `usual`.
+pub(crate) fn number(variable: &str, usual: u64) -> u64 {
+    std::env::var(variable)
+        .map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
 }
 
 pub(crate) fn touch(path: &Path) {

@@ -5,11 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_client::grpc::{Grpc, GrpcError};
 use kv_client::tls::{Tls, TlsConnector, TlsFiles};
 use kv_client::{Client, Connector, Options, TcpConnector};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use raft_core::NodeId;
+use raft_net::{Local, greet};
 
 use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
+use crate::http::{PAGES, calls, exchange, request};
 use crate::operator::Said;
 
 /// A folder with an authority, and certificates that it has signed.
@@ -58,13 +61,10 @@ fn start(certificates: &Certificates) -> Cluster {
     Cluster::start_with(3, &flags.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// Sends an HTTP request, and returns the first bytes of the response.
-async fn ask(connector: &dyn Connector, address: &str, path: &str) -> std::io::Result<String> {
-    let mut stream = connector.connect(address).await?;
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: node\r\n\r\n").as_bytes()).await?;
-    let mut found = vec![0; 512];
-    let length = stream.read(&mut found).await?;
-    Ok(String::from_utf8_lossy(&found[..length]).into_owned())
+/// Returns the status code of the response to an HTTP request, or `None` if there is no response.
+async fn status(connector: &dyn Connector, address: &str, method: &str, path: &str) -> Option<u16> {
+    let response = exchange(connector, address, &request(method, path, &[], &[]), PATIENCE).await;
+    response.strip_prefix("HTTP/1.1 ")?.get(..3)?.parse().ok()
 }
 
 async fn put(client: &Client, key: &str) -> bool {
@@ -87,32 +87,62 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
     let scratch = tempfile::tempdir().unwrap();
     let own = Certificates::new(scratch.path().join("own"));
     let other = Certificates::new(scratch.path().join("other"));
+    // The foreign programs trust the nodes, so that only a node can refuse their connections.
+    fs::copy(own.file("ca.pem"), other.file("ca.pem")).unwrap();
     let cluster = start(&own);
     let (address, peer) = (&cluster.nodes[0].client, &cluster.nodes[0].peer);
     let alice = own.client(Some("alice"), address);
     eventually("a write", async || put(&alice, "key").await.then_some(())).await;
 
     // Without a certificate, only the checks of the node's health answer.
-    let nobody = own.connector(None);
-    assert!(ask(&nobody, address, "/livez").await.unwrap().starts_with("HTTP/1.1 200"));
-    assert!(ask(&nobody, address, "/readyz").await.unwrap().starts_with("HTTP/1.1 200"));
-    for path in ["/metrics", "/snapshot", "/health", "/version", "/v3/kv/range"] {
-        assert!(ask(&nobody, address, path).await.unwrap().starts_with("HTTP/1.1 401"), "{path}");
+    let anonymous = own.connector(None);
+    let (known, foreign) = (own.connector(Some("alice")), other.connector(Some("node1")));
+    for path in PAGES {
+        let expected = if matches!(path, "/livez" | "/readyz") { 200 } else { 401 };
+        assert_eq!(status(&anonymous, address, "GET", path).await, Some(expected), "{path}");
+        assert_eq!(status(&known, address, "GET", path).await, Some(200), "{path}");
+        assert_eq!(status(&foreign, address, "GET", path).await, None, "{path}");
     }
+    for (json, path) in calls() {
+        assert_eq!(status(&anonymous, address, "POST", &json).await, Some(401), "{json}");
+        assert_eq!(status(&foreign, address, "POST", &json).await, None, "{json}");
+        assert_eq!(status(&known, peer, "POST", &json).await, None, "{json}");
+        let answer = Grpc::connect(&anonymous, address).await.unwrap().call::<(), ()>(path, &()).await;
+        assert!(matches!(answer, Err(GrpcError::Status { code: 16, .. })), "{path}: {answer:?}");
+    }
+    // The native protocol refuses the whole connection.
     assert!(!put(&own.client(None, address), "key").await);
     assert!(!put(&own.client(Some("alice"), peer), "key").await);
-    let caller = own.connector(Some("alice"));
-    assert!(ask(&caller, address, "/metrics").await.unwrap().starts_with("HTTP/1.1 200"));
-
-    // These callers cannot even complete the handshake.
     assert!(!put(&other.client(Some("alice"), address), "key").await);
     assert!(!put(&cluster.nodes[0].own_client(), "key").await);
-    assert!(ask(&other.connector(Some("node1")), address, "/livez").await.is_err());
+
     // The peer port accepts only nodes.
-    for (certificates, name) in [(&own, None), (&own, Some("alice")), (&other, Some("node1"))] {
-        let answer = ask(&certificates.connector(name), peer, "/livez").await;
-        assert!(answer.as_ref().is_ok_and(String::is_empty) || answer.is_err(), "{name:?}: {answer:?}");
+    let local = Local {
+        node_id: NodeId::new(1).unwrap(),
+        name: "caller".to_owned(),
+        peer_address: "127.0.0.1:1".to_owned(),
+        client_address: "127.0.0.1:2".to_owned(),
+        cluster_id: None,
+        join: Vec::new(),
+    };
+    greet(&own.connector(Some("node1")), peer, &local, PATIENCE).await.unwrap();
+    for caller in [&anonymous as &dyn Connector, &known, &foreign, &TcpConnector] {
+        greet(caller, peer, &local, PATIENCE).await.unwrap_err();
     }
+}
+
+#[tokio::test]
+async fn a_port_without_encryption_is_reported_if_other_machines_can_reach_it() {
+    let mut cluster = Cluster::plan(1, &["--advertise-client", "127.0.0.1:1"]);
+    let node = &mut cluster.nodes[0];
+    node.client = "0.0.0.0:0".to_owned();
+    node.start();
+    node.says("node starting").await;
+    let log = node.log();
+    assert!(
+        log.contains("client port 0.0.0.0:0 is open to the network") && !log.contains("peer port"),
+        "{log}"
+    );
 }
 
 fn copy(from: &Path, to: &Path) {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, number};
 
 const FLAGS: [&str; 2] = ["--snapshot-bytes", "8MiB"];
 const VALUE_BYTES: usize = 60_000;
@@ -20,7 +20,7 @@ struct SmallDisk(PathBuf);
 impl SmallDisk {
     /// Mounts a file system with a size of `mebibytes` MiB at `path`. Returns `None` if this
     /// process has no permission to mount file systems.
-    fn mount(path: &Path, mebibytes: u32) -> Option<Self> {
+    fn mount(path: &Path, mebibytes: u64) -> Option<Self> {
         fs::create_dir_all(path).expect("a folder of the test");
         let size = format!("size={mebibytes}m");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).output();
@@ -38,7 +38,7 @@ impl Drop for SmallDisk {
 
 /// Fills the disks of three nodes until a put fails for lack of room. No node may stop. Deletes and
 /// reads must work, and puts must work again after half of the keys are deleted.
-async fn fill_and_recover(mebibytes: u32) {
+async fn fill_and_recover(mebibytes: u64) {
     let mut cluster = Cluster::plan(3, &FLAGS);
     let disks: Vec<_> = cluster.nodes.iter().map(|node| SmallDisk::mount(&node.dir, mebibytes)).collect();
     if disks.iter().any(Option::is_none) {
@@ -86,8 +86,7 @@ async fn small_disks_fill_up_and_recover() {
 /// The environment variable `FULL_DISK_MIB` changes the size of the disks, in MiB.
 #[tokio::test]
 async fn larger_disks_fill_up_and_recover() {
-    let size = std::env::var("FULL_DISK_MIB").ok().and_then(|size| size.parse().ok());
-    fill_and_recover(size.unwrap_or(220)).await;
+    fill_and_recover(number("FULL_DISK_MIB", 220)).await;
 }
 
 /// Only the former leader has a small disk. When this disk is full, a node with enough space must

@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, eventually};
+use crate::cluster::{Cluster, eventually, number};
 use crate::load::Load;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_acknowledged_write_is_lost_and_none_is_applied_twice_while_leaders_are_killed() {
-    let kills = std::env::var("KV_KILLS").map_or(4, |text| text.parse().expect("KV_KILLS is a number"));
+    let kills = number("KV_KILLS", 4);
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     let load = Load::start(&cluster);

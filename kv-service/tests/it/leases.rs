@@ -8,7 +8,7 @@ use kv_client::{Change, Error, Rejection};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, eventually, kvctl};
+use crate::cluster::{Cluster, eventually, kvctl, number};
 
 const SOON: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(1);
@@ -42,12 +42,13 @@ async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() 
     let mut ended = async || timeout(SOON, deletes.next()).await.unwrap().unwrap().changes;
     let keys = |changes: Vec<Change>| changes.into_iter().map(|change| change.key).collect::<Vec<_>>();
     assert_eq!(keys(ended().await), ["leased/1", "leased/2"]);
-    assert_eq!(keys(ended().await), ["short/1", "short/2"], "nobody renews this lease");
+    assert_eq!(keys(ended().await), ["short/1", "short/2"], "no client renews this lease");
     assert!((TTL / 2..3 * TTL).contains(&granted.elapsed()), "{:?}", granted.elapsed());
     assert!(matches!(client.renew_lease(own).await, Err(Error::Rejected(Rejection::LeaseUnknown { .. }))));
     assert!(client.get("free").await.unwrap().value.is_some());
 }
 
+/// The environment variable `KV_PAUSE_SECONDS` changes the length of the suspension.
 #[tokio::test]
 async fn no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended() {
     let mut cluster = Cluster::start(3);
@@ -65,7 +66,7 @@ async fn no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended(
     sleep((2 * TTL).saturating_sub(renewed.elapsed())).await;
     client.renew_lease(lease).await.unwrap();
     cluster.nodes.iter().for_each(|node| node.signal(Signal::STOP));
-    sleep(5 * TTL).await;
+    sleep(Duration::from_secs(number("KV_PAUSE_SECONDS", 5))).await;
     cluster.nodes.iter().for_each(|node| node.signal(Signal::CONT));
     client.renew_lease(lease).await.expect("its owner can renew it after the pause");
     eventually("the lease to expire", async || client.leases().await.ok()?.is_empty().then_some(())).await;

@@ -153,3 +153,19 @@ async fn a_client_of_another_protocol_version_gets_the_supported_versions() {
     assert_eq!((theirs, node), (newer, ProtocolRange::OURS));
     assert!(client.next_frame().is_none(), "the connection is closed");
 }
+
+/// Each append copies the value, so the history of all appends has 2 GB.
+#[tokio::test]
+async fn short_appends_to_a_long_value_do_not_exhaust_the_memory() {
+    let cluster = Cluster::start_with(1, &["--quota", "64MiB"]);
+    let clients =
+        [cluster.client(), cluster.client()].map(|client| client.with_deadline(crate::cluster::PATIENCE));
+    clients[0].put("long", vec![0; 1_000_000]).await.unwrap();
+    let append = |client: kv_client::Client| async move { client.append("long", "x").await };
+    let appends: tokio::task::JoinSet<_> = clients.into_iter().cycle().take(2000).map(append).collect();
+    for error in appends.join_all().await.into_iter().filter_map(Result::err) {
+        assert!(error.to_string().contains("no room"), "{error}");
+    }
+    let peak = cluster.nodes[0].memory("VmHWM");
+    assert!(peak < 1_500_000_000, "{peak} bytes");
+}

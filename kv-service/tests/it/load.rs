@@ -12,9 +12,8 @@ use tokio::task::JoinHandle;
 use crate::cluster::{Cluster, PATIENCE, eventually};
 
 const WRITERS: usize = 16;
-/// The maximum number of tokens of a writer. A writer appends all its tokens to one value, whose
-/// size is limited.
-const TOKENS_PER_WRITER: u64 = 60_000;
+/// The number of tokens that a writer appends to one value. Each append copies the whole value.
+const TOKENS_PER_KEY: u64 = 100;
 
 /// The outcomes of one writer's calls.
 #[derive(Default)]
@@ -99,14 +98,18 @@ impl Load {
         }
         check_tokens(&cluster.client(), &accounts).await;
         check_counter(&cluster.client(), &accounts).await;
+        let count = |of: fn(&Account) -> &Vec<u64>| accounts.iter().map(of).map(Vec::len).sum::<usize>();
+        let (unknown, not_applied) =
+            (count(|account| &account.unknown), count(|account| &account.not_applied));
+        println!("{unknown} tokens with an unknown outcome, {not_applied} not applied");
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 }
 
 async fn write(writer: usize, client: Client, shared: Arc<Shared>) -> Account {
     let mut account = Account::default();
-    let key = format!("tokens-{writer}");
-    for token in 0..TOKENS_PER_WRITER {
+    for token in 0.. {
+        let key = format!("tokens-{writer}/{}", token / TOKENS_PER_KEY);
         if shared.stop.load(Ordering::Relaxed) {
             break;
         }
@@ -141,13 +144,16 @@ impl Shared {
 
 async fn check_tokens(client: &Client, accounts: &[Account]) {
     for (writer, account) in accounts.iter().enumerate() {
-        let read = client.get(format!("tokens-{writer}").as_bytes()).await;
-        let read = read.expect("the cluster serves");
-        let bytes = read.value.expect("every writer wrote something").bytes;
-        let text = std::str::from_utf8(&bytes).expect("tokens are text");
-        let applied: Vec<u64> =
-            text.split_terminator(';').map(|token| token.parse().expect("tokens are numbers")).collect();
-        let times = |token: &u64| applied.iter().filter(|applied| *applied == token).count();
+        let (mut values, mut applied) = (client.prefix(format!("tokens-{writer}/")), Vec::<u64>::new());
+        while let Some(record) = values.next().await.expect("the cluster serves") {
+            let text = std::str::from_utf8(&record.value).expect("tokens are text");
+            applied.extend(text.split_terminator(';').map(|token| token.parse::<u64>().expect("a number")));
+        }
+        assert!(!applied.is_empty(), "writer {writer} has written nothing");
+        applied.sort_unstable();
+        let times = |token: &u64| {
+            applied.partition_point(|other| other <= token) - applied.partition_point(|other| other < token)
+        };
         for token in &account.acknowledged {
             assert_eq!(times(token), 1, "writer {writer}: acknowledged token {token}");
         }
@@ -171,7 +177,7 @@ async fn check_tokens(client: &Client, accounts: &[Account]) {
 
 async fn check_counter(client: &Client, accounts: &[Account]) {
     let found = client.get(b"counter").await.expect("the cluster serves");
-    let text = found.value.expect("somebody counted").bytes;
+    let text = found.value.expect("the writers have counted").bytes;
     let counter = std::str::from_utf8(&text).ok().and_then(|text| text.parse().ok());
     let counter: u64 = counter.expect("a number");
     let sure: u64 = accounts.iter().map(|account| account.increments).sum();

@@ -1,59 +1,89 @@
-//! Opens the page `/ui` in a browser without a window.
+//! Tests that the page `/ui` and `kvctl doctor` name the cause of real faults.
 
-use std::env;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::process::Command;
-use tokio::time::timeout;
+use tokio::net::TcpListener;
 
+use crate::browser::Browser;
 use crate::cluster::{Cluster, eventually};
-
-/// The names of the browser on Debian and on other systems.
-const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
-
-fn browser() -> Option<PathBuf> {
-    let folders: Vec<_> = env::split_paths(&env::var_os("PATH")?).collect();
-    let mut paths = BROWSERS.iter().flat_map(|name| folders.iter().map(move |folder| folder.join(name)));
-    paths.find(|path| path.is_file())
-}
-
-/// Opens the page of a node, and returns its contents after some seconds.
-async fn contents(browser: &PathBuf, cluster: &Cluster, at: usize) -> String {
-    let profile = cluster.scratch().join("browser").display().to_string();
-    let mut command = Command::new(browser);
-    command.args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"]);
-    command.args(["--disable-background-networking", "--disable-component-update"]);
-    command.args(["--virtual-time-budget=5000", "--dump-dom"]).arg(format!("--user-data-dir={profile}"));
-    if rustix::process::geteuid().is_root() {
-        command.arg("--no-sandbox");
-    }
-    command.arg(format!("http://{}/ui", cluster.nodes[at].client)).kill_on_drop(true);
-    let opened = timeout(Duration::from_secs(60), command.output()).await;
-    let output = opened.expect("the browser ends in time").expect("the browser starts");
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
+use crate::slow;
 
 #[tokio::test]
 async fn the_page_shows_nodes_that_fail() {
-    let Some(browser) = browser() else {
-        return eprintln!("SKIPPED: there is no Chromium in PATH");
-    };
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader().await;
     cluster.settle().await;
-    let shows = async |cluster: &Cluster, texts: &[&str]| {
-        eventually(&format!("{texts:?} on the page"), async || {
-            let page = contents(&browser, cluster, leader).await;
-            texts.iter().all(|text| page.contains(text)).then_some(())
-        })
-        .await;
-    };
+    let Some(mut page) = Browser::open(&cluster, leader).await else { return };
     let [first, second] = [(leader + 1) % 3, (leader + 2) % 3];
     let names: Vec<_> = cluster.nodes.iter().map(|node| node.name.clone()).collect();
-    shows(&cluster, &["All 3 members work", &format!("{} leads.", names[leader])]).await;
+    page.shows(&["All 3 members work", &format!("{} leads.", names[leader])]).await;
     cluster.nodes[first].kill();
-    shows(&cluster, &["with 1 problem", &format!("{} does not answer.", names[first])]).await;
+    page.shows(&["with 1 problem", &format!("{} does not answer.", names[first])]).await;
     cluster.nodes[second].kill();
-    shows(&cluster, &["Writes have stopped: no majority", "Start kvd on"]).await;
+    page.shows(&["Writes have stopped: no majority", "Start kvd on"]).await;
+}
+
+/// Waits until `kvctl doctor` reports exactly this problem of the node `name`, and the page shows `on_page`.
+async fn diagnosed(cluster: &Cluster, name: &str, problem: &str, on_page: &str) {
+    let doctor = eventually(problem, async || {
+        let said = cluster.kvctl(&["doctor", "--seconds", "2"]).await.out;
+        println!("{said}");
+        let found: Vec<_> = said.lines().filter(|line| line.starts_with(name)).collect();
+        matches!(found[..], [only] if only.contains(problem)).then_some(())
+    });
+    let page = async {
+        if let Some(mut page) = Browser::open(cluster, cluster.leader().await).await {
+            page.shows(&[on_page]).await;
+        }
+    };
+    let write = async {
+        let client = cluster.client();
+        loop {
+            drop(client.put("key", "value").await);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        _ = async { tokio::join!(doctor, page) } => {}
+        () = write => {}
+    }
+}
+
+#[tokio::test]
+async fn a_slow_disk_is_named() {
+    let cluster = Cluster::start(3);
+    let node = &cluster.nodes[cluster.follower().await];
+    let Some(_fault) = slow::disk(node, Duration::from_millis(150)).await else { return };
+    diagnosed(&cluster, &node.name, "the disk is slow", &format!("The disk of {} is slow.", node.name)).await;
+}
+
+#[tokio::test]
+async fn a_starved_process_is_named() {
+    let cluster = Cluster::start(3);
+    let node = &cluster.nodes[cluster.follower().await];
+    let _fault = slow::processor(node);
+    diagnosed(
+        &cluster,
+        &node.name,
+        "too little CPU time",
+        &format!("{} gets too little CPU time.", node.name),
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_slow_network_is_named() {
+    let mut cluster = Cluster::start(1);
+    cluster.leader().await;
+    let far = cluster.add();
+    let (node, detour) = (&mut cluster.nodes[far], TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let address = detour.local_addr().unwrap().to_string();
+    node.restart_with(&["--advertise-peer", &address, "--join-existing"]);
+    node.serves().await;
+    let _fault = slow::network(detour, node.peer.clone(), Duration::from_millis(100));
+    let add =
+        ["member", "add", "n2", "--learner", "--peer", &address, "--client", &cluster.nodes[far].client];
+    cluster.kvctl(&add).await.succeeds();
+    let problem = "network between n1 and n2 is slow";
+    diagnosed(&cluster, "n2", problem, problem).await;
 }

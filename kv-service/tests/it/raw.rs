@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use kv_client::FRAME_LIMITS;
-use kv_client::command::{Command, Operation, Transaction};
+use kv_client::command::{
+    AccessChange, Command, Comparison, Operation, Query, RangeQuery, SessionTag, Transaction,
+};
 use kv_client::protocol::{
-    Answer, Body, ClientHello, PREAMBLE, ProtocolRange, Refusal, Reply, Request, ServerHello, decode_head,
-    encode_head,
+    Answer, Body, ClientHello, Consistency, MemberChange, PREAMBLE, ProtocolRange, Refusal, Reply, Request,
+    ServerHello, WatchQuery, decode_head, encode_head,
 };
 use raft_net::frame::{Frame, FrameDecoder, FrameLimits, WriteBuffer};
 
@@ -131,8 +133,54 @@ impl Client {
 
 /// Encodes a put command for the tail of a request.
 pub(crate) fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
-    let mut command = Vec::new();
-    let put = Command::Transaction(Transaction::of(Operation::put(key, value)));
-    put.encode(&mut command).expect("a put within the limits");
-    command
+    encode(&Command::Transaction(Transaction::of(Operation::put(key, value))))
+}
+
+fn encode(command: &Command<'_>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    command.encode(&mut bytes).expect("the command is within the limits");
+    bytes
+}
+
+/// Returns one valid request of each kind, with its tail.
+pub(crate) fn every_request() -> Vec<(Body, Vec<u8>)> {
+    let range = || Query::Range(RangeQuery { total: true, ..RangeQuery::default() });
+    let inner =
+        Transaction::of(Operation::Increment { key: b"n", delta: 1 }).or_else(Operation::delete(b"k"));
+    let outer = Transaction::of(Operation::Transaction(inner.when(Comparison::absent(b"k"))));
+    let commands = [
+        Command::Transaction(Transaction::of(Operation::put(b"k", b"a value"))),
+        Command::Transaction(Transaction::of(Operation::get(b"k"))),
+        Command::Transaction(Transaction::of(Operation::Append { key: b"k", value: b"v" })),
+        Command::Transaction(outer.then(Operation::Read(range()))),
+        Command::Compact { revision: 5 },
+        Command::SkipRevisions { to: 9 },
+        Command::OpenSession,
+        Command::CloseSession { session: 9 },
+        Command::GrantLease { lease: 1, ttl_ms: 1000 },
+        Command::RevokeLease { lease: 1 },
+    ];
+    let read = |consistency| Body::Read { consistency, min_revision: 0, query: range() };
+    let others = [
+        read(Consistency::Linearizable),
+        read(Consistency::Serializable),
+        read(Consistency::Lease),
+        Body::Watch(WatchQuery { revision: 2, ..WatchQuery::default() }),
+        Body::RenewLease { lease: 1 },
+        Body::Leases { after: 0 },
+        Body::Lease { lease: 1, after: Vec::new() },
+        Body::Status,
+        Body::Members,
+        Body::ChangeMembers { changes: vec![MemberChange::Remove { id: 1 }], force: true },
+        Body::MoveLeader { to: None },
+        Body::Hash { revision: 0 },
+        Body::ChangeAccess(AccessChange::Disable),
+        Body::Access,
+    ];
+    let tag = Some(SessionTag { session: 5, sequence: 1, lowest_unacknowledged: 1 });
+    let writes = commands.iter().map(|command| (Body::Write { tag: None }, encode(command)));
+    writes
+        .chain([(Body::Write { tag }, put(b"k", b"v"))])
+        .chain(others.map(|body| (body, Vec::new())))
+        .collect()
 }

@@ -7,13 +7,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use kv_client::command::{AccessError, Secret};
+use kv_client::command::{AccessChange, AccessError, Secret};
+use kv_client::grpc::{Grpc, GrpcError};
 use kv_client::protocol::{Credentials, Refusal};
-use kv_client::{Cause, Client, Error, Options, Problem};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use kv_client::{Cause, Client, Error, Options, Problem, TcpConnector};
 
-use crate::cluster::{Cluster, eventually, kvctl};
+use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
+use crate::http::{calls, exchange, request};
+use crate::raw;
 
 fn password(user: &str) -> String {
     format!("the password of {user}")
@@ -30,7 +31,7 @@ fn login(cluster: &Cluster, user: &str) -> [String; 4] {
     ["--user".to_owned(), user.to_owned(), "--password-file".to_owned(), file.display().to_string()]
 }
 
-fn client(cluster: &Cluster, user: Option<&str>) -> Client {
+pub(crate) fn client(cluster: &Cluster, user: Option<&str>) -> Client {
     let options = Options {
         credentials: user.map(credentials),
         deadline: Duration::from_secs(20),
@@ -56,7 +57,7 @@ fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
 
 /// Creates the user `root` and the user `ann`, who may use the keys that start with `app/`. Then
 /// enables access control.
-async fn protect(cluster: &Cluster) -> [String; 4] {
+pub(crate) async fn protect(cluster: &Cluster) -> [String; 4] {
     add_user(cluster, "root", "root", &[]);
     for arguments in [
         &["role", "add", "app"][..],
@@ -100,6 +101,9 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
     refused(ann.get("secret").await, AccessError::Denied);
     refused(ann.put("shared", "x").await, AccessError::Denied);
     refused(ann.prefix("").next_page().await, AccessError::Denied);
+    let lease = client(&cluster, Some("root")).lease(PATIENCE).await.unwrap();
+    lease.put("lock", "").await.unwrap();
+    refused(ann.renew_lease(lease.id()).await, AccessError::Denied);
     refused(ann.compact(2).await, AccessError::Denied);
     refused(ann.move_leader(None).await, AccessError::Denied);
     refused(ann.watch("secret").next().await, AccessError::Denied);
@@ -160,12 +164,15 @@ async fn get(address: &str, path: &str, user: Option<&str>) -> String {
         let text = BASE64_STANDARD.encode(format!("{user}:{}", password(user)));
         format!("authorization: Basic {text}\r\n")
     });
-    let mut stream = TcpStream::connect(address).await.expect("the node answers");
-    let request = format!("GET {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\n{login}\r\n");
-    stream.write_all(request.as_bytes()).await.expect("the node answers");
-    let mut text = Vec::new();
-    stream.read_to_end(&mut text).await.expect("the node answers");
-    String::from_utf8_lossy(&text).into_owned()
+    exchange(&TcpConnector, address, &request("GET", path, login.as_bytes(), &[]), PATIENCE).await
+}
+
+/// Logs in with the etcd API.
+pub(crate) async fn token(cluster: &Cluster, user: &str) -> String {
+    let body = serde_json::json!({ "name": user, "password": password(user) }).to_string();
+    let login = request("POST", "/v3/auth/authenticate", &[], body.as_bytes());
+    let answer = exchange(&TcpConnector, &cluster.nodes[0].client, &login, PATIENCE).await;
+    answer.split('"').skip_while(|part| *part != "token").nth(2).expect("the password is right").to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -208,4 +215,85 @@ async fn a_client_logs_in_again_after_access_control_was_enabled() {
     // The client has connected before there was a user with its name.
     let write = async || ann.put("app/1", "after").await.ok();
     eventually("that the client logs in", write).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_request_needs_a_login() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    protect(&cluster).await;
+    let address = &cluster.nodes[0].client;
+    let mut native = raw::Client::connect(address);
+    for (body, tail) in raw::every_request() {
+        assert_eq!(
+            native.ask_with(body.clone(), &tail, 0),
+            Err(Refusal::Access(AccessError::NoUser)),
+            "{body:?}"
+        );
+    }
+    let grpc = Grpc::connect(&TcpConnector, address).await.unwrap();
+    for (json, path) in calls() {
+        let expected =
+            if path.ends_with("/Authenticate") { "authentication failed" } else { "user name is empty" };
+        let answer = exchange(&TcpConnector, address, &request("POST", &json, &[], b"{}"), PATIENCE).await;
+        assert!(answer.contains(expected), "{json}: {answer}");
+        let answer = grpc.call::<(), ()>(path, &()).await;
+        assert!(
+            matches!(&answer, Err(GrpcError::Status { text, .. }) if text.contains(expected)),
+            "{path}: {answer:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn enabling_access_control_again_ends_the_connections_with_stolen_tokens() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    protect(&cluster).await;
+    let credentials = Some(Credentials::Token(Secret(token(&cluster, "ann").await)));
+    let thief =
+        Client::new([&cluster.nodes[0].client], Options { credentials, ..Options::default() }).unwrap();
+    thief.get("app/1").await.unwrap();
+    let root = client(&cluster, Some("root"));
+    root.change_access(AccessChange::Enable).await.unwrap();
+    assert!(matches!(thief.get("app/1").await, Err(Error::NotApplied(Cause::Refused(_)))));
+    root.get("app/1").await.expect("a client with a password logs in again");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
+    let mut cluster = Cluster::start(3);
+    cluster.leader().await;
+    protect(&cluster).await;
+    let (root, address) = (client(&cluster, Some("root")), cluster.nodes[0].client.clone());
+    let is_saved = async || (root.status(&address).await.ok()?.log.snapshot_index > 0).then_some(());
+    eventually("a snapshot with the users", is_saved).await;
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes[0].start();
+    let page = async || Some(get(&address, "/metrics", None).await).filter(|page| !page.is_empty());
+    assert!(eventually("an answer", page).await.starts_with("HTTP/1.1 401"));
+    cluster.kvctl(&["get", "secret", "--consistency", "serializable"]).await.fails(7, &["requires a user"]);
+}
+
+/// The test tries each part of the backup as the key that signs tokens.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_cannot_create_tokens() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let root = protect(&cluster).await;
+    let token = token(&cluster, "root").await;
+    let (user, signature) = token.split_once('.').unwrap();
+    let signed = kv_client::protocol::encode_head(&(u64::from_str_radix(user, 16).unwrap(), "root"));
+    let is_key = |key: &[u8]| {
+        let found = ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key), &signed);
+        found.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>() == signature
+    };
+    let has_key =
+        |file: &Path| fs::read(file).unwrap().windows(32).filter(|key| key[..8] != [0; 8]).any(is_key);
+    let file = cluster.scratch().join("backup");
+    let save = ["snapshot", "save", file.to_str().unwrap(), &root[0], &root[1], &root[2], &root[3]];
+    cluster.kvctl(&save).await.succeeds();
+    let dir = &cluster.nodes[0].dir;
+    assert!(has_key(&dir.join("log/0000000000000001.seg")) && !has_key(&file));
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&dir.metadata().unwrap()) & 0o777, 0o700);
 }

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use kv_client::command::{KeyRange, Keys, Operation, Transaction};
 use kv_client::protocol::Refusal;
 use kv_client::{Cause, Client, Error, Problem, Update};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, PATIENCE, kvctl, number};
 use crate::load::Load;
+use crate::slow;
 
 const SOON: Duration = Duration::from_secs(10);
 
@@ -97,6 +100,49 @@ async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     assert_eq!(next(&mut client.watch("k").since(5)).await.revision, 5);
 }
 
+#[tokio::test]
+async fn a_started_watch_returns_later_changes_and_reports_its_progress() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.put("k", "before").await.unwrap();
+    let mut updates = client.watch("k").start().await.unwrap().into_stream();
+    let revision = client.put("k", "after").await.unwrap().revision;
+    assert_eq!(timeout(SOON, updates.try_next()).await.unwrap().unwrap().unwrap().revision, revision);
+    assert_eq!(
+        next(&mut client.watch("other").with_progress()).await,
+        Update { revision, changes: Vec::new() }
+    );
+    let records: Vec<_> = client.prefix("").into_stream().try_collect().await.unwrap();
+    assert!(matches!(&records[..], [only] if only.value == "after"));
+}
+
+#[tokio::test]
+async fn a_watch_leaves_a_node_whose_disk_hangs() {
+    let cluster = Cluster::start(3);
+    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    cluster.settle().await;
+    let mut watch = cluster.client_through(&[follower, leader]).watch("k").start().await.unwrap();
+    let Some(_fault) = slow::disk(&cluster.nodes[follower], PATIENCE).await else { return };
+    let revision = cluster.client().put("k", "v").await.unwrap().revision;
+    assert_eq!(next(&mut watch).await.revision, revision);
+}
+
+#[tokio::test]
+async fn the_command_of_a_watch_gets_values_of_any_length() {
+    let cluster = Cluster::start(1);
+    for length in [1_000_000, 2] {
+        cluster.client().put("k", "x".repeat(length)).await.unwrap();
+    }
+    let mut watch = tokio::process::Command::from(kvctl());
+    watch.args(["-e", &cluster.nodes[0].client, "watch", "k", "--rev", "2"]);
+    watch.args(["--exec", "echo $(wc -c) ${KV_VALUE-unset}"]).stdout(std::process::Stdio::piped());
+    let mut watch = watch.kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    for expected in ["1000000 unset", "2 xx"] {
+        assert_eq!(timeout(SOON, lines.next_line()).await.unwrap().unwrap().as_deref(), Some(expected));
+    }
+}
+
 /// Watches all keys until the revision `last`. Returns the revisions of all updates.
 async fn follow(client: Client, last: tokio::sync::watch::Receiver<u64>) -> Vec<u64> {
     let mut watch = client.watch_prefix("").since(2);
@@ -111,7 +157,7 @@ async fn follow(client: Client, last: tokio::sync::watch::Receiver<u64>) -> Vec<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
-    let kills = std::env::var("KV_KILLS").map_or(4, |text| text.parse().expect("KV_KILLS is a number"));
+    let kills = number("KV_KILLS", 4);
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
     let (end, last) = tokio::sync::watch::channel(0);

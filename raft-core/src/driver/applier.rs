@@ -342,7 +342,12 @@ impl<M: StateMachine> Applier<M> {
 
 /// Subtracts the costs of the entries through `boundary` from `left`. Stops at the first entry that takes
 /// long, or for which nothing is left, and returns it.
-fn first_excluded(state: &impl StateMachine, blocks: &[Block], boundary: LogIndex, left: &mut u64) -> Option<LogIndex> {
+fn first_excluded(
+    state: &impl StateMachine,
+    blocks: &[Block],
+    boundary: LogIndex,
+    left: &mut u64,
+) -> Option<LogIndex> {
     for entry in blocks.iter().flat_map(Block::entries).take_while(|entry| entry.id.index <= boundary) {
         let cost = state.cost(&entry).max(1);
         if *left == 0 || cost >= LONG_COST {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::unreadable::Unreadable;
 use super::proposals::Fate;
+use super::unreadable::Unreadable;
 use super::{Applied, Driver, MAX_WAITING_READS, Outcome};
 use crate::block::Block;
 use crate::error::{Halt, ProposeError, ReadError};
@@ -131,8 +131,12 @@ where
     fn send_snapshot(&mut self, now: Time, to: NodeId, term: Term) {
         match self.snapshots.source() {
             Some((info, source)) => {
- self.transport.send_snapshot(to, SnapshotOffer { term, info }, self.unreadable.observe(source));
-}
+                self.transport.send_snapshot(
+                    to,
+                    SnapshotOffer { term, info },
+                    self.unreadable.observe(source),
+                );
+            }
             None => {
                 self.raft.step(now, Input::SnapshotSent { to, complete: false });
                 self.has_new_input = true;

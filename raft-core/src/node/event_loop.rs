@@ -184,7 +184,7 @@ where
             Some(event) = self.events.transport.recv() => self.handle(Event::Transport(event)),
             Some(event) = self.events.snapshots.recv() => self.handle(Event::Snapshot(event)),
             Some(restored) = self.restored.recv() => self.handle(Event::StateJobDone(restored)),
-            Some(request) = self.requests.recv() => return self.request(request),
+            Some(request) = self.requests.recv() => return self.request(self.clock.now(), request),
             () = timer => {}
         }
         ControlFlow::Continue(())
@@ -212,7 +212,7 @@ where
         }
         for _ in 0..MAX_BATCH {
             let Ok(request) = self.requests.try_recv() else { break };
-            self.request(request)?;
+            self.request(now, request)?;
         }
         ControlFlow::Continue(())
     }
@@ -221,10 +221,9 @@ where
         self.driver.handle(self.clock.now(), event);
     }
 
-    fn request(&mut self, request: Request<M>) -> ControlFlow<()> {
+    fn request(&mut self, now: Time, request: Request<M>) -> ControlFlow<()> {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        let now = self.clock.now();
         match request {
             Request::Propose(at, command, done) => {
                 self.stopwatch.requested(at);
@@ -237,7 +236,8 @@ where
             }
             Request::Read(Consistency::Lease, done) => {
                 self.reads.insert(ticket, done);
-                self.driver.read(now, ticket, ReadProof::Lease);
+                // If this process has just been paused, the lease could still seem valid at `now`.
+                self.driver.read(self.clock.now(), ticket, ReadProof::Lease);
             }
             Request::Read(Consistency::Serializable, done) => match self.waiting_for_state.len() {
                 waiting @ MAX_WAITING_FOR_STATE.. => done(Err(ReadError::Busy { waiting })),

@@ -1,8 +1,10 @@
 //! Elections: when a node campaigns, and when it grants a pre-vote or a vote. `[Raft §5.2, §5.4.1]`,
 //! `[Ongaro §4.2.3, §9.6]`
 //!
-//! `docs/election.svg` shows an election. `docs/lost-leader.svg` shows an election while the old leader is
-//! disconnected.
+//! The pictures show an election, and an election while the old leader is disconnected.
+//!
+#![doc = include_str!("../../docs/election.svg")]
+#![doc = include_str!("../../docs/lost-leader.svg")]
 //!
 //! Invariant (one-vote): a node votes for at most one candidate in a term. The vote is durable before the
 //! node sends it.

@@ -5,6 +5,8 @@
 //! has stored them. `[Raft §5.4.2, Figure 8]` [`Leader::advance_commit`] enforces this rule.
 //! Invariant (leader-append-only): a leader only appends entries to its log. A leader never replaces an
 //! entry, and removes only entries that a snapshot covers. `[Raft Figure 3]`
+//!
+#![doc = include_str!("../../docs/figure-8.svg")]
 
 use super::Server;
 use crate::block::{BlockBuilder, EntryKind};

@@ -178,8 +178,8 @@ fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((5, None)));
 }
 
-/// A snapshot can cover entries of an earlier leader that the disk still has to truncate. The log must not
-/// start at such an entry, even after a power failure.
+/// A snapshot can cover indexes at which the disk still has outdated entries, because their truncation is
+/// pending. The log must not start at such an entry, even after a power failure.
 #[test]
 fn a_snapshot_does_not_move_the_start_of_the_log_to_an_entry_that_will_be_truncated() {
     for power_fails in [false, true] {

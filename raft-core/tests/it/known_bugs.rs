@@ -7,7 +7,7 @@ use raft_core::{HardState, Input, LogIndex, Options, RoleName, Term};
 
 use crate::support::{
     Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, append, entry, heartbeat_answer, id, matched, options,
-    request_vote, timeout_now, vote, voters,
+    request_vote, vote, voters,
 };
 
 /// Regression test for hashicorp#661: a node stores its term and its vote in one write. After a crash, the

@@ -565,7 +565,7 @@ fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
 #[test]
 fn a_slow_link_gets_no_entry_twice() {
     let mut node = leader(Options { max_inflight_messages: 20, ..options() });
-    (0..20).for_each(|_| drop(node.proposes("x")));
+    (0..20).for_each(|_| assert!(node.proposes("x").is_ok()));
     assert_eq!(node.appends_to(2).len(), 20);
     for index in 3..23 {
         node.time_passes(HEARTBEAT);

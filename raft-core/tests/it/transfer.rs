@@ -5,7 +5,7 @@ use raft_core::{EntryId, Input, LogIndex, NodeId, ProposeError, RoleName, Transf
 
 use crate::support::{
     ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, declining_answer, entry, heartbeat_answer, id, is_order,
-    matched, members, timeout_now, voters, voting_answer,
+    matched, members, voters, voting_answer,
 };
 
 /// The leader sends its successor all missing entries, and then orders it to campaign. The successor wins

@@ -1,6 +1,7 @@
 //! Runs raft-core's conformance suite for log stores.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use raft_core::fs::{Fs, StdFs};
@@ -113,10 +114,35 @@ fn the_log_meets_the_contract_with_small_segments_and_full_verification() {
 /// Runs the log on a real disk.
 struct Real {
     dir: tempfile::TempDir,
+    /// Whether the folder is a small file system, which the suite can fill.
+    is_small: bool,
     events: Events,
 }
 
+impl Drop for Real {
+    fn drop(&mut self) {
+        if self.is_small {
+            drop(Command::new("umount").arg("--lazy").arg(self.dir.path()).status());
+        }
+    }
+}
+
 impl Real {
+    fn new() -> Self {
+        Self { dir: tempfile::tempdir().unwrap(), is_small: false, events: Events::default() }
+    }
+
+    /// Returns `None` if this process has no permission to mount file systems.
+    fn small() -> Option<Self> {
+        let mut real = Self::new();
+        let mount = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", "size=32m", "tmpfs"])
+            .arg(real.dir.path())
+            .output();
+        real.is_small = mount.is_ok_and(|output| output.status.success());
+        real.is_small.then_some(real)
+    }
+
     fn path(&self) -> PathBuf {
         self.dir.path().join("log")
     }
@@ -134,6 +160,15 @@ impl LogHarness for Real {
     fn run(&mut self, store: &mut Self::Store) -> Vec<LogEvent> {
         while store.step() || store.prepare() {}
         self.events.take()
+    }
+
+    fn set_full(&mut self, is_full: bool) -> bool {
+        if self.is_small {
+            let written =
+                std::fs::write(self.dir.path().join("ballast"), vec![1; usize::from(is_full) * (33 << 20)]);
+            assert_eq!(written.is_err(), is_full);
+        }
+        self.is_small
     }
 
     fn damage(&mut self, pattern: &[u8]) -> Option<usize> {
@@ -154,8 +189,7 @@ impl LogHarness for Real {
 
 #[test]
 fn the_log_meets_the_contract_on_a_real_disk() {
-    let fresh = || Real { dir: tempfile::tempdir().unwrap(), events: Events::default() };
-    let passed = check_log_store(fresh).unwrap_or_else(|failure| panic!("{failure}"));
+    let passed = check_log_store(Real::new).unwrap_or_else(|failure| panic!("{failure}"));
     let skipped = [
         LogSentence::Poisoned,
         LogSentence::Full,
@@ -167,4 +201,13 @@ fn the_log_meets_the_contract_on_a_real_disk() {
         passed.skipped, skipped,
         "only the checks that need a crash, a failing or a full disk are skipped"
     );
+}
+
+#[test]
+fn the_log_meets_the_contract_on_a_real_file_system_that_fills_up() {
+    if Real::small().is_none() {
+        return eprintln!("SKIPPED: mounting a small file system needs root");
+    }
+    let passed = check_log_store(|| Real::small().unwrap()).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(!passed.skipped.contains(&LogSentence::Full));
 }

@@ -111,13 +111,13 @@ impl Subject {
             let path = Path::new(DIR).join(name);
             if self.image.get(name) != Some(bytes) {
                 if !self.image.contains_key(name) {
-                    raft_core::fs::Fs::create_new(&fs, &path).unwrap();
+                    Fs::create_new(&fs, &path).unwrap();
                 }
                 fs.set_contents(path, bytes.clone()).unwrap();
             }
         }
         for name in self.image.keys().filter(|name| !changed.contains_key(*name)) {
-            raft_core::fs::Fs::remove_file(&fs, &Path::new(DIR).join(name)).unwrap();
+            Fs::remove_file(&fs, &Path::new(DIR).join(name)).unwrap();
         }
         fs
     }

@@ -23,12 +23,12 @@ pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     long.map(|(file, lines)| Finding::new(&file.path, MOST_FILE_LINES + 1, what(lines))).collect()
 }
 
-/// Every function except tests has at most [`MOST_FUNCTION_LINES`] lines, from `fn` through the
+/// Every function has at most [`MOST_FUNCTION_LINES`] lines, from `fn` through the
 /// closing brace.
 pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust() {
-        for function in &rust.shipped.functions {
+        for function in &rust.functions {
             let lines = function.through - function.from + 1;
             if lines > MOST_FUNCTION_LINES {
                 let what = format!(

@@ -36,17 +36,17 @@ pub(crate) struct Rust {
     pub(crate) is_test: bool,
     /// All tokens of the file.
     pub(crate) tokens: Vec<Token>,
+    pub(crate) functions: Vec<Function>,
     /// The tokens without the items that only tests compile.
     pub(crate) shipped: Code,
     test_modules: Vec<String>,
 }
 
-/// Tokens, paths and functions of the same code.
+/// Tokens and paths of the same code.
 #[derive(Debug, Default)]
 pub(crate) struct Code {
     pub(crate) tokens: Vec<Token>,
     pub(crate) paths: Vec<NamePath>,
-    pub(crate) functions: Vec<Function>,
 }
 
 /// Folders that contain no sources.
@@ -172,14 +172,10 @@ impl SourceFile {
 
 impl Rust {
     fn new(stream: TokenStream) -> Self {
-        let tokens = tokens::flat(&stream);
+        let (tokens, functions) = (tokens::flat(&stream), tokens::functions(&stream));
         let shipped = tokens::shipped(stream);
-        let code = Code {
-            tokens: tokens::flat(&shipped.stream),
-            paths: tokens::paths(&shipped.stream),
-            functions: tokens::functions(&shipped.stream),
-        };
-        Self { is_test: false, tokens, shipped: code, test_modules: shipped.test_modules }
+        let code = Code { tokens: tokens::flat(&shipped.stream), paths: tokens::paths(&shipped.stream) };
+        Self { is_test: false, tokens, functions, shipped: code, test_modules: shipped.test_modules }
     }
 
     fn mark_as_test(&mut self) {

@@ -1,6 +1,8 @@
 //! The command `bench`. A fixed number of callers send requests. Each caller waits for an answer
 //! before it sends the next request.
 
+mod background;
+
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,11 +15,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngExt};
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::cli::Global;
 use crate::clients;
 use crate::format::{self, Format};
+use background::BackgroundArgs;
 
 /// The length of the first part of the benchmark, whose requests do not count. In this time, the
 /// clients find the leader, and open their connections and sessions.
@@ -47,6 +50,11 @@ pub(crate) struct BenchArgs {
     /// writes all keys
     #[arg(long, value_name = "K", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
+    /// Requests per second of all callers together [default: as many as possible]
+    #[arg(long, value_name = "R", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    #[command(flatten)]
+    background: BackgroundArgs,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize)]
@@ -82,6 +90,8 @@ struct Load {
     op: Operation,
     keys: u64,
     value_bytes: usize,
+    /// The time between two requests of one caller, if the rate is limited.
+    interval: Option<Duration>,
     from: Instant,
     end: Instant,
     tally: Mutex<Tally>,
@@ -105,6 +115,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
     if args.op == Operation::Get {
         fill(clients, &args).await?;
     }
+    let mut background = args.background.start(&clients[0], global, key).await?;
     let from = Instant::now() + WARM_UP;
     let seconds = Duration::try_from_secs_f64(args.seconds).context("--seconds")?;
     let micros = Histogram::new_with_max(MOST_MICROS, 3).context("histogram")?;
@@ -112,6 +123,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
         op: args.op,
         keys: args.keys,
         value_bytes: args.value_bytes,
+        interval: args.rate.map(|rate| Duration::from_secs(args.callers.into()) / rate),
         from,
         end: from + seconds,
         tally: Mutex::new(Tally::new(micros, from)),
@@ -123,6 +135,10 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
     while let Some(joined) = callers.join_next().await {
         joined.context("a caller")?;
     }
+    if let Some(failed) = background.try_join_next() {
+        return Err(failed?).context("a watch or a lease has ended during the measurement");
+    }
+    background.shutdown().await;
     let mut tally = load.tally.lock().expect("all callers are done");
     tally.served(load.end);
     print(global.output, &args, connections, &tally)?;
@@ -153,7 +169,12 @@ async fn fill(clients: &[Client], args: &BenchArgs) -> Result<()> {
 /// Runs one caller until the benchmark ends.
 async fn call(client: Client, load: Arc<Load>) {
     let mut rng: SmallRng = rand::make_rng();
+    let mut due = Instant::now() + load.interval.unwrap_or_default().mul_f64(rng.random());
     loop {
+        if let Some(interval) = load.interval {
+            sleep_until(due.min(load.end)).await;
+            due += interval;
+        }
         let started = Instant::now();
         if started >= load.end {
             return;

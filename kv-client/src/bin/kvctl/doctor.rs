@@ -19,6 +19,9 @@ use crate::status::{Asked, ask_all, check_login};
 /// A sync of a healthy disk takes less time.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
+/// Each stage of a write takes less time in a healthy cluster.
+const SLOW_STAGE: Duration = Duration::from_millis(20);
+
 /// The task of a healthy node runs within this time after its timer.
 const SLOW_TASK: Duration = Duration::from_millis(20);
 
@@ -145,8 +148,23 @@ fn examine(nodes: &[Measured]) -> Vec<Finding> {
     findings.extend(differences(nodes));
     if let Some(leader) = nodes.iter().find(|node| node.after.role == Role::Leader) {
         findings.extend(leader.after.members.iter().filter_map(|member| connection(leader, member, nodes)));
+        findings.extend(slow_stage(leader));
     }
     findings
+}
+
+/// Names the stage in which the writes of the leader spend most of their time, if it is slow.
+fn slow_stage(leader: &Measured) -> Option<Finding> {
+    let stages = [
+        (times::QUEUE, "Give the leader more CPU time."),
+        (times::DISK, "Use a faster disk on the leader."),
+        (times::QUORUM, "Check the network, and the disks of the other voters."),
+        (times::APPLY, "Check the disk of the leader, and whether clients delete large ranges."),
+    ];
+    let measured = stages.map(|(stage, remedy)| (leader.quantile(stage, 0.5), stage, remedy));
+    let (time, stage, remedy) = measured.into_iter().max().filter(|(time, ..)| *time > SLOW_STAGE)?;
+    let problem = format!("writes are slow: half of them spend {time:.0?} or more in the stage {stage:?}");
+    Some(Finding { node: None, problem, remedy })
 }
 
 /// Returns the problems of one node that its own status shows.
@@ -257,7 +275,7 @@ mod tests {
 
     /// A healthy node that has measured 100 durations of each kind since the start.
     fn node(name: &str) -> Measured {
-        let names = [times::SYNC, times::DELAY];
+        let names = [times::SYNC, times::DELAY, times::QUORUM];
         let durations = Durations { counts: [vec![0, 100], vec![0; 20]].concat() };
         let after = NodeStatus {
             name: name.to_owned(),
@@ -302,6 +320,9 @@ mod tests {
         network[0].after.members[1].round_trip_micros = Some(90_000);
         let found = problems(&network);
         assert!(found.len() == 1 && found[0].contains("the network between n1 and n3 is slow"), "{found:?}");
+
+        slow(&mut network[0], times::QUORUM);
+        assert!(problems(&network)[1].contains("in the stage \"quorum\""));
 
         // Without CPU time, syncs and answers are slow as well.
         let mut starved = cluster();

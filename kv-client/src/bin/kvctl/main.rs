@@ -57,7 +57,10 @@ fn once(global: &Global, command: Command) -> Result<u8> {
     let done = runtime.block_on(async {
         // Without a session, a write whose reply is lost has an unknown outcome. The user can
         // safely repeat a put, but not an increment, so only some commands need a session.
-        let exactly_once = matches!(command, Command::Append(_) | Command::Incr(_) | Command::Import(_) | Command::Lock(_) | Command::Elect(_));
+        let exactly_once = matches!(
+            command,
+            Command::Append(_) | Command::Incr(_) | Command::Import(_) | Command::Lock(_) | Command::Elect(_)
+        );
         let client = clients::connect(global, exactly_once)?;
         let code = run::run(&client, global, command).await;
         clients::close(global, [client]).await;

@@ -74,7 +74,7 @@ fn check(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
         return Ok(());
     }
     let holder = holder.map_or_else(
-        || "nobody".to_owned(),
+        || "no client".to_owned(),
         |Candidate { key, token, .. }| format!("{} with token {token}", text(key)),
     );
     let what = if present.any(|candidate| candidate.key == key && candidate.token == token) {

@@ -129,7 +129,7 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
 
 /// Decodes the number of an enum, or returns `error`.
 fn known<T: TryFrom<i32>>(number: i32, error: &str) -> Result<T, Status> {
-    T::try_from(number).map_err(|_unknown| errors::invalid(format!("etcdserver: {error}")))
+    T::try_from(number).map_err(|_unknown| invalid(format!("etcdserver: {error}")))
 }
 
 fn order(request: &RangeRequest) -> Result<Order, Status> {

@@ -66,7 +66,9 @@ pub(in crate::etcd) async fn range(exchange: Exchange) -> Response<Outgoing> {
             encoding.write(&response, &mut bytes);
             encoding.whole(api.unsent.count(bytes))
         }
-        Ok(Found::Long(long)) => encoding.stream(api.unsent.clone(), |answers| in_task(long.send(encoding, answers))),
+        Ok(Found::Long(long)) => {
+            encoding.stream(api.unsent.clone(), |answers| in_task(long.send(encoding, answers)))
+        }
         Err(status) => encoding.failed(&status),
     }
 }

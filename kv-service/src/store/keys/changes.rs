@@ -139,7 +139,11 @@ impl Changes {
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
     /// only those whose keys are greater than `after`.
-    pub(super) fn from<'a>(&'a self, revision: u64, after: &[u8]) -> impl Iterator<Item = &'a Change> + use<'a> {
+    pub(super) fn from<'a>(
+        &'a self,
+        revision: u64,
+        after: &[u8],
+    ) -> impl Iterator<Item = &'a Change> + use<'a> {
         let first = self.first_after(self.positions(revision), after);
         (first..).map_while(|position| self.get(position))
     }
@@ -155,7 +159,8 @@ impl Changes {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(most);
         // The versions are rarely in the processor's cache. In this separate pass, the processor
         // loads many of them at the same time.
-        self.bytes -= positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum::<u64>();
+        self.bytes -=
+            positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum::<u64>();
         for change in positions.filter_map(|_| self.changes.pop()) {
             if self.ends.start() < change.new.revision() {
                 self.ends.pop();

@@ -2,6 +2,7 @@ use kv_client::command::{
     Comparison, Delete, KeyMeta, KeyRange, Keys, MAX_RESULT_BYTES, MAX_VALUE_BYTES, OperationResult,
     PasswordHash, Put, Query, ROOT, RangeQuery, Target, TransactionResult,
 };
+use raft_core::state_machine::LONG_COST;
 
 use super::*;
 
@@ -250,7 +251,8 @@ fn a_command_takes_long_if_it_copies_or_returns_a_long_value() {
     let put = |value, previous| Operation::Put(Put { key: b"long", value, lease: Some(0), previous });
     let delete = |previous| Operation::Delete(Delete { keys: Keys::One(b"long"), previous });
     let append = Operation::Append { key: b"long", value: b"" };
-    let read = Operation::Transaction(Transaction::of(Operation::put(b"a", b"")).then(Operation::get(b"long")));
+    let read =
+        Operation::Transaction(Transaction::of(Operation::put(b"a", b"")).then(Operation::get(b"long")));
     for operation in [put(None, false), put(Some(b""), true), delete(true), append, read] {
         assert!(takes_long(&store, operation.clone()), "{operation:?}");
     }

@@ -249,7 +249,7 @@ proptest! {
         prop_assert_eq!((stats.revision, stats.cluster_time_micros), (model.revision, model.time));
         prop_assert_eq!((stats.keys, stats.bytes), (model.pairs(model.revision).count() as u64, bytes as u64));
         let sessions: BTreeMap<_, _> = store.state.sessions.iter().map(|(id, session)| {
-            let replies = session.replies.iter().map(|(&sequence, applied)| (sequence, reply(applied))).collect();
+            let replies = session.replies.iter().map(|(sequence, applied)| (*sequence, reply(applied))).collect();
             (id, model::Session { lowest: session.lowest, last_active: session.last_active, replies })
         }).collect();
         prop_assert_eq!(&sessions, &model.sessions);

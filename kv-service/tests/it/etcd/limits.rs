@@ -1,7 +1,6 @@
 //! Tests clients that do not read their answers, and clients that send invalid requests or extreme
 //! values.
 
-use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,13 +21,6 @@ use tokio::time::timeout;
 use super::store::{put, put_request};
 use super::{Grpc, start};
 
-/// Returns the size of the memory that a process uses, in bytes.
-pub(super) fn memory(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("the process runs");
-    line.trim_end_matches("kB").trim().parse::<u64>().expect("the process runs") * 1024
-}
-
 #[tokio::test]
 async fn watches_whose_client_does_not_read_need_little_memory() {
     const WATCHES: usize = 50;
@@ -44,13 +36,13 @@ async fn watches_whose_client_does_not_read_need_little_memory() {
     for _ in 0..WATCHES {
         assert!(stream.expect().await.created);
     }
-    let before = memory(cluster.nodes[at].pid());
+    let before = cluster.nodes[at].memory("VmRSS");
     let mut revision = 0;
     for _ in 0..20 {
         revision = put(&grpc, "key", vec![b'v'; VALUE_BYTES]).await;
     }
     // The changes for all watches together have a size of 100 MB.
-    let more = memory(cluster.nodes[at].pid()).saturating_sub(before);
+    let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
     assert!(more < 40 << 20, "{more} bytes more");
     let (mut seen, mut complete) = ([0; WATCHES], 0);
     while complete < WATCHES {

@@ -18,7 +18,7 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     for number in 0..2500 {
         source.put(format!("key/{number:04}"), number.to_string()).await.unwrap();
     }
-    let keep = source.lease(Duration::from_secs(3)).await.unwrap();
+    let keep = source.lease(Duration::from_secs(10)).await.unwrap();
     let renewing = tokio::spawn({
         let source = source.clone();
         async move {
@@ -29,6 +29,10 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
         }
     });
     source.put("leased", "1").await.unwrap();
+    // The order of these keys differs from the order of their creation.
+    for candidate in ["lock/c", "lock/a", "lock/b"] {
+        keep.put(candidate, "").await.unwrap();
+    }
 
     let endpoints: Vec<_> = old.nodes.iter().map(|node| node.client.as_str()).collect();
     let mut command = Command::from(kvctl());
@@ -53,9 +57,15 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     kill_process(pid, Signal::INT).unwrap();
     let ended = moving.wait_with_output().await.unwrap();
     let out = String::from_utf8_lossy(&ended.stdout);
-    assert!(ended.status.success() && out.contains("same 2501 keys"), "{out} {:?}", said.next_line().await);
+    assert!(ended.status.success() && out.contains("same 2504 keys"), "{out} {:?}", said.next_line().await);
     assert_eq!(target.get("key/0001").await.unwrap().value.unwrap().bytes, "changed");
     assert_eq!(target.get("key/0002").await.unwrap().value, None);
+    let created = async |key| target.get(key).await.unwrap().value.unwrap().meta.create_revision;
+    assert!(
+        created("lock/c").await < created("lock/a").await
+            && created("lock/a").await < created("lock/b").await
+    );
+    target.renew_lease(lease).await.expect("a lease without keys moves, too");
     renewing.abort();
     drop(keep);
 }

@@ -11,7 +11,6 @@ use kv_client::etcd::etcdserverpb::{
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::limits::memory;
 use super::store::put;
 use super::{Grpc, failed, start};
 use crate::cluster::Cluster;
@@ -33,13 +32,13 @@ async fn unread_changes_need_little_memory_and_delay_no_other_call() {
         watches.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
         assert!(watches.expect().await.created);
     }
-    let before = memory(cluster.nodes[at].pid());
+    let before = cluster.nodes[at].memory("VmRSS");
     // The small value fills the window of the stream, so that the node cannot send the others.
     put(&grpc, "key", vec![b'v'; 5000]).await;
     for _ in 0..15 {
         put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     }
-    let more = memory(cluster.nodes[at].pid()).saturating_sub(before);
+    let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
     // The changes for all watches together have a size of 450 MB.
     assert!(more < 150 << 20, "{more} bytes more");
     let found: RangeResponse = rude.call("etcdserverpb.KV/Range", get("key")).await.unwrap();
@@ -58,7 +57,7 @@ async fn many_unread_reads_need_little_memory() {
     let at = cluster.follower().await;
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     let rude = Grpc::connect(&cluster.nodes[at].client).await;
-    let before = memory(cluster.nodes[at].pid());
+    let before = cluster.nodes[at].memory("VmRSS");
     let mut reads = JoinSet::new();
     for _ in 0..400 {
         let rude = rude.clone();
@@ -72,7 +71,7 @@ async fn many_unread_reads_need_little_memory() {
         }
     };
     assert!(timeout(Duration::from_secs(2), all).await.is_err(), "the node must not answer all reads");
-    let more = memory(cluster.nodes[at].pid()).saturating_sub(before);
+    let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
     assert!(more < 100 << 20, "{more} bytes more");
     put(&grpc, "other", "1").await;
 }

@@ -194,8 +194,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks the writes of a node since the last call. This check is also necessary if a power failure has
-    /// interrupted the step.
+    /// Checks the writes of a node since the last call. The cluster also calls this if a power failure has
+    /// interrupted the node's action, because some of these writes can survive.
     pub(super) fn observe_writes(&mut self, place: usize, running: &Running) -> Result<(), Violation> {
         let raft = running.driver.raft();
         let leads = self.views[place].leads && raft.role() == RoleName::Leader;

@@ -243,7 +243,7 @@ impl SimNode {
 
     pub(super) fn with_snapshots<T>(&self, look: impl FnOnce(&SnapshotImage) -> T) -> T {
         match &self.running {
-            Some(running) => running.snapshots.queue.with_image(look),
+            Some(running) => running.snapshots.queue.with_image(|image| look(image)),
             None => look(&self.snapshot_image),
         }
     }

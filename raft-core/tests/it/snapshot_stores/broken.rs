@@ -178,7 +178,7 @@ impl SnapshotHarness for BrokenHarness {
         work: &mut dyn FnMut(&mut BrokenStore),
     ) -> Option<Vec<SnapshotEvent>> {
         work(&mut store);
-        let before = store.store.with_image(SnapshotImage::clone);
+        let before = store.store.with_image(|image| image.clone());
         let under_way = crash.after == 0 && store.store.pending() > 0;
         if !under_way || !matches!(self.bug, Bug::ReportsTooEarly | Bug::PublishesHalf) {
             return self.inner.crash(store.store, crash, &mut |_| {});

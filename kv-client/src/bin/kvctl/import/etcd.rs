@@ -78,7 +78,9 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(is_empty, "the cluster already contains keys: delete them first, with kvctl del --prefix \"\"");
     if args.from_user.is_some() && !client.access().await?.enabled {
-        eprintln!("warning: users and roles are not copied, and the new cluster requires no login: see kvctl auth");
+        eprintln!(
+            "warning: users and roles are not copied, and the new cluster requires no login: see kvctl auth"
+        );
     }
     let mut signals = Signals::new().context("cannot watch for signals")?;
     let mut mirror =

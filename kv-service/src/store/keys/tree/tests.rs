@@ -44,7 +44,9 @@ fn compare(tree: &Tree, model: &Model, rng: &mut Rng) {
         assert_eq!(tree.get(&ends[0]).map(Version::revision), model.get(&ends[0]).copied());
         let bounds: Bounds<'_> = ends
             .each_ref()
-            .map(|key| [Bound::Included(&key[..]), Bound::Excluded(key), Bound::Unbounded][rng.below(3) as usize])
+            .map(|key| {
+                [Bound::Included(&key[..]), Bound::Excluded(key), Bound::Unbounded][rng.below(3) as usize]
+            })
             .into();
         let inside = model.iter().filter(|(key, _)| RangeBounds::<[u8]>::contains(&bounds, &key[..]));
         let expected: Vec<_> = inside.map(|(_, revision)| *revision).collect();

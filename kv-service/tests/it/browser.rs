@@ -1,0 +1,81 @@
+//! Keeps the page `/ui` open in a browser without a window.
+
+use std::env;
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+use crate::cluster::{Cluster, PATIENCE, eventually};
+
+/// The names of the browser on Debian and on other systems.
+const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
+
+/// Chromium, which receives the commands of its DevTools protocol through a pipe.
+pub(crate) struct Browser {
+    process: Child,
+    answers: BufReader<ChildStdout>,
+    session: Option<Value>,
+}
+
+impl Browser {
+    /// Opens the page of a node. Returns `None` if no browser is installed.
+    pub(crate) async fn open(cluster: &Cluster, at: usize) -> Option<Self> {
+        let folders: Vec<_> = env::split_paths(&env::var_os("PATH")?).collect();
+        let mut paths = BROWSERS.iter().flat_map(|name| folders.iter().map(move |folder| folder.join(name)));
+        let Some(program) = paths.find(|path| path.is_file()) else {
+            eprintln!("SKIPPED: the page is not tested, because there is no Chromium in PATH");
+            return None;
+        };
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"exec "$0" "$@" 3<&0 4>&1 >/dev/null 2>&1"#]).arg(program);
+        command.args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"]);
+        command.args([
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--remote-debugging-pipe",
+        ]);
+        command.arg(format!("--user-data-dir={}", cluster.scratch().join("browser").display()));
+        command.args(rustix::process::geteuid().is_root().then_some("--no-sandbox")).arg("about:blank");
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut process = command.spawn().expect("the browser starts");
+        let answers = BufReader::new(process.stdout.take().expect("it is piped"));
+        let mut browser = Self { process, answers, session: None };
+        let url = format!("http://{}/ui", cluster.nodes[at].client);
+        let mut target = browser.call("Target.createTarget", json!({ "url": url })).await;
+        target["flatten"] = true.into();
+        browser.session = Some(browser.call("Target.attachToTarget", target).await["sessionId"].take());
+        Some(browser)
+    }
+
+    /// Waits until the page shows all these texts. The page is not loaded again.
+    pub(crate) async fn shows(&mut self, texts: &[&str]) {
+        eventually(&format!("{texts:?} on the page"), async || {
+            let found =
+                self.call("Runtime.evaluate", json!({ "expression": "document.body.innerText" })).await;
+            let page = found["result"]["value"].as_str()?;
+            texts.iter().all(|text| page.contains(text)).then_some(())
+        })
+        .await;
+    }
+
+    async fn call(&mut self, method: &str, params: Value) -> Value {
+        let mut command = json!({ "id": 1, "method": method, "params": params });
+        if let Some(session) = &self.session {
+            command["sessionId"] = session.clone();
+        }
+        let commands = self.process.stdin.as_mut().expect("it is piped");
+        commands.write_all(format!("{command}\0").as_bytes()).await.expect("the browser runs");
+        loop {
+            let mut text = Vec::new();
+            let read = timeout(2 * PATIENCE, self.answers.read_until(0, &mut text)).await;
+            assert!(read.is_ok() && text.pop() == Some(0), "the browser does not answer {method}");
+            let mut message: Value = serde_json::from_slice(&text).expect("the browser sends JSON");
+            if message["id"] == 1 {
+                return message["result"].take();
+            }
+        }
+    }
+}

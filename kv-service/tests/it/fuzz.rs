@@ -1,0 +1,201 @@
+//! Sends random and damaged inputs to a real node. The node must survive them, and must keep its secrets.
+//!
+//! The environment variable `KV_FUZZ_SECONDS` sets the duration of each target (default 2). `KV_FUZZ_SEED`
+//! chooses other inputs (default 0).
+
+mod inputs;
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use kv_client::TcpConnector;
+use kv_client::protocol::{Body, ClientHello, PREAMBLE, ProtocolRange, Request, decode_head, encode_head};
+use kv_service::config::{Command, Config, Invocation};
+use raft_core::rng::Rng;
+
+use crate::cluster::{Cluster, PATIENCE, number};
+use crate::http::{PAGES, calls, exchange, request};
+use crate::{raw, users};
+use inputs::Inputs;
+
+/// The time to wait for an answer. Watches, locks and incomplete requests have no end.
+const MOMENT: Duration = Duration::from_millis(20);
+
+/// The number of connections that send inputs at the same time.
+const AT_ONCE: usize = 16;
+
+/// Returns the source of the inputs, and the end of a target.
+fn begin() -> (Inputs, Instant) {
+    let end = Instant::now() + Duration::from_secs(number("KV_FUZZ_SECONDS", 2));
+    (Inputs(Rng::new(number("KV_FUZZ_SEED", 0))), end)
+}
+
+/// Sends each input on its own connection. No answer may contain `forbidden`. Some answers must contain
+/// `success`, which shows that the inputs get past the first checks.
+async fn attack(
+    cluster: &mut Cluster,
+    success: &str,
+    forbidden: &str,
+    mut next: impl FnMut(&mut Inputs) -> Vec<u8>,
+) {
+    let (node, (mut inputs, end)) = (&mut cluster.nodes[0], begin());
+    let (mut sent, mut served) = (0, 0);
+    while Instant::now() < end || served == 0 {
+        assert!(Instant::now() < end + PATIENCE, "none of {sent} answers contains {success:?}");
+        let batch: Vec<_> = (0..AT_ONCE).map(|_| next(&mut inputs)).collect();
+        let send = |input: &Vec<u8>| {
+            let (address, input) = (node.client.clone(), input.clone());
+            tokio::spawn(async move { exchange(&TcpConnector, &address, &input, MOMENT).await })
+        };
+        for (input, answer) in batch.iter().zip(batch.iter().map(send).collect::<Vec<_>>()) {
+            let answer = answer.await.expect("the task does not panic");
+            assert!(!answer.contains(forbidden), "{} returns {answer:?}", input.escape_ascii());
+            (sent, served) = (sent + 1, served + u64::from(answer.contains(success)));
+        }
+        let alive =
+            exchange(&TcpConnector, &node.client, &request("GET", "/livez", &[], &[]), PATIENCE).await;
+        let shown = || batch.iter().map(|input| format!("{}\n", input.escape_ascii())).collect::<String>();
+        assert!(alive.contains("200 OK"), "the node fails after one of these inputs:\n{}", shown());
+    }
+    println!("{sent} inputs, {served} served");
+}
+
+/// Attacks a node without users. Afterwards the node must still work, also after a replay of its log.
+async fn attack_open(success: &str, next: impl FnMut(&mut Inputs) -> Vec<u8>) {
+    let mut cluster = Cluster::start(1);
+    cluster.leader().await;
+    attack(&mut cluster, success, "this is a bug", next).await;
+    cluster.client().put("end", "").await.expect("the node works");
+    assert!(cluster.nodes[0].terminate().await.success());
+    cluster.nodes[0].start();
+    cluster.nodes[0].has_applied("end", b"").await;
+}
+
+#[tokio::test]
+async fn native_frames() {
+    let hello = ClientHello { protocol: ProtocolRange::OURS, credentials: None, forward: false };
+    let requests = raw::every_request();
+    attack_open("a value", |inputs| {
+        let mut bytes = [&PREAMBLE[..], &raw::frame(&encode_head(&hello), &[])].concat();
+        for id in 1..10 {
+            let (body, tail) = inputs.pick(&requests);
+            let head = inputs.mutate(encode_head(&Request { id, deadline_ms: 100, user: None, body }));
+            // The node would connect to the address of a new member.
+            if !matches!(decode_head(&head), Ok(Request { body: Body::ChangeMembers { .. }, .. })) {
+                bytes.extend(raw::frame(&head, &inputs.mutate(tail)));
+            }
+        }
+        inputs.mutate(bytes)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn grpc_frames() {
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    };
+    let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
+    // Each new password takes long to hash.
+    let calls: Vec<_> = calls().into_iter().filter(|(_, path)| !path.contains("Auth/User")).collect();
+    attack_open("app/", |inputs| {
+        let mut bytes = frame(4, 0, 0, &[]);
+        for stream in [1, 3, 5, 7] {
+            let among = inputs.pick(&[6, calls.len()]);
+            let path = format!("/{}", inputs.pick(&calls[..among]).1);
+            let authority = inputs.pick(&["node", "#initially=[node:1]", ""]);
+            // POST, http, and the path and the authority as literals. [RFC 7541]
+            let headers = [&[0x83, 0x86, 0x04][..], &text(&path), &[0x41], &text(authority)].concat();
+            let message = inputs.protobuf(3);
+            let message = inputs.mutate(message);
+            let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+            bytes.extend([frame(1, 4, stream, &headers), frame(0, 1, stream, &data)].concat());
+        }
+        [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &inputs.mutate(bytes)].concat()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn json() {
+    let calls = calls();
+    attack_open("\"kvs\"", |inputs| {
+        let (among, body) = (inputs.pick(&[6, calls.len()]), inputs.json(2));
+        request("POST", &inputs.pick(&calls[..among]).0, &[], &inputs.mutate(body))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn paths_and_headers() {
+    let paths = calls().into_iter().flat_map(|(json, grpc)| [json, format!("/{grpc}")]);
+    let paths: Vec<_> = paths.chain(PAGES.map(str::to_owned)).collect();
+    let headers = ["grpc-timeout: 99999999H", "hasleader: true", "origin: x", "transfer-encoding: chunked"];
+    attack_open("200 OK", |inputs| {
+        let (method, path) = (inputs.pick(&["GET", "POST", "POST", "HEAD"]), inputs.pick(&paths));
+        let (path, header) = (inputs.mutate(path), format!("{}\r\n", inputs.pick(&headers)));
+        let bytes = request(method, &String::from_utf8_lossy(&path), &inputs.mutate(header), b"{}");
+        inputs.mutate(bytes)
+    })
+    .await;
+}
+
+/// A user with few permissions sends all calls, with its own token and with forged ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn auth() {
+    let mut cluster = Cluster::start(1);
+    cluster.leader().await;
+    users::protect(&cluster).await;
+    let root = users::client(&cluster, Some("root"));
+    root.put("secret", "confidential").await.unwrap();
+    let state = async || (root.get("secret").await.unwrap().value, root.access().await.unwrap());
+    let (before, token, calls) = (state().await, users::token(&cluster, "ann").await, calls());
+    let (_, signature) = token.split_once('.').unwrap();
+    attack(&mut cluster, "200 OK", &BASE64_STANDARD.encode("confidential"), |inputs| {
+        let forged = format!("{:x}.{signature}", inputs.below(20).wrapping_sub(1));
+        let token = inputs.pick(&[&*token, &token, &forged, "Basic Ym9iOng="]);
+        let header = [&b"authorization: "[..], &inputs.mutate(token), b"\r\n"].concat();
+        let among = inputs.pick(&[6, calls.len()]);
+        match inputs.below(10) {
+            0 => request("GET", inputs.pick(&PAGES), &header, &[]),
+            _ => request("POST", &inputs.pick(&calls[..among]).0, &header, inputs.json(2).as_bytes()),
+        }
+    })
+    .await;
+    assert_eq!(state().await, before);
+}
+
+/// If `kvd config` accepts a file, it must also accept its own output.
+#[test]
+fn configuration() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let effective = |text: &[u8]| {
+        fs::write(&file, text).unwrap();
+        let words = ["kvd", "config", "--config", file.path().to_str().unwrap()].map(Into::into);
+        let invocation = Invocation::parse(words).map_err(|error| error.to_string())?;
+        let Command::Config(args) = &invocation.command else { unreachable!() };
+        let config = Config::try_from(args.settings.clone()).map_err(|error| error.to_string())?;
+        Ok::<_, String>(invocation.effective(Some(&config)))
+    };
+    let all = effective(b"lease-drift = 10\njoin = [\"127.0.0.1:7201\"]").unwrap();
+    let lines: Vec<_> = all.lines().filter_map(|line| line.split("  #").next()?.split_once('=')).collect();
+    let ((mut inputs, end), mut tried, mut accepted) = (begin(), 0, 0);
+    while Instant::now() < end || accepted == 0 {
+        let line = |_| {
+            let ((name, value), (_, other)) = (inputs.pick(&lines), inputs.pick(&lines));
+            let huge = ["\"18446744073709551615s\"", "\"99999999999GiB\"", "9223372036854775807", "0", "[]"];
+            let huge = inputs.pick(&huge);
+            format!("{name}={}\n", inputs.pick(&[value, value, other, huge]).trim())
+        };
+        let text: String = (0..2).map(line).collect();
+        let text = inputs.mutate(text);
+        let output = std::panic::catch_unwind(|| effective(&text));
+        if let Ok(output) = output.unwrap_or_else(|_| panic!("{}", text.escape_ascii())) {
+            effective(output.as_bytes()).unwrap_or_else(|error| panic!("{}: {error}", text.escape_ascii()));
+            accepted += 1;
+        }
+        tried += 1;
+    }
+    println!("{tried} inputs, {accepted} accepted");
+}

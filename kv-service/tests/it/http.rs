@@ -1,0 +1,48 @@
+//! Builds HTTP requests from any bytes, and lists the calls of the etcd API.
+
+use std::time::Duration;
+
+use kv_client::Connector;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::timeout;
+
+/// The paths that a node serves with GET.
+pub(crate) const PAGES: [&str; 9] =
+    ["/livez", "/readyz", "/health", "/version", "/metrics", "/snapshot", "/ui", "/ui/cluster", "/ui/app.js"];
+
+/// Returns the JSON path and the gRPC path of each call. The list comes from the source of the node, so
+/// that the tests also cover new calls.
+pub(crate) fn calls() -> Vec<(String, &'static str)> {
+    let call = |line: &'static str| {
+        let (json, grpc) = line.trim().strip_prefix("(\"")?.strip_suffix("\"),")?.split_once("\", \"/")?;
+        Some((format!("/v3/{json}"), grpc))
+    };
+    let calls: Vec<_> = include_str!("../../src/etcd/routes.rs").lines().filter_map(call).collect();
+    assert!(calls.len() > 50, "the table of the calls has moved");
+    calls
+}
+
+/// Encodes a request, after which the node closes the connection. Each header ends with a line break.
+pub(crate) fn request(method: &str, path: &str, headers: &[u8], body: &[u8]) -> Vec<u8> {
+    let length = body.len();
+    let head = format!(
+        "{method} {path} HTTP/1.1\r\nhost: node\r\nconnection: close\r\ncontent-length: {length}\r\n"
+    );
+    [head.as_bytes(), headers, b"\r\n", body].concat()
+}
+
+/// Sends bytes on a new connection. Returns what arrives until the connection ends, or `patience` has passed.
+pub(crate) async fn exchange(
+    connector: &dyn Connector,
+    address: &str,
+    bytes: &[u8],
+    patience: Duration,
+) -> String {
+    let mut answer = Vec::new();
+    if let Ok(mut stream) = connector.connect(address).await
+        && stream.write_all(bytes).await.and(stream.flush().await).is_ok()
+    {
+        drop(timeout(patience, stream.read_to_end(&mut answer)).await);
+    }
+    String::from_utf8_lossy(&answer).into_owned()
+}

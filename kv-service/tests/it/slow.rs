@@ -1,0 +1,72 @@
+//! Slows down the disk, the processor or the network of one node. Each fault ends when its value is dropped.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::{Child, Command};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::cluster::Node;
+
+/// Delays each sync of a node. Returns `None` if `strace` is missing, or may not attach to the node.
+pub(crate) async fn disk(node: &Node, delay: Duration) -> Option<Child> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs");
+    let is_log = |thread: &std::fs::DirEntry| {
+        std::fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"raft-log\n")
+    };
+    let thread = threads.flatten().find(is_log).expect("the log has a thread").file_name();
+    let inject = format!("--inject=fdatasync:delay_enter={}", delay.as_micros());
+    let mut strace = Command::new("strace");
+    strace.args(["-o", "/dev/null", "--trace=fdatasync", &inject, "-p"]).arg(thread);
+    let mut said = String::new();
+    if let Ok(mut strace) = strace.stderr(Stdio::piped()).kill_on_drop(true).spawn()
+        && BufReader::new(strace.stderr.as_mut()?).read_line(&mut said).await.is_ok()
+        && said.contains("attached")
+    {
+        return Some(strace);
+    }
+    eprintln!("SKIPPED: a slow disk needs strace, and the permission to use it. {said}");
+    None
+}
+
+/// Lets a node run for only a small part of the time, like a low CPU limit of a container.
+pub(crate) fn processor(node: &Node) -> JoinSet<()> {
+    let pid = Pid::from_raw(node.pid().cast_signed()).expect("pids are not 0");
+    JoinSet::from_iter([async move {
+        for (signal, millis) in [(Signal::STOP, 200), (Signal::CONT, 10)].into_iter().cycle() {
+            _ = kill_process(pid, signal);
+            sleep(Duration::from_millis(millis)).await;
+        }
+    }])
+}
+
+/// Passes the connections of `listener` to `target`, and delays the bytes for the target.
+pub(crate) fn network(listener: TcpListener, target: String, delay: Duration) -> JoinSet<()> {
+    JoinSet::from_iter([async move {
+        let mut tasks = JoinSet::new();
+        while let Ok((caller, _)) = listener.accept().await {
+            let Ok(node) = TcpStream::connect(&target).await else { continue };
+            let ((mut requests, mut caller), (mut answers, mut node)) =
+                (caller.into_split(), node.into_split());
+            let (line, mut arriving) = mpsc::unbounded_channel();
+            tasks.spawn(async move { drop(tokio::io::copy(&mut answers, &mut caller).await) });
+            tasks.spawn(async move {
+                let mut bytes = [0; 4096];
+                while let Ok(length @ 1..) = requests.read(&mut bytes).await {
+                    drop(line.send((Instant::now() + delay, bytes[..length].to_vec())));
+                }
+            });
+            tasks.spawn(async move {
+                while let Some((at, bytes)) = arriving.recv().await {
+                    sleep_until(at).await;
+                    drop(node.write_all(&bytes).await);
+                }
+            });
+        }
+    }])
+}
