@@ -6,14 +6,12 @@ A round starts with an empty store. Its seed determines all of its requests, so 
 
 import argparse
 import json
-import os
 import random
-import subprocess
 import sys
-import tempfile
 import time
 
 import nodes
+from etcd_cluster import Etcd
 from etcd_json import Server, Watch, encode, until
 from random_requests import Requests
 
@@ -202,27 +200,10 @@ def main():
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--seconds", type=int, default=30)
     arguments = parser.parse_args()
-    etcd = f"127.0.0.1:{nodes.free_port()}"
-    with tempfile.TemporaryDirectory() as folder:
-        urls = ["--listen-client-urls", f"http://{etcd}", "--advertise-client-urls", f"http://{etcd}"]
-        peer = ["--listen-peer-urls", f"http://127.0.0.1:{nodes.free_port()}"]
-        with open(os.path.join(folder, "log"), "w") as log:
-            process = subprocess.Popen(["etcd", "--data-dir", f"{folder}/data", *urls, *peer], stderr=log)
-        try:
-            until("etcd answers", lambda: answers(etcd))
-            complete, differences = run_rounds(etcd, arguments.seed, arguments.seconds)
-        finally:
-            process.terminate()
-            process.wait()
+    with Etcd(1) as etcd:
+        complete, differences = run_rounds(etcd.addresses[0], arguments.seed, arguments.seconds)
     print(f"{complete} rounds of {STEPS} steps from seed {arguments.seed} on, {differences} differences")
     sys.exit(0 if complete and not differences else 1)
-
-
-def answers(address):
-    try:
-        return Server(address).revision()
-    except OSError:
-        return False
 
 
 if __name__ == "__main__":

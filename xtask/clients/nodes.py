@@ -20,11 +20,15 @@ def free_port():
         return probe.getsockname()[1]
 
 
-def leader():
-    """Waits for a leader. Returns its index in `ADDRESSES`."""
+def free_address():
+    return f"127.0.0.1:{free_port()}"
+
+
+def leader(addresses=ADDRESSES):
+    """Waits for a leader. Returns its index in `addresses`."""
 
     def find():
-        for index, address in enumerate(ADDRESSES):
+        for index, address in enumerate(addresses):
             try:
                 [status] = Server(address).call("maintenance/status", {})
             except OSError:

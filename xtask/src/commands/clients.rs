@@ -17,7 +17,7 @@ use crate::cluster::Cluster;
 use crate::command;
 use crate::workspace;
 
-/// The time limit of all clients together.
+/// The time limit of all clients together, without the duration of the comparison.
 const LIMIT: Duration = Duration::from_mins(7);
 /// The client port of the first node.
 const BASE_PORT: &str = "24101";
@@ -47,7 +47,7 @@ struct Client {
 }
 
 const CLIENTS: [Client; 8] = [
-    Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4"] },
+    Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
     Client { name: "python-etcd3gw", program: "python_etcd3gw.py", needs: &["python"] },
@@ -114,7 +114,7 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     xtask(&program, &cluster, &["cluster-up", "--base-port", BASE_PORT, "--bin-dir", &bin_dir])?;
     let endpoints = Cluster::load(&cluster)?.context("the cluster has no state file")?.endpoints();
     let workshop = Workshop { dir, xtask: program, cluster, endpoints };
-    let end = Instant::now() + LIMIT;
+    let end = Instant::now() + LIMIT + Duration::from_secs(args.seconds);
     let (mut failed, mut skipped) = (Vec::new(), Vec::new());
     for client in selected {
         if !workshop.has_installed(client) {

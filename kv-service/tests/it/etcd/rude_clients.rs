@@ -95,11 +95,11 @@ async fn incomplete_requests_delay_no_other_client() {
 #[tokio::test]
 async fn a_transaction_with_too_many_parts_is_refused_before_it_is_decoded() {
     let (cluster, grpc) = start().await;
-    let before = memory(cluster.nodes[cluster.follower().await].pid());
+    let before = cluster.nodes[cluster.follower().await].memory("VmRSS");
     let request = TxnRequest { success: vec![RequestOp::default(); 1_000_000], ..TxnRequest::default() };
     let error = grpc.call::<_, TxnResponse>("etcdserverpb.KV/Txn", request).await.unwrap_err();
     assert_eq!(error, failed(3, "etcdserver: too many operations in txn request"));
-    let more = memory(cluster.nodes[cluster.follower().await].pid()).saturating_sub(before);
+    let more = cluster.nodes[cluster.follower().await].memory("VmRSS").saturating_sub(before);
     assert!(more < 50 << 20, "{more} bytes more");
 }
 
