@@ -17,8 +17,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let (mut settings, revision) = load(&client).await?;
         println!("loaded {settings:?}");
         let mut watch = client.watch_prefix(PREFIX).since(revision + 1);
-        // The watch fails only if the cluster has compacted this revision. The program then loads
-        // all settings again.
+        // The watch fails only if the cluster has compacted the revision that the watch needs next.
+        // The program then loads all settings again.
         while let Ok(update) = watch.next().await {
             for change in update.changes {
                 match change.new {

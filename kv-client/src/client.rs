@@ -143,14 +143,15 @@ impl Client {
         Ok(members.value)
     }
 
-    /// Waits for the writes in flight and for the end of dropped leases, and closes the session. Later writes fail with
-    /// [`Cause::Closed`](crate::Cause::Closed). A closed client can still read.
+    /// Waits for the writes in flight and for the end of dropped leases, and closes the session. Later writes
+    /// fail with [`Cause::Closed`](crate::Cause::Closed). A closed client can still read.
     ///
     /// # Errors
     /// No node closed the session in time. The session stays open until the cluster removes it.
     pub async fn close(&self) -> Result<(), Error> {
         let trial = self.trial();
-        // A lease also ends without its revocation, so the session is closed in any case.
+        // The client closes the session even if this wait times out, because a lease that is not
+        // revoked expires.
         _ = timeout_at(trial.limit.ends_at, self.revoking.closed()).await;
         self.close_session(trial).await
     }

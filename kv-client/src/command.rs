@@ -15,7 +15,8 @@
 //!   6 grant lease    lease u64 (0: the store chooses it) | time to live u64 (ms)
 //!   7 revoke lease   lease u64
 //!   8 expire leases  term u64 | for each lease, to the end: lease u64, index of its grant u64
-//!   9 set deadlines  term u64 | for each lease, to the end: lease u64, index of its grant u64, deadline u64 (µs)
+//!   9 set deadlines  term u64 | for each lease, to the end: lease u64, index of its grant u64,
+//!                    deadline u64 (µs)
 //!  10 end sessions   time u64 (µs)
 //!  11 change access  secret [u8; 32] | change (kv_client::command::AccessChange, encoded by postcard)
 //!  12 skip revisions  revision u64
@@ -179,17 +180,17 @@ pub enum Command<'a> {
         /// The oldest allowed cluster time of the last request, in microseconds.
         idle_since: u64,
     },
-    /// Skips revisions, so that the next change gets a later revision. Removes the history. A program
-    /// that copies another store uses this command, so that its clients never see revisions that
-    /// have another meaning.
+    /// Skips revisions, so that the next change gets a later revision. Removes the history. A
+    /// program that copies another store uses this command, so that clients never see a revision
+    /// that the other store has also used.
     SkipRevisions {
         /// The new revision. The command has no effect if the store has reached it.
         to: u64,
     },
     /// Changes the users and roles. Only a leader proposes this command.
     ChangeAccess {
-        /// Random bytes. The store keeps those of the first change, and the nodes sign their tokens
-        /// with them.
+        /// Random bytes. The store keeps the bytes of the first change and of each `Enable`. The
+        /// nodes sign their tokens with the bytes that were kept last.
         secret: Box<[u8; 32]>,
         /// The change.
         change: Box<AccessChange<PasswordHash>>,

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 /// The length of the fields before a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 
-/// The requests that the client can receive before it has read them, in bytes.
+/// The maximum number of bytes that the server can send for one call before the client reads them.
 const WINDOW_BYTES: u32 = 4 << 20;
 
 /// Why a call has failed.
@@ -179,7 +179,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
     }
 
     /// Waits for the next answer. Returns `None` after the last answer of a successful call. If the
-    /// caller drops the future, the next call returns the same answer.
+    /// caller drops the future, the next use of this method returns the same answer.
     ///
     /// # Errors
     /// [`GrpcError`]: the call has failed.

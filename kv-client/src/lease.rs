@@ -47,11 +47,12 @@ impl Client {
 }
 
 /// Renews a lease until it may have ended. `began` is the start of the request that has created the
-/// lease. The store cannot end the lease within the time to live after that.
+/// lease. The store cannot end the lease within the time to live after `began`.
 async fn renew(client: Client, id: u64, mut ttl: Duration, mut began: Instant, ends: watch::Sender<Instant>) {
     while let end = began + ttl
         && let Ok(Some(renewed)) = timeout_at(end, renewal(&client, id, began + ttl / 3, end)).await
-        // The guard may already have reported the loss.
+        // A renewal after `end` does not count, because the guard may already have reported the
+        // loss of the lease.
         && Instant::now() < end
     {
         (began, ttl) = renewed;
@@ -103,8 +104,8 @@ impl Lease {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Returns when the lease can end within `margin`, because its renewals fail. The caller has this time
-    /// to stop its work. `margin` must be well below two thirds of the time to live.
+    /// Returns when the lease can end within `margin`, because its renewals fail. The caller has the time
+    /// `margin` to stop its work. `margin` must be well below two thirds of the time to live.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {

@@ -98,9 +98,13 @@ fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
 /// Returns when the key that was created at the revision `created` is deleted, for example by an operator.
 async fn deletion(client: Client, key: Vec<u8>, created: u64) {
     let mut seen = created;
-    // The watch fails if its revision was compacted.
-    while client.watch(&key).since(seen + 1).only_deletes().next().await.is_err() {
+    loop {
+        // A watch can need a new connection, and many locks are released before the end of this pause.
         tokio::time::sleep(Duration::from_millis(100)).await;
+        if client.watch(&key).since(seen + 1).only_deletes().next().await.is_ok() {
+            return;
+        }
+        // The watch fails if its revision was compacted.
         if let Ok(Response { value, revision, .. }) = client.get(&key).await {
             if value.is_none_or(|found| found.meta.create_revision != created) {
                 return;

@@ -98,7 +98,7 @@ pub struct Page {
     /// Whether the range contains more keys after this page. A page without records is always the
     /// last page.
     pub more: bool,
-    /// The number of all keys from the start of the page to the end of the range, or 0 if the query
-    /// does not request this number.
+    /// The number of all keys from the start of the page to the end of the range. The value is 0 if
+    /// the query does not request this number.
     pub total: u64,
 }

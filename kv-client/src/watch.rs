@@ -37,8 +37,8 @@ pub struct Change {
 /// continues after lost connections and leader changes. While the caller is busy, a watch needs no
 /// memory on the nodes, because a node reads missed changes from its history.
 ///
-/// A watch sends nothing before the first call of [`next`](Self::next). To receive the changes before
-/// this call, use [`start`](Self::start) or [`since`](Self::since).
+/// A watch sends nothing before the first call of [`next`](Self::next). To receive the changes
+/// before that first call, use [`start`](Self::start) or [`since`](Self::since).
 #[derive(Debug)]
 pub struct Watch {
     watcher: Watcher,
@@ -103,8 +103,9 @@ impl Watch {
         Ok(self)
     }
 
-    /// Makes the watch report its progress every few seconds while no watched key changes. A report is
-    /// an update without changes. The watch has returned all changes up to its revision (inclusive).
+    /// Makes the watch report its progress every few seconds while no watched key changes. A report
+    /// is an update without changes. The watch has returned all changes up to the revision of the
+    /// report (inclusive).
     #[must_use]
     pub const fn with_progress(mut self) -> Self {
         self.reports_progress = true;

@@ -106,7 +106,7 @@ impl ClusterClock {
         self.time().micros(term, self.clock.now())
     }
 
-    /// Whether this node has applied all entries before `term`, which it leads.
+    /// Whether this node, as the leader of `term`, has applied all entries of earlier terms.
     #[must_use]
     pub fn is_anchored(&self, term: Term) -> bool {
         self.time().is_anchored(term)

@@ -109,7 +109,7 @@ fn raise_file_limit() {
 pub(crate) struct Ports {
     pub(crate) client: Box<dyn Listener>,
     pub(crate) peer: Box<dyn Listener>,
-    /// With which the node connects to others.
+    /// The network with which the node connects to other nodes.
     pub(crate) network: Network,
 }
 
@@ -173,8 +173,8 @@ impl Daemon {
         let channels = node::channels();
         let opened = folder.open(&config.log, &channels.0)?;
         refuse_other_member(&config, &opened)?;
-        // After an interrupted `kvd recover`, the node still belongs to the old cluster, so this
-        // cluster is not an ancestor.
+        // After an interrupted `kvd recover`, the node still belongs to the old cluster, so the old
+        // cluster does not count as an earlier cluster (an ancestor).
         ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
         let local = local(&config, opened.node_id, opened.cluster_id());
         announce(&config, &opened, &local);

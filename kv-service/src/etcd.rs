@@ -7,11 +7,10 @@
 //! The modules convert each call of an etcd client to requests for the [`Service`], and the answers
 //! of the service to etcd responses. Every node serves every call.
 //!
-//! Invariant (bounded memory): requests of the etcd API and of the node's own protocol share one
-//! [`Budget`]. Open streams and watches use a second budget, because they have no time limit.
-//! [`unsent`] limits the size of the answers that a client has not read. A watch does not queue
-//! changes in memory: it reads the next changes from the history of the store when its client has
-//! read enough of the earlier ones.
+//! Invariant (bounded memory): requests of the etcd API and of the node's own protocol share one [`Budget`].
+//! Open streams and watches use a second budget, because they have no time limit. [`unsent`] limits the size
+//! of the answers that a client has not read. A watch does not queue changes in memory. It reads the next
+//! changes from the history of the store when its client has read enough of the earlier changes.
 
 mod access;
 mod answers;

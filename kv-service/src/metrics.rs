@@ -1,7 +1,7 @@
 //! Measures the requests of clients, and creates the page `/metrics` for Prometheus.
 //!
-//! The numbers of the log, the network and the consensus module come from their crates. Metrics
-//! that etcd also has are on the page twice, so that dashboards for etcd work without changes.
+//! The numbers of the log, the network and the consensus module come from their crates. Metrics that etcd
+//! also has are on the page twice, once with etcd's name, so that dashboards for etcd work without changes.
 
 mod page;
 mod process;

@@ -1,4 +1,4 @@
-//! How this node reaches others, and how they reach it: with TLS, or without.
+//! The connections to and from this node, with or without TLS.
 
 use std::io;
 use std::sync::Arc;

@@ -28,8 +28,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two recorded measurements.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
-/// The time for which deleted values can exceed the size limit of the history. Without this time, one
-/// large deletion would end all watches and scans. Deleted values need no more memory than before.
+/// The time for which deleted values can exceed the size limit of the history. Without this time, one large
+/// deletion would end all watches and scans. Deleted values need no more memory than before their deletion.
 const DELETED_STAY: Duration = Duration::from_secs(30);
 
 /// The time without a request after which a session ends. This time is longer than the time limit
@@ -184,7 +184,7 @@ impl History {
     fn excess(&self, limits: &Limits, now: Instant, stats: &Stats) -> Option<u64> {
         let room = limits.quota.saturating_sub(live_bytes(stats));
         let most_live = self.live.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        // A key needs up to a third more memory in the history.
+        // A deleted key needs up to a third more memory in the history than before its deletion.
         let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
         let allowed = limits.history_bytes.saturating_add(deleted).min(room - room / 8);
         let oldest = stats.oldest_revision;

@@ -62,7 +62,8 @@ struct Space {
 /// Measures on another thread, because a slow disk must not delay heartbeats.
 async fn measure(dir: PathBuf) -> io::Result<Space> {
     let measure = move || {
-        // A file can grow or disappear during the measurement. Its bytes must count at least once.
+        // A file can grow or disappear during the measurement. Its bytes must count at least once,
+        // so the free space is measured twice.
         let before = StdFs.available(&dir)?;
         let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &StdFs);
         Ok(Space { free: before.max(StdFs.available(&dir)?), reusable })

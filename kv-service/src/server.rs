@@ -44,8 +44,8 @@ use crate::service::{Budget, Service};
 /// many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum duration of a connection that can only check the health of the node. Such connections
-/// must not keep other clients out.
+/// The maximum duration of a connection that can only check the health of the node. Such
+/// connections must not prevent other clients from connecting.
 const LIMITED_TIME: Duration = Duration::from_secs(5);
 
 /// The data that all connections share.
@@ -75,7 +75,8 @@ impl Server {
         Self { front, connections: JoinSet::new(), turned_away: JoinSet::new() }
     }
 
-    /// Accepts clients until the caller cancels the call. Existing connections continue after that.
+    /// Accepts clients until the caller cancels the call. Existing connections continue after the
+    /// cancellation.
     pub(crate) async fn accept(&mut self, listener: &mut dyn Listener) -> Infallible {
         loop {
             tokio::select! {

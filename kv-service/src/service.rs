@@ -107,7 +107,7 @@ struct Others {
     client: Client,
     /// The configuration whose members the client knows.
     members: Arc<Configuration>,
-    /// With which the client logs in.
+    /// The credentials with which the client logs in.
     credentials: Option<Credentials>,
 }
 

@@ -245,8 +245,8 @@ impl Store {
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
     }
 
-    /// Replaces the key that signs tokens. The tokens of the original store are not valid for this one,
-    /// and this one cannot create tokens for the original.
+    /// Replaces the key that signs tokens. The tokens of the original store are not valid for this
+    /// copy, and this copy cannot create tokens for the original store.
     pub(crate) fn replace_secret(&mut self) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);
@@ -255,8 +255,8 @@ impl Store {
         }
     }
 
-    /// Prepares the store for a new cluster. The next change gets a later revision, and the next entry
-    /// has a later index. The history before is removed, and the users must log in again.
+    /// Prepares the store for a new cluster. The store skips `count` revisions and `count` log
+    /// indexes. The whole history is removed, and the users must log in again.
     pub(crate) fn skip(&mut self, count: u64) {
         self.replace_secret();
         self.state.applied = LogIndex(self.state.applied.0 + count);

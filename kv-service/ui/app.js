@@ -5,19 +5,22 @@ import { UNKNOWN, age, bytes, duration, list, number, plural, rate } from './tex
 
 /** The time between two requests for the status, in milliseconds. */
 const POLL_PAUSE = 1000;
-/** The node answers sooner than this, even if other members do not answer. In milliseconds. */
+/** The time limit of a poll, in milliseconds. The node answers sooner, even if other members do not. */
 const POLL_TIMEOUT = 5000;
 /** The time that the charts show, in seconds. */
 const HISTORY = 120;
 /** The number of polls from which the page computes latencies. A single poll contains too few requests. */
 const RECENT = 5;
-/** An election usually takes less time, in milliseconds. */
+/** The time within which an election usually ends, in milliseconds. */
 const ELECTION = 3000;
-/** Longer times are slow, as for `kvctl doctor`: the median sync, round trips, delays, and the p99 of a stage. */
+/**
+ * The limits in milliseconds for the median sync, round trips, delays, and the p99 of a stage.
+ * Longer times count as slow, as for `kvctl doctor`.
+ */
 const SLOW = { sync: 20, trip: 50, delay: 20, stage: 20 };
 /** A member is behind if it lacks the entries of more seconds than this. */
 const BEHIND = 2;
-/** A disk is almost full if a larger part of it is in use. */
+/** A disk is almost full if more than this fraction of it is in use. */
 const FULL = 0.95;
 
 // ---------------------------------------------------------------------------------- Durations
@@ -419,7 +422,7 @@ const CHARTS = [
 
 /** One point for each poll: the time in seconds, and the two values of each chart. */
 let points = [];
-/** The time before now that the reader examines, in seconds, or null. */
+/** The time before now that the user examines, in seconds, or null. */
 let cursor = null;
 
 /** Adds a point. Every write passes the leader, but each node serves reads. */
@@ -481,7 +484,7 @@ function moveCursor(plot, seconds) {
   plot.setAttribute('aria-valuetext', `${text('cursor')}: ${values.join(', ')}`);
 }
 
-/** The reader moves the cursor with the pointer or with the keyboard. */
+/** The user moves the cursor with the pointer or with the keyboard. */
 function listenToCharts() {
   const charts = $('#charts');
   const keys = { ArrowLeft: 1, ArrowRight: -1, PageUp: 10, PageDown: -10, Home: HISTORY, End: -HISTORY };

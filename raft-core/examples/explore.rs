@@ -18,7 +18,7 @@ struct Args {
     /// Print only one line, at the end
     #[arg(long)]
     quiet: bool,
-    /// Print this line as a row of the table in docs/evidence.md
+    /// Print the summary line as a row of the table in docs/evidence.md
     #[arg(long)]
     row: bool,
 }

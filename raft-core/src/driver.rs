@@ -45,8 +45,8 @@ use unreadable::Unreadable;
 /// The limit is `every_bytes`, or half the size of the newest snapshot if that is larger. A snapshot is due
 /// when the entries that were applied since the newest snapshot reach this limit. So the cost of snapshots
 /// depends on the amount of new data, not on the size of the state. A snapshot is also due when the log store
-/// has written twice as many bytes as this limit. This rule is for small writes, because each of them takes a
-/// whole page of the disk.
+/// has written twice as many bytes as this limit. This second rule matters for small writes, because each
+/// write takes a whole page of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
     /// The minimum number of bytes in the entries between two snapshots.
@@ -358,8 +358,8 @@ where
         self.submit_batch(now);
         self.applier.grant_budget();
         // `Raft` limits the number of bytes that wait to be applied. After the driver has applied entries,
-        // `Raft` can therefore return more of them. If the transport cannot send a message, this is also a
-        // new input for `Raft`.
+        // `Raft` can therefore return more of them. A message that the transport cannot send is also a new
+        // input for `Raft`.
         loop {
             let mut effects = std::mem::take(&mut self.effects);
             self.raft.drain(&mut effects);
@@ -458,18 +458,19 @@ where
         &self.snapshots
     }
 
-    /// The newest error of a snapshot that could not be written. The driver returns each error once.
+    /// The newest error from writing a snapshot. The driver returns each error once.
     pub const fn take_snapshot_failure(&mut self) -> Option<StoreError> {
         self.snapshot_failure.take()
     }
 
-    /// The newest error of a log entry that could not be read. The driver returns each error once. The other
-    /// members send the entry again.
+    /// The newest error from reading a log entry. The driver returns each error once. The other members send
+    /// the entry again.
     pub const fn take_log_damage(&mut self) -> Option<StoreError> {
         self.log_damage.take()
     }
 
-    /// The reason why the node must stop. A driver with such a reason applies nothing and sends nothing.
+    /// The reason why the node must stop. Once there is a reason, the driver applies nothing and sends
+    /// nothing.
     pub const fn halt(&self) -> Option<&Halt> {
         self.halt.as_ref()
     }

@@ -117,8 +117,8 @@ pub enum ProposeError {
     Stopped,
     /// The proposal was not applied, because the command or the first configuration is too long. Shorten it,
     /// or divide the command into several. Alternatively, increase
-    /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) on every node, and the limit of the
-    /// transport as well.
+    /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) on every node, and the transport's limit
+    /// for messages as well.
     #[error("propose: an entry of {found} bytes (expected at most {limit})")]
     TooLarge {
         /// The length of the entry in bytes.

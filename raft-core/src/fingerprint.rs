@@ -1,5 +1,6 @@
-//! Hashes the state of a node, so that an exploration recognises states that it has already examined. The
-//! hash is the same on every machine and in every run.
+//! Hashes the state of a node, so that an exploration recognises states that it has already examined. An
+//! *exploration* is a test that examines every state that a small cluster can reach. The hash is the same on
+//! every machine and in every run.
 //!
 //! Each part of [`Raft`](crate::Raft) adds itself to the hash. The code for a part lists all fields of the
 //! part by name. After a field is added, the code does not compile until it states whether the field belongs

@@ -4,8 +4,8 @@
 //!
 //! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. A
 //! created, renamed or removed name is durable after [`Fs::sync_dir`] of its folder. These two methods are
-//! `#[track_caller]`, so that tests can show that each sync is necessary: a test skips the syncs of one call
-//! site, and must then find a fault.
+//! `#[track_caller]`, so that tests can show that each sync is necessary. Such a test skips the syncs of one
+//! call site, and must then find a fault.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -14,7 +14,7 @@ use std::path::Path;
 #[cfg(feature = "fs")]
 mod std_fs;
 #[cfg(feature = "fs")]
-pub use std_fs::StdFs;
+pub use std_fs::{StdFs, StdLock};
 
 /// A file system.
 ///

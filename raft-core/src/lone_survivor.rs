@@ -118,8 +118,8 @@ pub fn recover_alone(
     if in_force.quorum().voters() == [id] {
         return Err(RecoveryError::Alone { id });
     }
-    // A change that removes the survivor may not have been committed. No other member is left to decide this,
-    // so the recovery ignores the change.
+    // A change that removes the survivor may not have been committed. No other member is left to tell whether
+    // the change was committed, so the recovery ignores the change.
     let is_member = |(_, configuration): &(_, &Configuration)| configuration.member(id).is_some();
     let listed = newest_first.iter().position(is_member);
     let oldest = newest_first.last().map_or(newest, |(index, _)| *index);
@@ -158,8 +158,8 @@ pub fn recover_alone(
     Ok(Recovery { write, report })
 }
 
-/// Returns all members except `id`. If several configurations contain the same member, the result describes
-/// it as in the newest of them.
+/// Returns all members except `id`. If several configurations contain the same member, the result takes the
+/// member from the newest of these configurations.
 fn others<'a>(
     id: NodeId,
     newest_first: impl Iterator<Item = &'a (LogIndex, &'a Configuration)>,

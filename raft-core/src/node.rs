@@ -6,12 +6,12 @@
 //!    [`storage`](crate::storage) contains an example.
 //! 3. [`start`] returns a [`NodeHandle`], which proposes commands and reads the state, and a task that ends
 //!    with the node.
-//! 4. To create a cluster, the application calls [`NodeHandle::initialize`] on exactly one node, with the list
-//!    of all members. The other nodes receive this list from the leader. Until then, all nodes wait.
+//! 4. To create a cluster, the application calls [`NodeHandle::initialize`] on exactly one node, with the
+//!    list of all members. The other nodes receive this list from the leader. Until then, all nodes wait.
 //!
-//! The task owns the [`Driver`], and the handles send requests to it. In each turn the task handles
-//! everything that has arrived, and then flushes once. So the batches become larger when the load increases.
-//! The task never waits for a disk or a peer.
+//! The task owns the [`Driver`], and the handles send requests to it. In each *turn* (one pass of its loop),
+//! the task handles everything that has arrived, and then flushes once. So the batches become larger when the
+//! load increases. The task never waits for a disk or a peer.
 
 mod clock;
 mod event_loop;

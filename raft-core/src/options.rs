@@ -25,11 +25,12 @@ pub struct Options {
     pub max_entry_bytes: usize,
     /// The maximum number of AppendEntries messages that wait for the answer of one peer.
     pub max_inflight_messages: usize,
-    /// The leader sends no further AppendEntries message to a peer while the peer has not answered messages
-    /// with this many bytes in total.
+    /// The limit for the bytes in the AppendEntries messages that one peer has not answered. At this limit,
+    /// the leader sends no further AppendEntries message to the peer.
     pub max_inflight_bytes: usize,
-    /// The maximum number of bytes in a leader's entries that are uncommitted, or not on its own disk yet. The
-    /// leader refuses proposals above this limit. If there are no such entries, it accepts one batch of any size.
+    /// The maximum number of bytes in a leader's entries that are uncommitted, or not on its own disk yet.
+    /// The leader refuses proposals above this limit. If all its entries are committed and durable, the
+    /// leader accepts one batch of any size.
     pub max_uncommitted_bytes: usize,
     /// The number of bytes of recent entries that stay in memory, for slow peers. Entries that are not
     /// durable yet always stay in memory.

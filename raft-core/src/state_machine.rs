@@ -34,18 +34,18 @@ pub trait StateMachine: Send + 'static {
     /// [`Halt::StateMachineFailed`](crate::Halt::StateMachineFailed).
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError>;
 
-    /// Estimates how long it takes to apply this entry, as a multiple of a simple entry, which takes about a
+    /// Estimates how long it takes to apply this entry. The unit is the time for a simple entry, about a
     /// microsecond. The node limits the total cost between two reads of its sockets, so that heartbeats do
-    /// not wait. The state may lack the entries directly before this one.
+    /// not wait. The node may call this method before it has applied the entries directly before this entry.
     ///
-    /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time the
-    /// node still sends heartbeats and replicates entries, but reads and later entries wait.
+    /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
+    /// the node still sends heartbeats and replicates entries, but reads and later entries wait.
     fn cost(&self, _entry: &EntryRef<'_>) -> u64 {
         1
     }
 
     /// Returns a frozen copy of the state. A background thread writes the copy, while `apply` continues. The
-    /// node waits for this call, so its cost should not depend on the size of the state.
+    /// node waits for this call, so the duration of the call should not depend on the size of the state.
     fn freeze(&self) -> Box<dyn SnapshotView>;
 
     /// Replaces the state by the state in a snapshot. The node may call this on a background thread.

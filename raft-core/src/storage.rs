@@ -204,11 +204,11 @@ pub enum VoteFloor {
 ///   opened, and when they are read. Damaged entries keep their index and term, and the entries after them
 ///   stay in the log.
 /// * **Fills** replace the bytes of damaged entries and change nothing else. Fills become durable like all
-///   writes. After that, the store no longer reports the entries as damaged. A fill can also contain entries
-///   that are intact or already removed. The store ignores such entries.
+///   writes. Once a fill is durable, the store no longer reports its entries as damaged. A fill can also
+///   contain entries that are intact or already removed. The store ignores such entries.
 /// * **Crashes.** After a crash, the log contains every durable write. The log can also contain writes that
-///   were not durable yet, but if one of them is lost, all writes after it are lost as well. The last write
-///   in the log can be partial: its hard state without its entries, or only its first entries.
+///   were not durable yet. If one of these writes is lost, all writes after it are lost as well. The last
+///   write in the log can be partial: its hard state without its entries, or only its first entries.
 /// * **Errors.** After a failed write or sync, the store reports [`LogEvent::Failed`] once. The store never
 ///   retries a failed sync, and then reports no further write as durable.
 /// * **Full disks** do not stop the store. The store reports [`LogEvent::Full`] before a write waits for
@@ -262,7 +262,8 @@ pub enum SnapshotEvent {
 /// # Contract
 /// * **Publishing is atomic.** After a crash, opening finds either the old set of snapshots or the new one.
 /// * **Order.** The store reports [`SnapshotEvent::Created`] or [`SnapshotEvent::Published`] only after the
-///   file and its name are durable, and after it has read the file again and compared the digest.
+///   file and its name are durable. Before the report, the store also reads the file again and compares the
+///   digest.
 /// * **Retention.** The store keeps the newest two snapshots. The store removes the older snapshot only after
 ///   it has published another one, or if the disk has no room for another one.
 /// * **Errors** never remove a published snapshot. If the store finds a damaged snapshot when it is opened,
@@ -275,7 +276,7 @@ pub trait SnapshotStore {
 
     /// Writes, verifies and publishes `view` in the background. The store then reports
     /// [`SnapshotEvent::Created`] or [`SnapshotEvent::Failed`]. The store writes one snapshot after the
-    /// other.
+    /// other. If the newest snapshot has the same last entry, the new one replaces it. This repairs damage.
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
     /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is

@@ -44,15 +44,15 @@ pub enum TransportEvent {
         peer: NodeId,
     },
     /// The peer's process has probably ended: it has closed a connection, and its address refuses new
-    /// connections. A transport does not have to report this, but with this event the nodes replace a dead
+    /// connections. A transport does not have to report this event, but with it the nodes replace a dead
     /// leader sooner. A wrong report only causes a pre-vote. If a majority of nodes receives wrong reports,
     /// these nodes replace a working leader, but no data is lost.
     Gone {
         /// The peer whose process has probably ended.
         peer: NodeId,
     },
-    /// A member of a cluster has connected to this node and knows its node id. This node belongs to no
-    /// cluster yet, so it joins that cluster.
+    /// A member of a cluster has connected to this node and knows the id of this node. This node belongs to
+    /// no cluster yet, so it joins that cluster.
     Greeted {
         /// The cluster of the member.
         cluster_id: ClusterId,
@@ -113,8 +113,8 @@ pub trait Transport {
 
     /// Offers a snapshot to a peer and sends the chunks that the peer lacks. At the end, the transport
     /// reports [`TransportEvent::SnapshotSent`]. Each peer has at most one transfer at a time. If another
-    /// transfer to the same peer is under way, the new one fails at once, and the transport reports this with
-    /// the same event.
+    /// transfer to the same peer is under way, the new one fails at once. The transport reports this failure
+    /// with the same event.
     fn send_snapshot(&mut self, to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource>);
 
     /// Accepts an offered snapshot and writes it to `sink`. At the end, the transport reports

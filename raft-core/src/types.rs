@@ -86,7 +86,7 @@ pub struct Term(pub u64);
 impl Term {
     /// Nodes ignore messages with this term or a later one. Otherwise a faulty peer could raise the term of a
     /// cluster to the largest number, and no election would be possible any more. A correct cluster does not
-    /// reach the limit: with an election each millisecond, that takes 146 million years.
+    /// reach the limit: with an election each millisecond, reaching it takes 146 million years.
     pub const LIMIT: Self = Self(1 << 62);
 
     /// A node ignores a message whose term exceeds the node's own term by more than this number. Otherwise

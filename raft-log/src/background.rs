@@ -38,7 +38,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The maximum number of removed files that the log keeps for later segments.
 const MOST_RECYCLED: usize = 8;
 
-/// The log keeps removed files only while the disk has this multiple of the [`Reserve`] free.
+/// The log keeps removed files only while the free disk space is at least this multiple of the [`Reserve`].
 const AMPLE: u64 = 2;
 
 /// Creates and removes segment files. The writer and the background thread each have a clone, and all clones
@@ -250,11 +250,11 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// If the disk has little room, removes the files that are kept for later segments. If less than `reserve`
-    /// bytes are still free, empties the spare file too.
+    /// If the disk has little room, removes the files that are kept for later segments. If less than
+    /// `reserve` bytes are still free, empties the spare file too.
     fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
-        // Each file after the first one also needs as much free space as it occupies.
+        // The log keeps these files only if the free space is also at least the size of all but one of them.
         while let Some(others) = files.recycled.len().checked_sub(1)
             && folder.available()? < reserve.saturating_mul(AMPLE).max(others as u64 * files.wanted)
         {
@@ -317,7 +317,7 @@ impl<F: Fs> Background<F> {
     }
 
     /// Returns `None` instead of an error if the disk is full. The caller must then keep the data and write
-    /// all of it again later, because the kernel does not write data again after a failed sync.
+    /// all of it again later. The kernel does not write data again after a failed sync.
     pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
         let written = match written {
             Err(error) if is_full(&error.source) => None,
@@ -347,7 +347,7 @@ impl<F: Fs> Background<F> {
     /// of the segment file is durable when this method returns. Returns `None` if the disk has no space for
     /// such a file.
     pub(crate) fn take(&self, sequence: u64, wanted: u64) -> Result<Option<Segment<F>>, IoFailure> {
-        // If the background thread is writing a piece of the spare file, this waits until the piece is
+        // If the background thread is writing a piece of the spare file, this call waits until the piece is
         // written.
         let files = &mut *lock(&self.0.files);
         files.wanted = wanted.max(self.0.usual);
@@ -377,7 +377,8 @@ impl<F: Fs> Background<F> {
         Reserve(Arc::new(move |bytes| {
             let Some(shared) = shared.upgrade() else { return };
             let orders = &mut *lock(&shared.orders);
-            // Other programs can use up the free space, so the same number also needs a new check.
+            // Other programs can use up the free space, so the log checks it again even if the reserve is
+            // unchanged.
             (orders.reserve, orders.spare) = (bytes, Need::Now);
             shared.ordered.notify_all();
         }))

@@ -117,8 +117,8 @@ pub enum BatchFault {
         /// The sequence number that this batch must have.
         expected: u64,
     },
-    /// The batch is intact, but it was written after another batch than the one that is now before it. It is
-    /// left from a torn tail that was removed.
+    /// The batch is intact, but the batch before it has been replaced. The intact batch is left from a torn
+    /// tail that was removed.
     #[error("checksum of the previous batch header is {found:#010x} (expected {expected:#010x})")]
     Previous {
         /// Checksum stored in this batch.
@@ -312,7 +312,7 @@ fn distance(from: EntryId, to: EntryId) -> Option<(u16, u32)> {
 
 impl BatchHeader {
     /// Whether the log contained `entry` when it wrote this batch, and all entries from there to the base
-    /// have the term of the base. Recovery uses this to find the terms of damaged entries.
+    /// have the term of the base. Recovery uses this method to find the terms of damaged entries.
     pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
         entry.index < self.base.index
             && (entry.term == self.base.term || distance(entry, self.base) == Some(self.before_term))

@@ -121,8 +121,8 @@ pub enum OpenError {
         /// The folder.
         dir: PathBuf,
     },
-    /// The disk has no space for a segment. A new log needs a segment. An existing log needs another one if
-    /// the snapshot replaces all of its entries and its last segment is full.
+    /// The disk has no space for a segment. A new log needs a segment. An existing log needs another segment
+    /// if a snapshot replaces all entries and the last segment is full.
     #[error("{}: found no room for a segment (expected {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
         /// The folder.
@@ -289,8 +289,8 @@ pub enum OpenError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// The operating system reported an error. The write may be on disk or not. The next opening determines
-    /// this.
+    /// The operating system reported an error. The write may be on disk or not. The next opening finds out
+    /// whether the write is on disk.
     #[error(transparent)]
     Io(#[from] IoFailure),
     /// The new entries do not follow the last one. The caller violated the contract of `LogStore`.

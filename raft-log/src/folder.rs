@@ -102,8 +102,8 @@ impl<F: Fs> Folder<F> {
         })
     }
 
-    /// Opens a file for reading and writing. If the file is read-only, this fails at opening instead of at
-    /// the first write.
+    /// Opens a file for reading and writing. If the file is read-only, this call fails, so that the error
+    /// does not first appear at a write.
     pub(crate) fn open(&self, path: &Path) -> Result<F::File, IoFailure> {
         self.fs.open(path, true).map_err(IoFailure::on(Action::Open, path))
     }

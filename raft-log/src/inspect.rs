@@ -40,7 +40,8 @@ const ANSWER_BYTES: usize = 1 << 20;
 pub struct Inspection<F: Fs> {
     /// The node that has written the log.
     pub node_id: NodeId,
-    /// The segments, oldest first. Segments with a damaged header are missing here, and cause a refusal.
+    /// The segments, oldest first. Segments with a damaged header are not in this list. `refusals` contains
+    /// their errors.
     pub segments: Vec<SegmentContents>,
     /// The newest configuration in the log, with the index of its entry.
     pub configuration: Option<(LogIndex, Configuration)>,
@@ -49,8 +50,8 @@ pub struct Inspection<F: Fs> {
     pub damage: Vec<DamagedEntries>,
     /// The incomplete write at the end of the log, which the next opening removes.
     pub torn_tail: Option<TornTail>,
-    /// The reasons why opening refuses the log. Entries are lost there. Metadata and snapshots can be further
-    /// reasons.
+    /// The reasons why opening refuses the log. Each reason names a place where entries are lost. Opening can
+    /// also refuse the log because of the metadata or a snapshot, which this list does not cover.
     pub refusals: Vec<OpenError>,
     parts: Vec<Part<F>>,
 }
@@ -77,7 +78,7 @@ pub struct DamagedEntries {
     pub first: LogIndex,
     /// The last damaged entry.
     pub last: LogIndex,
-    /// What is wrong with the first one. The text contains the file and the offset of the batch.
+    /// What is wrong with the first damaged entry. The text contains the file and the offset of the batch.
     pub reason: StoreError,
 }
 
@@ -94,7 +95,7 @@ pub struct MetadataContents {
     /// The node id, and the newest term, vote and cluster id. The error is the reason why opening refuses the
     /// file.
     pub newest: Result<(NodeId, HardState), OpenError>,
-    /// The four slots of the file. A slot is the copy of the slot two places before or after it.
+    /// The four slots of the file. Slots 0 and 2 are copies of each other, and so are slots 1 and 3.
     pub slots: Vec<Result<(NodeId, HardState), PageFault>>,
 }
 
@@ -114,9 +115,9 @@ pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, Op
 
 /// Reads all segments of the log in `dir`, without changing or locking anything. Verifies every entry.
 ///
-/// If another process writes to the log, the result can lack its newest entries. If that process uses the
-/// file of an old segment again meanwhile, the result reports damage that does not exist. A second inspection
-/// then succeeds.
+/// If another process writes to the log, the result can lack its newest entries. If that process reuses the
+/// file of an old segment during the inspection, the result reports damage that does not exist. A second
+/// inspection then succeeds.
 ///
 /// # Errors
 /// There is no log, or no segment of it has an intact header.
@@ -184,8 +185,8 @@ impl<F: Fs> Inspection<F> {
             self.add(recovery);
             offset = skip_damage(&mut segments, self.node_id, refusal.as_ref())?;
             let is_new = |refusal: &OpenError| match refusal {
-                // Before the end, the reason is already known. At the end, another process may have created
-                // the segment meanwhile.
+                // If later segments exist, `refusals` already contains the reason for the gap. At the end of
+                // the log, another process may have created the missing segment during the inspection.
                 OpenError::MissingSegment { path } => is_end && folder.open(path).is_err(),
                 _ => true,
             };
@@ -220,7 +221,7 @@ impl<F: Fs> Inspection<F> {
     }
 
     /// Reads all entries, in the order of the segments. An answer contains contiguous blocks, or names a
-    /// damaged entry. The next answer continues after it.
+    /// damaged entry. The next answer continues after these blocks or after the damaged entry.
     pub fn entries(&self) -> impl Iterator<Item = Result<Vec<Block>, ReadFailure>> {
         self.parts.iter().flat_map(|part| {
             let mut next = part.first;

@@ -21,7 +21,9 @@
 //!
 //! A *mark* is a batch without entries, which records that all earlier batches are durable. A *seal* is the
 //! mark at the end of a full segment. A *torn tail* is an incomplete write that a crash left at the end of
-//! the log.
+//! the log. The *watermark* of a batch is the number of the last batch that was durable when this batch was
+//! encoded. The *base* of a batch is the entry before its first one. *The core* is the consensus code of the
+//! crate raft-core.
 //!
 //! # Guarantees
 //! * Every write that the log has reported as durable survives any crash. Of the writes that it has not

@@ -61,11 +61,11 @@ impl<F: Fs> SegmentedLog<F> {
         !self.poisoned && self.writer.is_waiting()
     }
 
-    /// Writes a mark, which records that all earlier batches are durable. After that, damage to these batches
-    /// cannot be mistaken for a torn tail.
+    /// Writes a mark, which records that all earlier batches are durable. With the mark, damage to these
+    /// batches cannot be mistaken for a torn tail.
     ///
-    /// Call this when the log is idle or about to close. It costs one page and one sync, or nothing if the
-    /// newest batch is already a mark.
+    /// Call this when the log is idle or about to close. A mark costs one page and one sync, or nothing if
+    /// the newest batch is already a mark.
     pub fn mark(&mut self) {
         if self.is_marked() {
             return;

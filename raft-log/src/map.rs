@@ -34,9 +34,9 @@ impl Map {
         Arc::into_inner(self.0).is_some()
     }
 
-    /// The bytes `start..start + length`, without a copy. This first loads the bytes from the disk. They stay
-    /// valid as long as the returned value exists, even if the file is removed. The caller ensures the
-    /// invariant of this module.
+    /// The bytes `start..start + length`, without a copy. This method first loads the bytes from the disk.
+    /// The bytes stay valid as long as the returned value exists, even if the file is removed. The caller
+    /// ensures the invariant of this module.
     ///
     /// # Errors
     /// The disk cannot read the bytes, or the kernel is older than 5.14 and cannot load them in advance. The

@@ -116,7 +116,8 @@ impl<F: Fs> Metadata<F> {
         Ok((Self { file, path, newest }, repairs))
     }
 
-    /// Reads all slots. This does not use the page cache, which may contain bytes that never reach the disk.
+    /// Reads all slots. This function does not use the page cache, which may contain bytes that never reach
+    /// the disk.
     pub(crate) fn read(folder: &Folder<F>) -> Result<(F::File, Slots), OpenError> {
         let path = folder.metadata_path();
         let file = folder.open(&path)?;
@@ -158,7 +159,7 @@ impl<F: Fs> Metadata<F> {
         Ok(!repairs.0.is_empty())
     }
 
-    /// Makes `hard_state` durable. This always takes [`SYNCS_PER_STORE`] syncs.
+    /// Makes `hard_state` durable. Each call takes [`SYNCS_PER_STORE`] syncs.
     pub(crate) fn store(&mut self, hard_state: HardState) -> Result<(), IoFailure> {
         let next = Slot { generation: self.newest.generation + 1, hard_state, ..self.newest };
         let [first, second] = next.numbers();

@@ -4,8 +4,8 @@
 //! fails, the files are unchanged.
 //!
 //! Invariant (never without a segment): a folder is initialised once its metadata file has its final name.
-//! The first segment is durable before that. So if a folder has metadata but no segment, a segment file was
-//! lost.
+//! The first segment is durable before the metadata file gets this name. So if a folder has metadata but no
+//! segment, a segment file was lost.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,8 +60,8 @@ pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -
         if !is_full(&error.source) {
             return error.into();
         }
-        // Remove the new files, to free their disk space. If this fails as well, the next call of `create`
-        // uses or replaces them.
+        // Remove the new files, to free their disk space. If the removal fails as well, the next call of
+        // `create` uses or replaces the files.
         [folder.spare_path(), folder.segment_path(1)].iter().for_each(|path| _ = folder.remove(path));
         OpenError::NoRoom { dir: dir.to_owned(), needed }
     })
@@ -108,7 +108,8 @@ pub fn open<F: Fs>(
     sink: Sink<LogEvent>,
 ) -> Result<(SegmentedLog<F>, Opened), OpenError> {
     let folder = Folder::new(fs, dir);
-    // Check this before the lock file is created, so that a folder without a log stays unchanged.
+    // Check that the folder has a log before the lock file is created, so that a folder without a log stays
+    // unchanged.
     let not_initialised = || OpenError::NotInitialised { dir: dir.to_owned() };
     let listing = folder.list()?.ok_or_else(not_initialised)?;
     if !listing.metadata {

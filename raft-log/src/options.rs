@@ -25,7 +25,7 @@ pub struct LogOptions {
     /// Size of a segment file in bytes, rounded up to whole pages. Default 64 MiB. A batch that does not fit
     /// gets a larger segment.
     ///
-    /// The log always creates one segment in advance, so it needs at least twice this disk space. With
+    /// The log always creates one segment in advance, so it needs at least twice this size on the disk. With
     /// smaller segments, compaction frees disk space sooner and opening reads less. With larger segments,
     /// there are fewer files.
     pub segment_bytes: u64,
@@ -39,8 +39,8 @@ pub struct LogOptions {
     /// [mark](crate::SegmentedLog::mark). Default 20 ms. It writes only one mark after the last write. With
     /// [`Duration::MAX`], it writes a mark only when the log closes.
     ///
-    /// Until the mark is written, damage to the newest batches looks like a torn tail after a crash. If this
-    /// time is shorter than the pauses between writes, each write costs a second sync.
+    /// Until the mark is written, damage to the newest batches looks like a torn tail after a crash. If
+    /// `idle_mark` is shorter than the pauses between writes, each write costs a second sync.
     pub idle_mark: Duration,
 }
 

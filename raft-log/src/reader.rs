@@ -53,8 +53,8 @@ impl Answer {
     }
 }
 
-/// The last entry of `block` that fits into `room` bytes. If not even the first entry fits, this is still the
-/// first entry.
+/// The last entry of `block` that fits into `room` bytes. If not even the first entry fits, the result is
+/// still the first entry.
 fn last_that_fits(block: &Block, room: usize) -> LogIndex {
     let mut bytes = block.encoded_bytes() - block.table().len() - block.payload().len();
     let fits = block.entries().take_while(|entry| {
@@ -72,7 +72,7 @@ impl<F: Fs> LogReader<F> {
     /// Reads the requested entries, as far as they are durable. The answer is empty if the first one is not
     /// durable yet.
     ///
-    /// This costs one lookup for each batch, and the checksums of the returned entries. The bytes of mapped
+    /// A read costs one lookup for each batch, and the checksums of the returned entries. The bytes of mapped
     /// files are not copied.
     ///
     /// # Errors

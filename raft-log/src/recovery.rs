@@ -2,8 +2,8 @@
 //!
 //! Recovery follows the chain of batches from the first segment to the end of the log. If a batch cannot be
 //! read, the *watermark* decides whether the batch is damaged or torn. The watermark is the number of the
-//! last batch that is known to be durable. Each batch header contains one, and recovery uses the highest one
-//! that it finds in the whole log.
+//! last batch that is known to be durable. Each batch header contains a watermark, and recovery uses the
+//! highest one that it finds in the whole log.
 //!
 //! | batch that cannot be read | meaning | reason |
 //! |---|---|---|
@@ -68,7 +68,8 @@ pub(crate) struct Recovery<F: Fs> {
     lost: Option<Damage>,
     /// Header of the last batch.
     pub(crate) newest: Option<BatchHeader>,
-    /// Offset of the next batch, at first in the first segment and finally in the last one.
+    /// Offset of the next batch in the segment that recovery is reading. After recovery, the offset is in the
+    /// last segment.
     pub(crate) offset: u64,
     /// Offsets of batches after the end of the log. Opening overwrites these batches, so that no later
     /// recovery accepts them.
@@ -306,15 +307,16 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Determines the entries of damaged batches. `next` is the first readable header after them. Its base is
-    /// the last entry of the log before that batch.
+    /// Determines the entries of damaged batches. `next` is the first readable header after them. The base of
+    /// `next` is the last entry of the log before the batch of `next`.
     ///
     /// * If the log contains the base, no entry is missing, because two logs with the same entry are equal up
     ///   to that entry. `[Raft §5.3, Log Matching]` In this case, the damaged batches have truncated all
     ///   entries after the base.
     /// * If the base is after the end of the log, the entries up to the base are missing. Their terms are
-    ///   known if they all have the term of the base. `next` records the entry before this term. It must be
-    ///   the last entry of the log, because a damaged batch may have replaced that entry.
+    ///   known if they all have the term of the base. `next` records the last entry before this term. Unless
+    ///   the recovered log already ends in this term, it must end with the recorded entry. Otherwise a
+    ///   damaged batch may have replaced the last recovered entry.
     /// * Otherwise, the damaged batches may have truncated entries as well, and recovery refuses the log.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
@@ -418,8 +420,8 @@ impl<F: Fs> Recovery<F> {
     fn move_to_base(&mut self, header: &BatchHeader) -> Result<(), BatchFault> {
         let base = header.base;
         // The log starts at the base of its first batch, because earlier batches were compacted. If a
-        // truncation removes entries before the start of the log, no entry remains, and the log starts at the
-        // base of that batch.
+        // truncation removes entries before the start of the log, no entry remains. The log then starts at
+        // the base of the truncating batch.
         let starts_here = self.link.is_none()
             || header.kind == BatchKind::Reset
             || header.kind == BatchKind::Truncate && base.index < self.span.base().index;

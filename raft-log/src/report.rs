@@ -43,10 +43,10 @@ pub struct RecoveryReport {
 
 /// An incomplete write at the end of the log, which opening has removed.
 ///
-/// Damage to the newest batches looks like an incomplete write if no mark follows them, because nothing on
-/// disk records that they were durable. Opening can make this mistake only after a crash within
-/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. The leader then sends the lost entries
-/// again. In a cluster of one node, these entries are lost permanently.
+/// Damage to the newest batches looks like an incomplete write if no mark follows them. Without a mark,
+/// nothing on disk records that these batches were durable. Opening can mistake damage for an incomplete
+/// write only after a crash within [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. The
+/// leader then sends the lost entries again. In a cluster of one node, these entries are lost permanently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The segment file.

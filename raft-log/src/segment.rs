@@ -6,7 +6,7 @@
 //!          unused pages to the end of the file: zeros, or old bytes without meaning
 //! ```
 //! The log writes the whole file before the file gets its name (see `spare`). Later writes only overwrite
-//! bytes, so the length never changes. If it has changed, another program has changed the file.
+//! bytes, so the length never changes. If the length has changed, another program has changed the file.
 //!
 //! The file of a removed segment can become a new segment. The old batches in it are invalid, because the
 //! checksum of a batch also covers the sequence number of its segment.
@@ -61,11 +61,12 @@ impl<F: Fs> Segment<F> {
     }
 
     /// Opens a segment of this folder and checks its header. Does not change its contents. Returns the
-    /// segment, and the node that has created it. With `node_id`, the segment of another node is an error.
+    /// segment, and the node that has created it. If `node_id` is given, the segment of another node is an
+    /// error.
     ///
-    /// With `settle`, this first syncs the file and then reads from the disk instead of the page cache. The
-    /// page cache may contain bytes of another process that are not durable yet. After a failed sync, it may
-    /// also contain bytes that never reach the disk.
+    /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the
+    /// page cache. The page cache may contain bytes of another process that are not durable yet. After a
+    /// failed sync, it may also contain bytes that never reach the disk.
     pub(crate) fn open(
         folder: &Folder<F>,
         node_id: Option<NodeId>,
@@ -158,7 +159,7 @@ impl<F: Fs> Segment<F> {
             return Err(failure(std::io::ErrorKind::FileTooLarge.into()));
         };
         let map = self.map.get_or_init(|| self.file.descriptor().and_then(|file| Map::new(file).ok()));
-        // If the map fails, read the file itself. This works, or returns a more precise error.
+        // If the map fails, read the file itself. That read either succeeds or returns a more precise error.
         match map.as_ref().and_then(|map| map.view(start, length).ok()) {
             Some(bytes) => Ok(bytes),
             None => Ok(self.load(offset, length)?.into()),

@@ -55,9 +55,9 @@ impl Span {
     }
 
     /// Compares a block with the span, and returns an entry of the block that is not in the span. `runs` and
-    /// `last` describe this block. `None` if the span contains the whole block. This checks only the first
-    /// entry of each term and the last entry. That is enough, because two logs with the same entry are equal
-    /// up to that entry. `[Raft §5.3, Log Matching]`
+    /// `last` describe this block. `None` if the span contains the whole block. This method checks only the
+    /// first entry of each term and the last entry. These checks are enough, because two logs with the same
+    /// entry are equal up to that entry. `[Raft §5.3, Log Matching]`
     pub(crate) fn first_other(&self, runs: &[TermRun], last: EntryId) -> Option<EntryId> {
         let starts = runs.iter().map(|run| EntryId::new(run.term, run.first));
         starts.chain([last]).find(|&id| id.index <= self.base.index || self.entry(id.index) != Some(id))

@@ -1,5 +1,5 @@
-//! The spare file, which becomes the next segment. Its creation is slow and needs free disk space, so the log
-//! creates it in advance.
+//! The spare file, which becomes the next segment. Creating this file is slow and needs free disk space, so
+//! the log creates it in advance.
 //!
 //! Invariant (room in advance): the log writes a spare file completely before the file becomes a segment. So
 //! a write to a segment needs no new disk space, and a full disk normally affects only the creation of a
@@ -7,8 +7,8 @@
 //!
 //! Invariant (any length is valid): every byte of a spare file has its space on the disk, and the contents
 //! have no meaning. So if a crash or a full disk interrupts the creation, the log can extend the shorter file
-//! later. The file gets a header and the name of a segment only when the log needs the segment. For the same
-//! reason, the file of a removed segment can become a spare file.
+//! later. The file gets a header and the name of a segment only when the log needs the segment. Because the
+//! contents have no meaning, the file of a removed segment can also become a spare file.
 
 use std::path::PathBuf;
 
@@ -23,8 +23,8 @@ use crate::segment::Segment;
 /// The log writes a new spare file in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The bytes of one write. Linux caches the data of a write as one unit. With larger units, each later sync
-/// of a single page takes longer.
+/// The zeros that one write adds to the spare file. The buffer is small, because Linux caches the data of a
+/// write as one unit. With larger units, each later sync of a single page takes longer.
 static ZEROS: [u8; 64 << 10] = [0; _];
 
 /// The file that becomes the next segment.

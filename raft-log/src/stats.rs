@@ -16,8 +16,8 @@ pub struct LogStats {
     pub writes: Counter,
     /// Batches that have become durable.
     pub batches: Counter,
-    /// Entries that have become durable. This number divided by the number of `syncs` is the number of entries per
-    /// sync.
+    /// Entries that have become durable. This number divided by the number of `syncs` is the number of
+    /// entries per sync.
     pub entries: Counter,
     /// Bytes written to segments in batches, padding included.
     pub bytes_written: Counter,

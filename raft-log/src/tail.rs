@@ -119,8 +119,8 @@ impl<F: Fs> Tail<F> {
     }
 
     /// Encodes a mark into the buffer. A mark records that all earlier batches are durable. Does nothing if
-    /// the segment has no page left for the mark. This happens only directly after another mark or after a
-    /// reset, when the log has no entry that needs the mark.
+    /// the segment has no page left for the mark. The page is missing only directly after another mark or
+    /// after a reset. In both cases, the log has no entry that needs the mark.
     pub(crate) fn frame_mark(&mut self) {
         if self.end() + 2 * PAGE as u64 <= self.segment.capacity {
             self.encode(&self.mark(false));

@@ -1,6 +1,6 @@
 //! Runs the log on three threads. The first writes. The second reads, so that a slow read does not delay a
-//! write. The third creates the next segment in advance and removes old segments, which would also delay
-//! writes.
+//! write. The third creates the next segment in advance and removes old segments, so that this work does not
+//! delay writes either.
 //!
 //! While a sync runs, the writes of the next group wait in the channel.
 
@@ -34,8 +34,8 @@ enum Command {
 /// A [`SegmentedLog`] that runs on its own threads. These threads also call the event sink.
 ///
 /// The channels have no bound, because a full channel would make the caller wait for the disk, which
-/// [`LogStore`] forbids. They still stay short: the core limits the bytes that are not durable yet, and the
-/// number of reads in progress.
+/// [`LogStore`] forbids. The channels still stay short: the core limits the bytes that are not durable yet,
+/// and the number of reads in progress.
 ///
 /// When a `LogThread` is dropped, it finishes the queued work, writes a mark, and waits for its threads to
 /// end.

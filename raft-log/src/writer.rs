@@ -47,8 +47,7 @@ pub(crate) struct Group {
     drafts: VecDeque<Draft>,
     /// Bytes of all entries in the group, plus one page for each batch.
     bytes: usize,
-    /// The writes in the group, each with a number of batches. A write is complete when `written` has reached
-    /// its number.
+    /// The writes in the group, each with the value that `written` must reach before the write is complete.
     writes: VecDeque<(WriteId, u64)>,
     /// Number of batches that were encoded since the log was opened.
     written: u64,

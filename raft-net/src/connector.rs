@@ -111,7 +111,7 @@ pub async fn write_some(writer: &mut (impl AsyncWrite + Unpin), out: &mut impl B
     if out.has_remaining() {
         return Ok(true);
     }
-    // TCP has no buffer, so the first attempt succeeds.
+    // A plain TCP stream has no buffer of its own, so the first attempt to flush it succeeds.
     match Pin::new(writer).poll_flush(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(flushed) => flushed.map(|()| false),
         Poll::Pending => Ok(true),

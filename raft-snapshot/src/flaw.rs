@@ -128,8 +128,8 @@ pub enum Flaw {
 }
 
 impl Flaw {
-    /// Whether the file is damaged. This is not the case if the disk cannot read it now, or if only a newer
-    /// program can read it.
+    /// Whether the file is damaged. A file does not count as damaged if the disk cannot read it now, or if
+    /// only a newer program can read it.
     pub(crate) const fn is_damage(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Unsupported { .. })
     }

@@ -85,8 +85,8 @@ impl<F: Fs> Folder<F> {
         }
     }
 
-    /// Removes a file after another error. If the removal fails too, this only logs the second error, because
-    /// the first one is more important.
+    /// Removes a file after another error. If the removal fails too, this method only logs the second error,
+    /// because the first one is more important.
     pub(crate) fn discard(&self, path: &Path) {
         if let Err(error) = self.remove(path) {
             tracing::warn!(%error, "cannot remove a partial snapshot; the next opening will remove it");

@@ -1,5 +1,5 @@
-//! Reads the snapshots in a folder without opening the store. This works if some are damaged, and if another
-//! process uses the folder. An inspection changes nothing and takes no lock.
+//! Reads the snapshots in a folder without opening the store. An inspection works even if some snapshots are
+//! damaged, or if another process uses the folder. An inspection changes nothing and takes no lock.
 
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -26,8 +26,8 @@ pub struct Inspected {
     pub contents: Result<(SnapshotInfo, Box<dyn Read + Send>), FileError>,
 }
 
-/// Reads and verifies all published snapshots in `dir`, oldest first. Returns none if the folder does not
-/// exist.
+/// Reads and verifies all published snapshots in `dir`, oldest first. Returns an empty list if the folder
+/// does not exist.
 ///
 /// # Errors
 /// The folder or a file cannot be opened.
@@ -62,8 +62,9 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
     Ok(inspected)
 }
 
-/// Returns how many bytes in `dir` the next snapshot can use in addition to the free space of the disk. These
-/// are its own partial file, and the snapshots before the newest one. Unreadable files do not count.
+/// Returns how many bytes in `dir` the next snapshot can use in addition to the free space of the disk. The
+/// result counts the partial file of a snapshot that is being created, and the snapshots before the newest
+/// one. Unreadable files do not count.
 pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
     let names = fs.read_dir(dir).unwrap_or_default();
     let names: Vec<Name> = names.iter().filter_map(|name| name.parse().ok()).collect();

@@ -28,8 +28,8 @@
 //!           60 bytes
 //! ```
 //! All numbers are little-endian. If a file has a newer format, an unknown feature or a newer state version,
-//! opening fails and asks for a newer program. It never reports such a file as damaged. Tests compare the
-//! layout with golden files.
+//! opening fails and asks for a newer program. Opening never reports such a file as damaged. Tests compare
+//! the layout with golden files.
 //!
 //! The digest in [`SnapshotInfo`](raft_core::snapshot::SnapshotInfo) identifies a file. It is the BLAKE3 hash
 //! of the whole file. The bytes of a file do not depend on a clock, node, cluster or random number. So every
@@ -40,7 +40,7 @@
 //! * **Opening changes nothing if it fails.** To open a log together with the snapshots, call
 //!   [`SnapshotFiles::look`], then open the log, and then call [`Findings::mend`].
 //! * **Publication is atomic.** Before the store reports a snapshot as published, it reads the file back from
-//!   the disk and verifies it. The file and its name are durable then. See `worker`.
+//!   the disk and verifies it. The file and its name are also durable before the report. See `worker`.
 //! * **Data is verified before it is used**: at opening, before publication, while a state is restored, and
 //!   for each chunk that is sent. Errors name the file, the offset, the value found and the value expected.
 //! * **A crash or an error never loses a published snapshot.** The store keeps two snapshots, in case the

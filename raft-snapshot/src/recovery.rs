@@ -48,8 +48,8 @@ pub struct OpenReport {
 /// A published snapshot that is damaged now.
 #[derive(Debug)]
 pub struct Damaged {
-    /// The last entry of the snapshot, according to its name. If there is a gap between the newest intact
-    /// snapshot and the log, this damage has caused it, unless the log starts after this entry.
+    /// The last entry of the snapshot, according to its name. The damage explains a gap between the newest
+    /// intact snapshot and the log, unless the log starts after this entry.
     pub last: EntryId,
     /// The file, and what is wrong with it.
     pub reason: FileError,
@@ -194,8 +194,8 @@ impl OpenReport {
         }
     }
 
-    /// Removes partial files that no transfer can continue: those of created snapshots, and those of received
-    /// snapshots that are not newer than `latest`.
+    /// Removes partial files that no transfer can continue. These files belong to snapshots that this node
+    /// was creating, or to received snapshots that are not newer than `latest`.
     fn remove_leftovers<F: Fs>(&mut self, folder: &Folder<F>, names: &[Name], latest: EntryId) {
         for name in names {
             let path = folder.path_of(*name);

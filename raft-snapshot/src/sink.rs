@@ -109,7 +109,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         check_numbers(&self.info)?;
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
-        // An old snapshot must not end another transfer that is in progress.
+        // The offer of an old snapshot must not end another transfer that is in progress.
         if !shared.is_newer(self.last()) {
             return Err(TransferError::NotNewer { last: self.last(), latest: shared.last() }.into());
         }
@@ -172,7 +172,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
 /// overlaps are valid.
 ///
 /// A chunk of zeros is always requested again, because unwritten parts of the file are zeros. In one of 2³²
-/// cases, a page of zeros has a valid checksum. Without this rule, the sink would then never request the
+/// cases, a page of zeros has a valid checksum. If the sink accepted such a page, it would never request the
 /// missing chunk.
 fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<ChunkSet, Flaw> {
     let mut held = ChunkSet::default();
@@ -187,8 +187,8 @@ fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Resu
     Ok(held)
 }
 
-/// The pages of a partial file, according to its preamble. Without a valid preamble, this assumes the page
-/// size of this node.
+/// The pages of a partial file, according to its preamble. Without a valid preamble, this function assumes
+/// the page size of this node.
 fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<Pages, Flaw> {
     match unless_damaged(Layout::read(file, info.length, options.state_version))? {
         Some(layout) => Ok(layout.pages),

@@ -34,9 +34,9 @@ impl<F: Fs> SnapshotFiles<F> {
     /// Opens the snapshots in `dir`. Creates the folder if it does not exist. The parent folder should be
     /// durable. The store reports the result of each job to `events`.
     ///
-    /// This reads and verifies the whole newest snapshot. If it is damaged, the store renames it, names it in
-    /// the report, and uses the next older one. To open a log as well, call [`look`](Self::look) instead, so
-    /// that nothing changes if the log cannot be opened.
+    /// Opening reads and verifies the whole newest snapshot. If this snapshot is damaged, the store renames
+    /// it, names it in the report, and uses the next older one. To open a log as well, call
+    /// [`look`](Self::look) instead, so that nothing changes if the log cannot be opened.
     ///
     /// # Errors
     /// See [`OpenError`]. On an error, all snapshots are unchanged.
@@ -49,9 +49,9 @@ impl<F: Fs> SnapshotFiles<F> {
         Ok(Self::look(dir, fs, options)?.mend(events))
     }
 
-    /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This creates only
-    /// the folder and its lock file. Call [`Findings::mend`] after everything else is open, for example the
-    /// log.
+    /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This function
+    /// creates only the folder and its lock file. Call [`Findings::mend`] after everything else is open, for
+    /// example the log.
     ///
     /// # Errors
     /// See [`OpenError`].

@@ -109,7 +109,9 @@ impl<F: Fs> Worker<F> {
     }
 
     fn create(&mut self, meta: &SnapshotMeta, view: &dyn SnapshotView) -> Result<SnapshotInfo, JobError> {
-        self.check_newer(meta.last)?;
+        if self.published.last() != Some(&meta.last) {
+            self.check_newer(meta.last)?;
+        }
         let part = self.shared.folder.path_of(Name::Creating(meta.last));
         self.shared.folder.remove(&part)?;
         self.retire();
@@ -146,7 +148,7 @@ impl<F: Fs> Worker<F> {
     }
 
     fn publish(&mut self, info: &SnapshotInfo) -> Result<SnapshotInfo, JobError> {
-        // Keep the inbox locked to the end, so that no sink writes to the file.
+        // Keep the inbox locked until the file is published, so that no sink writes to the file.
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
         let received = inbox.finished.take_if(|received| received.snapshot.info == *info);
@@ -163,6 +165,7 @@ impl<F: Fs> Worker<F> {
         folder.rename(part, &folder.path_of(Name::Snapshot(last)))?;
         folder.sync()?;
         self.published.push(last);
+        self.published.dedup();
         self.shared.set_latest(snapshot);
         tracing::debug!(%last, bytes = info.length, "snapshot published");
         Ok(info)

@@ -132,7 +132,7 @@ impl<'a, F: File> FileWriter<'a, F> {
         self.file.sync_data()?;
         self.file.drop_cache()?;
         self.failed = false;
-        // If the store closes, it ends this pause.
+        // The pause ends early if the store closes.
         thread::park_timeout(self.piece.1.elapsed().min(LONGEST_PAUSE));
         self.piece = (self.offset, Instant::now());
         Ok(())

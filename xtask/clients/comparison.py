@@ -90,11 +90,11 @@ class Comparison:
         """Sends a request to both servers, and compares the responses."""
         node = self.random.choice(self.nodes)
         if request.get("serializable"):
-            # Such a read may return the state before the last write, so wait for this write.
+            # A serializable read may return the state before the last write, so wait for this write.
             until("the node has the last revision", lambda: node.revision() >= self.requests.revision)
         found = [comparable(path, message) for message in node.call(path, request)]
         if found[0].get("message") == CHANGED_TWICE and deletes_in_nested(request):
-            # A documented difference: etcd does not notice all of these errors.
+            # A documented difference: etcd does not notice every key that is changed twice.
             return
         expected = [comparable(path, message) for message in self.etcd.call(path, request)]
         # A documented difference: a transaction with several errors reports any of them.

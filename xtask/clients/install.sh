@@ -46,9 +46,7 @@ kubernetes() {
 rust() {
     ls /usr/include/google/protobuf/descriptor.proto ||
         apt-get install -y --no-install-recommends protobuf-compiler libprotobuf-dev
-    CARGO_TARGET_DIR="$PWD/rust-target" cargo build --locked --manifest-path "$here/rust/Cargo.toml"
-    mkdir "$1/bin"
-    cp rust-target/debug/rust-etcd-client "$1/bin"
+    cargo fetch --locked --manifest-path "$here/rust/Cargo.toml"
 }
 
 postgresql() {
@@ -61,6 +59,9 @@ provide etcd-3.5 etcd_3_5
 provide python python
 provide postgresql postgresql
 provide kubernetes kubernetes
-# Cargo knows whether the program has changed.
-rm -rf rust
 provide rust rust
+# The Rust client is a part of this repository, so a failed build is an error.
+if [ -e rust ]; then
+    cargo build --quiet --locked --manifest-path "$here/rust/Cargo.toml" --target-dir rust-target &&
+        install -D rust-target/debug/rust-etcd-client rust/bin/rust-etcd-client
+fi

@@ -71,7 +71,7 @@ enum Command {
     /// Measure how long writes stop when the leader of the local cluster fails.
     Outages(outages::Args),
     /// Build a Debian package with kvd, kvctl, their man pages and the systemd unit.
-    Package(package::Args),
+    Package,
 }
 
 fn main() -> ExitCode {
@@ -93,7 +93,7 @@ fn main() -> ExitCode {
         Command::Bugs(args) => bugs::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Outages(args) => outages::run(&args),
-        Command::Package(args) => package::run(&args),
+        Command::Package => package::run(),
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");

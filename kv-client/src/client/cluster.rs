@@ -88,7 +88,7 @@ impl Cluster {
     /// serves requests. Returns `None` when the time limit is reached.
     pub(super) async fn choose(&self, round: &mut Round, limit: Limit) -> Option<(Arc<Node>, bool)> {
         loop {
-            // The listener exists before the check, so that the caller misses no notification.
+            // The future is created before the check, so that the caller misses no notification.
             let found = self.found.notified();
             if limit.is_over() {
                 return None;
@@ -139,7 +139,7 @@ impl Cluster {
     /// this caller in time.
     pub(super) async fn found(&self, round: &Round) {
         loop {
-            // The listener exists before the check, so that the caller misses no notification.
+            // The future is created before the check, so that the caller misses no notification.
             let found = self.found.notified();
             if self.view().serving.as_ref().is_some_and(|node| !round.has_left(node)) {
                 return;

@@ -156,7 +156,8 @@ async fn ask(
         }
         Err(refusal) => {
             let (sent, problem) = (refusal.may_be_applied(), Problem::Refused(refusal));
-            // The login of another user can end without an effect on this connection.
+            // If the request was forwarded for another user, only that user's login has ended. The
+            // login of this connection stays valid.
             if problem.needs_login() && user.is_none() {
                 connection.log_out();
             }

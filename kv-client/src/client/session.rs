@@ -69,7 +69,7 @@ impl Session {
     /// Waits until `look` returns a value.
     async fn when<T>(&self, mut look: impl FnMut(&mut Window) -> Option<T>) -> T {
         loop {
-            // The listener exists before the check, so that the caller misses no notification.
+            // The future is created before the check, so that the caller misses no notification.
             let moved = self.moved.notified();
             let found = look(&mut self.window());
             match found {

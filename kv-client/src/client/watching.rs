@@ -30,8 +30,8 @@ const POLL: Duration = Duration::from_secs(10);
 /// The maximum pause after all nodes have failed to answer.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of references to a line. A watch has one reference, and its request in flight
-/// has another one.
+/// The maximum number of references to a line, which is a set of connections that watches share. A
+/// watch has one reference, and its request in flight has another one.
 const REFERENCES: usize = 1024;
 
 /// The connections of all watches. A line is a set of connections, with at most one connection to

@@ -1,7 +1,7 @@
 //! Users, roles, and the changes of both.
 //!
-//! A user can log in, and has roles. A role permits to read or write ranges of keys. The role
-//! [`ROOT`] permits everything.
+//! A user can log in, and has roles. A role permits its users to read or write ranges of keys. The
+//! role [`ROOT`] permits everything.
 
 use std::fmt;
 

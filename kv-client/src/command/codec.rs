@@ -141,7 +141,8 @@ impl<'a> Command<'a> {
             found => return Err(CommandError::Newer { field: Field::Version, found }),
         }
         let command = match reader.u8(Field::Kind)? {
-            // At the maximum depth, the operation cannot be a nested transaction.
+            // This short form cannot contain a nested transaction. With the depth `MAX_DEPTH`, the
+            // parser refuses one.
             OPERATION => Self::Transaction(Transaction::of(Operation::parse(&mut reader, MAX_DEPTH)?)),
             TRANSACTION => Self::Transaction(Transaction::parse(&mut reader, 1)?),
             COMPACT => Self::Compact { revision: reader.u64(Field::Revision)? },
@@ -235,8 +236,8 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Whether the command copies an existing value. It can then add many more bytes to the store than
-    /// it contains.
+    /// Whether the command copies an existing value. Such a command can add many more bytes to the
+    /// store than its own length.
     #[must_use]
     pub fn copies_values(&self) -> bool {
         let copies = |operation: &Operation<'_>| {

@@ -33,6 +33,7 @@ fn samples() -> Vec<(Command<'static>, String)> {
         .then(Operation::put(b"k", b"new"))
         .or_else(Operation::Transaction(nested));
     let absent = Transaction::of(Operation::put(b"k", b"v")).when(Comparison::absent(b"k"));
+    let grant = Command::GrantLease { lease: 3, ttl_ms: 1000 };
     let with = |parts: &[&str]| parts.concat();
     vec![
         (one(Operation::put(b"k", b"val")), with(&["0101", "01", "00", "01006b", "0300000076616c"])),
@@ -80,10 +81,7 @@ fn samples() -> Vec<(Command<'static>, String)> {
         (Command::Compact { revision: 12 }, with(&["0103", "0c00000000000000"])),
         (Command::OpenSession, "0104".to_owned()),
         (Command::CloseSession { session: 12 }, with(&["0105", "0c00000000000000"])),
-        (
-            Command::GrantLease { lease: 3, ttl_ms: 1000 },
-            with(&["0106", "0300000000000000", "e803000000000000"]),
-        ),
+        (grant, with(&["0106", "0300000000000000", "e803000000000000"])),
         (Command::RevokeLease { lease: 3 }, with(&["0107", "0300000000000000"])),
         (Command::SkipRevisions { to: 9 }, with(&["010c", "0900000000000000"])),
     ]

@@ -252,8 +252,8 @@ impl Driver {
     }
 
     async fn fail_all(&mut self, problem: &Problem) {
-        // The closed queue accepts no further requests. A caller may still be adding one, which
-        // `try_recv` would miss.
+        // The closed queue accepts no further requests. A caller may still be adding a request. The
+        // loop therefore uses `recv`, because `try_recv` would miss that request.
         self.queue.close();
         let mut queued = mem::take(&mut self.waiting);
         while let Some(call) = self.queue.recv().await {

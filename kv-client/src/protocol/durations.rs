@@ -33,8 +33,8 @@ impl Durations {
         Self { counts: self.counts.iter().zip(before).map(|(now, then)| now.saturating_sub(then)).collect() }
     }
 
-    /// Returns the upper bound of the range that contains a quantile. The quantile is between 0 and
-    /// 1. For the last range, returns its lower bound. Returns `None` if there are no durations.
+    /// Returns the upper bound of the range that contains a quantile, which is between 0 and 1. For
+    /// the last range, returns the lower bound. Returns `None` if there are no durations.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = (self.count() as f64 * quantile).ceil().max(1.0) as u64;

@@ -40,8 +40,8 @@ pub enum Answer {
         count: u32,
         /// Whether the range contains more keys after the last record.
         more: bool,
-        /// The number of all keys from the start of the page to the end of the range, or 0 if the
-        /// query does not request it.
+        /// The number of all keys from the start of the page to the end of the range. The value is
+        /// 0 if the query does not request it.
         total: u64,
     },
     /// Changes, in ascending order of revision and key. The tail contains their records, see
@@ -192,7 +192,7 @@ pub enum Refusal {
         /// The cluster version.
         found: u32,
     },
-    /// The user may not do this, or the users and roles cannot be changed in this way.
+    /// The user may not send this request, or the users and roles cannot be changed in this way.
     #[error("{0}")]
     Access(AccessError),
 }

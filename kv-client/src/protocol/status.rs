@@ -166,8 +166,8 @@ pub struct StoreStatus {
     pub history_bytes: u64,
     /// The maximum size of the store in bytes.
     pub quota: u64,
-    /// The part of the quota that the keys and leases use, in bytes. Old history makes room for new
-    /// keys, so it does not count.
+    /// The part of the quota that the keys and leases use, in bytes. The history does not count,
+    /// because the leader removes old history to make room for new keys.
     pub quota_used: u64,
     /// Whether the cluster refuses writes that make the store larger, because the store has reached
     /// its quota or disks are full.
@@ -222,7 +222,7 @@ pub struct MemberStatus {
     /// field.
     pub lag: Option<u64>,
     /// The time since the member's last answer in milliseconds. If the member has not answered this
-    /// leader yet, the time since its election. Only the leader reports this field.
+    /// leader yet, the time since the leader's election. Only the leader reports this field.
     pub silent_ms: Option<u64>,
     /// Whether the member has answered this leader. Only the leader reports this field.
     pub has_answered: bool,

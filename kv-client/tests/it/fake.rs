@@ -207,13 +207,10 @@ impl Fake {
     pub(crate) async fn serve(self, node: usize, stream: impl ByteStream) {
         let (mut reader, mut writer) = split(stream);
         let mut preamble = [0; PREAMBLE.len()];
-        if reader.read_exact(&mut preamble).await.is_err() {
+        if reader.read_exact(&mut preamble).await.is_err() || writer.write_all(&PREAMBLE).await.is_err() {
             return;
         }
         assert_eq!(preamble, PREAMBLE);
-        if writer.write_all(&PREAMBLE).await.is_err() {
-            return;
-        }
         let (mut decoder, mut buffer) = (FrameDecoder::new(FRAME_LIMITS), BytesMut::new());
         let mut out = WriteBuffer::new(FRAME_LIMITS);
         let (replies, mut replied) = mpsc::unbounded_channel();

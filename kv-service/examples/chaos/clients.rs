@@ -99,8 +99,8 @@ impl Shared {
         self.next_id.fetch_add(1, SeqCst)
     }
 
-    /// Creates a client whose list of endpoints starts with this node. Every second client stays at this
-    /// node, which then forwards its writes.
+    /// Creates a client whose list of endpoints starts with node `first`. Every second client stays
+    /// at that node, which then forwards the client's writes to the leader.
     pub(crate) fn client(&self, first: usize, deadline: Duration) -> Client {
         let mut endpoints = self.addresses.clone();
         endpoints.rotate_left(first);

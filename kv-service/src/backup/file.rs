@@ -25,7 +25,7 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    /// Measures the length of a state. This takes as long as writing the state to memory.
+    /// Measures the length of a state. The measurement takes as long as writing the state to memory.
     ///
     /// # Errors
     /// None, except for bugs.
@@ -78,7 +78,7 @@ impl Backup {
         let mut store = Store::new();
         let mut state = Hashing { inner: (&mut file).take(hashed), hash: Sha256::new() };
         let restored = store.restore(&mut state);
-        // After an error, the rest of the file was not read.
+        // A failed restore has not read the rest of the state, but the hash must cover all bytes.
         io::copy(&mut state, &mut io::sink()).map_err(failed)?;
         let found = state.hash.finalize();
         let mut expected = [0; HASH_BYTES as usize];

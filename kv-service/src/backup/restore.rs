@@ -29,8 +29,8 @@ use crate::store::Stats;
 const UNFINISHED: &str = "restore.part";
 
 /// The minimum number of revisions and log entries that a restored store skips. The lost cluster may have
-/// used numbers after those of the backup. They must not get another meaning: a client that watches
-/// would miss changes, and a session could answer the requests of another client.
+/// used numbers after those of the backup. The new cluster must not use these numbers again. Otherwise, a
+/// client that watches would miss changes, and a session could answer the requests of another client.
 const SKIPPED: u64 = 1_000_000_000;
 
 /// The term of the restored state.
@@ -88,8 +88,8 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 /// Writes the term, the id of the new cluster, and the snapshot.
 fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    // An earlier restore of the same backup has used numbers, too. The clock gives a later restore higher
-    // numbers, because a cluster needs more than a microsecond for each revision.
+    // An earlier restore of the same backup may also have used revisions and log indexes. The clock gives a
+    // later restore higher numbers, because a cluster needs more than a microsecond for each revision.
     let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
     store.skip(SKIPPED.max(now.saturating_sub(store.stats().revision)));
     let stats = store.stats();

@@ -106,16 +106,16 @@ pub struct RecoverArgs {
 pub enum SnapshotCommand {
     /// Read a backup, check all of it, and print what it contains
     ///
-    /// Needs as much memory as the node. Exit codes: 0 success, 1 the file cannot be read, 2 wrong usage, 8 the
-    /// file is damaged.
+    /// Needs as much memory as the node. Exit codes: 0 success, 1 the file cannot be read, 2 wrong
+    /// usage, 8 the file is damaged.
     Verify {
         /// The backup.
         file: PathBuf,
     },
     /// Create the data folder of a new cluster with one member from a backup
     ///
-    /// The settings are those of kvd run. Revisions continue after all revisions of the old cluster, so watches
-    /// miss nothing: they fail, and their clients read the keys again.
+    /// The settings are those of kvd run. Revisions continue after all revisions of the old
+    /// cluster, so watches miss nothing: they fail, and their clients read the keys again.
     Restore {
         /// The backup.
         file: PathBuf,

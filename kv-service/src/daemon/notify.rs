@@ -77,7 +77,7 @@ impl Supervisor {
     fn send(&self, message: &str) {
         let Some((socket, receiver)) = &self.socket else { return };
         let mut sent = socket.send_to_addr(message.as_bytes(), receiver);
-        // The queue of systemd is full for a moment after a start of the machine.
+        // The node retries, because the queue of systemd is full for a moment after a start of the machine.
         for _ in 0..ATTEMPTS {
             if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
                 std::thread::sleep(PAUSE);

@@ -59,12 +59,12 @@ fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 impl Api {
-    /// Whether a request contains a token that this node cannot check yet, because it has just started.
+    /// Whether a request contains a token that this node cannot check yet, because the node has just started.
     pub(super) fn is_early(&self, headers: &HeaderMap) -> bool {
         !self.service.knows_access() && token(headers).is_some()
     }
 
-    /// Returns this state for the user of a call, whose token is in the headers.
+    /// Returns the `Api` for the user whose token is in the headers of a call.
     ///
     /// # Errors
     /// The client must log in first.
@@ -111,7 +111,7 @@ impl Api {
         self.service.access().rights(self.user).and_then(Rights::everything).map_err(errors::access)
     }
 
-    /// Returns this state for another user.
+    /// Returns a copy of this `Api` for another user.
     pub(super) fn for_user(&self, user: UserId) -> Arc<Self> {
         Arc::new(Self { user, ..self.clone() })
     }
@@ -142,7 +142,7 @@ pub(super) async fn authenticate(
 
 pub(super) async fn status(mut call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
     let (header, list) = list(&mut call).await?;
-    // The revision of etcd starts with 1.
+    // etcd counts the revisions of users and roles from 1, and the store counts them from 0.
     Ok(AuthStatusResponse { header, enabled: list.enabled, auth_revision: list.revision + 1 })
 }
 

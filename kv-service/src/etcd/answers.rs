@@ -1,7 +1,8 @@
 //! The body of an HTTP response: a complete answer, or a stream to which a handler adds answers.
 //!
 //! ```text
-//! gRPC     for each message: compressed u8 = 0 | length u32 (big-endian) | message, then the result as trailers
+//! gRPC     for each message: compressed u8 = 0 | length u32 (big-endian) | message,
+//!          then the result as trailers
 //! JSON     one object; in a stream, a line {"result": message} for each message
 //! ```
 
@@ -26,7 +27,8 @@ use crate::service::Unsent;
 /// The length of the fields before each gRPC message, in bytes.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// The maximum time for which a client reads nothing while the node keeps a copy of the store for it.
+/// The maximum time for which a client reads nothing while the node keeps a copy of the store for
+/// that client.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The format of the messages in a request and in its response.
@@ -100,7 +102,8 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
 }
 
 /// Runs a handler as its own task, which ends when the result is dropped. A handler that calls
-/// [`Answers::room_soon`] needs this, because the connection polls no stream whose client does not read.
+/// [`Answers::room_soon`] needs its own task, because the connection polls no stream whose client
+/// does not read.
 pub(super) fn in_task(
     handler: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> impl Future<Output = Result<(), Status>> {

@@ -62,8 +62,8 @@ impl Call {
         timeout_at(self.deadline, self.api.unsent.room()).await.map_err(|_elapsed| late())
     }
 
-    /// Waits until this node has applied everything that was acknowledged before this call. Each user
-    /// may do this.
+    /// Waits until this node has applied everything that was acknowledged before this call. Each
+    /// user may make this request.
     pub(super) async fn catch_up(&mut self) -> Result<(), Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
@@ -71,7 +71,7 @@ impl Call {
     }
 
     /// Returns a header with the current revision, for a response that contains no other data of
-    /// the store. Each user may get it.
+    /// the store. Each user may get this header.
     pub(super) async fn header(&mut self) -> Result<ResponseHeader, Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Serializable, min_revision: 0, query };

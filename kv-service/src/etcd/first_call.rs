@@ -1,9 +1,9 @@
 //! Repairs the first call of an HTTP/2 connection.
 //!
-//! `etcdctl` 3.4 and programs with the same library send the URL of the node as the authority of a
-//! call, which is invalid. etcd ignores the authority, but the HTTP library of this node refuses the
-//! call. So this module replaces the authority of the first call. Later calls of the connection refer
-//! to the same header, because HTTP/2 does not repeat the text of headers. `[RFC 7541 §2.3]`
+//! `etcdctl` 3.4 and programs with the same library send the URL of the node as the authority of a call (the
+//! header `:authority`). A URL is invalid in this header. etcd ignores the authority, but the HTTP library of
+//! this node refuses the call. So this module replaces the authority of the first call. Later calls of the
+//! connection refer to the same header, because HTTP/2 does not repeat the text of headers. `[RFC 7541 §2.3]`
 
 use std::mem;
 
@@ -27,8 +27,8 @@ const PRIORITY_BYTES: usize = 5;
 /// The position of `:authority` in the static table of headers. `[RFC 7541 Appendix A]`
 const AUTHORITY: usize = 1;
 
-/// The new authority, after its length. It is short, so that the table of headers of this node never
-/// lacks a header that is in the table of the client. `[RFC 7541 §4.4]`
+/// The length and the text of the new authority. The text is short, so that this node's table of
+/// headers never lacks a header that the client's table contains. `[RFC 7541 §4.4]`
 const REPLACEMENT: &[u8] = b"\x01n";
 
 /// The maximum length of a frame with headers, in bytes. The HTTP library refuses longer frames.
@@ -58,7 +58,7 @@ impl FirstCall {
         self.next.is_none() && self.bytes.is_empty()
     }
 
-    /// Adds bytes that have arrived. No bytes mean that the client has closed its side.
+    /// Adds bytes that have arrived. An empty slice means that the client has closed its side.
     pub(super) fn add(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
         if bytes.is_empty() {
@@ -71,7 +71,8 @@ impl FirstCall {
         let length = self.ready().min(most);
         self.next = self.next.map(|next| next - length);
         if length == self.bytes.len() {
-            // An empty rest would keep the memory until the connection ends.
+            // Takes the whole buffer, because an empty remainder would keep the memory until the
+            // connection ends.
             return mem::take(&mut self.bytes);
         }
         self.bytes.split_to(length)
@@ -120,7 +121,7 @@ fn repaired(payload: &[u8], flags: u8) -> Option<Vec<u8>> {
     let mut rest = payload.get(before..)?;
     loop {
         let (&first, _) = rest.split_first()?;
-        // Each kind of field starts with other bits. `[RFC 7541 §6]`
+        // Each kind of field starts with its own bit pattern. `[RFC 7541 §6]`
         let (bits, has_value) = match first {
             0x80.. => (7, false),
             0x40.. => (6, true),

@@ -1,8 +1,8 @@
 //! Reads the requests of a call from the body of an HTTP request.
 //!
-//! The node reserves memory for a request as soon as it knows the length of the request. It reads
-//! the rest of the request only after that. It releases the memory when it no longer needs the
-//! request. The short requests of JSON streams use no reserved memory.
+//! The node reserves memory for a request as soon as it knows the length of the request. The node
+//! reads the rest of the request only after it has reserved the memory. It releases the memory when
+//! it no longer needs the request. The short requests of JSON streams use no reserved memory.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -111,7 +111,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     }
 
     /// Reads the next request of a stream. Returns `None` after the last request. If the caller
-    /// drops the future, the next call returns the same request.
+    /// drops the future, the next use of this method returns the same request.
     pub(super) async fn next(&mut self) -> Result<Option<(M, Share)>, Status> {
         loop {
             let next = match self.encoding {

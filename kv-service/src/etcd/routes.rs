@@ -51,7 +51,7 @@ const fn encoding(is_json: bool) -> Encoding {
     if is_json { Encoding::Json } else { Encoding::Grpc }
 }
 
-/// Selects the handler for a call, if the user of the call can log in.
+/// Identifies the user of a call, and selects the handler. Refuses the call if the client must log in first.
 fn identify(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
     let encoding = encoding(path.starts_with("/v3/"));

@@ -32,7 +32,7 @@ impl Download {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
         let frozen = api.service.freeze(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
-        // The client can cancel the call, but not the thread. So the thread keeps the permit.
+        // The thread keeps the permit, because the thread continues even if the client cancels the call.
         let measure = move || Ok((Contents::of(frozen)?, permit));
         let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;
         let (sender, parts) = mpsc::channel(1);

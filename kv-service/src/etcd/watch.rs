@@ -41,10 +41,11 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// after this error.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The reason for the end of a watch whose user may not read the keys. Clients of etcd compare it.
+/// The reason for the end of a watch whose user may not read the keys. Clients of etcd compare this text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// The reason for the refusal of a watch whose user must log in again. After it, clients of etcd do so.
+/// The reason for the refusal of a watch whose user must log in again. Clients of etcd log in again
+/// when they receive this text.
 const LOGGED_OUT: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 
 /// The watch id in a response that refers to no watch or to all watches.
@@ -61,8 +62,8 @@ struct Watches {
     next_id: i64,
     /// Whether the client waits for a progress report that it has requested.
     wants_progress: bool,
-    /// The right to send a response. A watch keeps it between the fragments of a revision, because
-    /// clients of etcd lose changes if another response arrives between them.
+    /// The right to send a response. A watch keeps this right until it has sent all fragments of a
+    /// revision. Clients of etcd lose changes if another response arrives between the fragments.
     turn: Arc<Mutex<()>>,
 }
 
@@ -130,7 +131,7 @@ impl Watches {
         }
     }
 
-    /// Removes a watch that has ended by itself. Its client may have reused the id for another one.
+    /// Removes a watch that has ended by itself. Its client may have reused the id for another watch.
     fn ended(&mut self, task: task::Id, watch_id: i64) {
         if self.open.get(&watch_id).is_some_and(|(open, _)| open.id() == task) {
             self.open.remove(&watch_id);
@@ -214,7 +215,8 @@ impl Watches {
         if !self.open.is_empty() {
             let waiting = self.open.values().map(|(_, place)| place.waiter());
             let Some(next) = self.api.service.unchanged_before(waiting) else { return };
-            // A watch can be faster than the task that compares the changes.
+            // A watch can send a change before the task that notifies watches has seen that change. The
+            // report then waits, because its revision would be before the revision of the sent change.
             if self.open.values().any(|(_, place)| place.sent() >= next) {
                 return;
             }

@@ -4,14 +4,12 @@
 //! Invariant (no early end): a lease never ends before the time that its last answered renewal has
 //! promised.
 //!
-//! * A new leader gives each lease its full time to live, from the start of its own term, unless the
-//!   store contains a deadline for the lease. So no lease ends too early: the previous leader has
-//!   answered a renewal only after a quorum had confirmed its leadership, and the new term began
-//!   after that.
-//! * When half of the time to live of a lease has passed without a renewal, the leader records the
-//!   deadline of the lease in the store. Without this record, each new leader would extend a lease
-//!   whose client no longer exists. The leader answers the next renewal only after it has removed
-//!   the deadline from the store.
+//! * A new leader gives each lease its full time to live, from the start of its own term. The exception is a
+//!   lease whose deadline is in the store. The previous leader has answered a renewal only after a quorum had
+//!   confirmed its leadership. The new term began after that confirmation, so no lease ends too early.
+//! * When half of the time to live has passed without a renewal, the leader records the lease's deadline in
+//!   the store. Without this record, each new leader would extend a lease whose client no longer exists. The
+//!   leader answers the next renewal only after it has removed the deadline from the store.
 //! * While the leader proposes a deadline or the end of a lease, renewals of this lease wait.
 //! * A log entry that records a deadline or ends a lease has an effect only in the term in which it
 //!   was proposed.
@@ -80,8 +78,8 @@ impl Times {
     /// Gives a lease its full time to live. `now` is the cluster time. The store must contain all
     /// entries that were committed when the renewal arrived.
     ///
-    /// The answer is valid only if the node leads in `term` before the store was read, and after
-    /// this call.
+    /// The result is valid only if the node leads in `term` both before it reads the store and
+    /// after this call.
     pub(crate) fn renew(&mut self, term: Term, now: u64, lease: u64, store: &Store) -> Renewal {
         let Some(lease) = store.lease(lease) else { return Renewal::Unknown };
         let Lease { id, ttl_ms, granted, deadline } = lease;

@@ -1,11 +1,11 @@
-//! Reads what this process uses.
+//! Reads which resources this process uses.
 
 use std::fs;
 use std::time::Duration;
 
 use rustix::param::{clock_ticks_per_second, page_size};
 
-/// What this process uses. A value is 0 if the system does not report it.
+/// The resources that this process uses. A value is 0 if the system does not report it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
     /// The processor time, in user and system mode.

@@ -3,8 +3,8 @@
 //! The memory is released when the node no longer needs the request. If not enough memory is free,
 //! the connection waits and reads nothing more from its client.
 //!
-//! Invariant (no hold and wait): a connection that waits for a share holds only shares of complete
-//! requests. Complete requests are always answered, so their shares are always released.
+//! Invariant (no hold and wait): a connection that waits for a share of the memory holds only shares of
+//! complete requests. Complete requests are always answered, so their shares are always released.
 
 use std::future::{Future, pending};
 use std::pin::Pin;

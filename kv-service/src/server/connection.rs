@@ -2,9 +2,9 @@
 //! node, and writes the answers.
 //!
 //! The task submits all requests from one read together, and writes all available answers together.
-//! The task stops reading in three cases: too many requests wait, too many bytes wait for a client
-//! that does not read, or there is no memory for the next request. In these cases, only this client
-//! has to wait.
+//! The task stops reading if too many requests wait, or if there is no memory for the next request.
+//! It also stops reading if too many bytes wait for a client that does not read. In these cases,
+//! only this client has to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,7 +158,7 @@ impl Connection {
 
     /// Submits the requests that have arrived, up to the maximum number of waiting requests.
     async fn take_requests(&mut self) -> Result<(), ConnectionError> {
-        // A new secret ends all logins, because the old one may have been stolen.
+        // A new secret for signing tokens ends all logins, because the old secret may have been stolen.
         if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
             self.caller.user = UserId::NONE;
         }
@@ -225,7 +225,7 @@ impl Connection {
         }
     }
 
-    /// The time at which the connection fails unless a byte is read or written before.
+    /// The time at which the connection fails unless a byte is read or written before that time.
     fn stalls_at(&self, reads: bool) -> Option<Instant> {
         let half_read = reads && !self.inbox.is_empty();
         let read_stalls = half_read.then(|| self.read_at + STALL_TIMEOUT);

@@ -27,7 +27,7 @@ pub(crate) const HELLO_LIMITS: FrameLimits = FrameLimits { head_bytes: 4 << 10, 
 pub(crate) const REQUEST_LIMITS: FrameLimits =
     FrameLimits { head_bytes: FRAME_LIMITS.head_bytes, tail_bytes: 2 * FRAME_LIMITS.tail_bytes };
 
-/// The maximum length of a client's frame. The memory for requests is never smaller.
+/// The maximum length of a client's frame. The memory for requests is never smaller than this length.
 pub(crate) const LARGEST_FRAME: usize =
     HEADER_BYTES + REQUEST_LIMITS.head_bytes as usize + REQUEST_LIMITS.tail_bytes as usize;
 

@@ -6,7 +6,7 @@
 //! call.
 //!
 //! Invariant (bounded-outbox): if more than [`FULL`] bytes wait for a client that does not read,
-//! reads are refused with `Busy`, and writes are answered without their results. All other answers
+//! reads are refused with `Busy`. Writes are then answered without their results. All other answers
 //! are small, and the number of waiting requests is limited.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

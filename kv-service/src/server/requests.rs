@@ -33,7 +33,7 @@ pub(super) async fn take(
             return Ok(());
         }
     };
-    // Only a node can name another user, because it has already checked the user.
+    // Only a node can name another user, because the forwarding node has already checked the user.
     if caller.user == UserId::CLUSTER {
         caller.user = user.unwrap_or(UserId::CLUSTER);
     }

@@ -45,8 +45,8 @@ impl Budget {
         Self { short, long, anonymous }
     }
 
-    /// Returns the budget for a client that must log in first. Its long requests cannot delay those of
-    /// users.
+    /// Returns the budget for a client that must log in first. The long requests of such a client
+    /// cannot delay the requests of clients that have logged in.
     pub(crate) fn before_login(&self) -> Self {
         Self { long: Arc::clone(&self.anonymous), ..self.clone() }
     }

@@ -1,4 +1,4 @@
-//! Compares the data of all members, so that the operator learns when it differs.
+//! Compares the data of all members, so that the operator learns when the data differs.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -41,12 +41,13 @@ const CHECK: Duration = Duration::from_millis(100);
 const SAVE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The successful logins of this node. A client that connects again with the same password needs no
-/// new calculation.
+/// new calculation of the password's hash.
 #[derive(Debug)]
 pub(super) struct Logins {
     /// The user of each login, by a hash of the name and the password.
     known: Mutex<HashMap<[u8; 32], UserId>>,
-    /// Allows one calculation at a time, so that wrong passwords cannot overload the node.
+    /// Allows one calculation of a password's hash at a time, so that wrong passwords cannot
+    /// overload the node.
     turn: Arc<Semaphore>,
     waiting: Semaphore,
     /// Whether this node has applied all entries that were committed before its start. Until then, it
@@ -76,11 +77,11 @@ impl Service {
         self.logins.is_up_to_date.load(Ordering::Relaxed) || self.access().is_enabled()
     }
 
-    /// Like [`access`](Self::access), but after a start, this node first applies the entries that were
-    /// committed before.
+    /// Like [`access`](Self::access), but after a start, this node first applies the entries that
+    /// were committed before the start.
     ///
     /// # Errors
-    /// No node leads, or this node still needs more than [`PATIENCE`].
+    /// No node leads, or this node does not apply these entries within [`PATIENCE`].
     pub(crate) async fn sure_access(&self) -> Result<Arc<Access>, Refusal> {
         if !self.knows_access() {
             let late = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
@@ -89,15 +90,16 @@ impl Service {
         Ok(self.access())
     }
 
-    /// Takes a snapshot after the users and roles have changed. After a restart, a node serves its snapshot
-    /// until it has a leader. Without this task, it would serve it with outdated permissions, or to all
-    /// clients. Returns when the node has stopped.
+    /// Takes a snapshot after the users and roles have changed. After a restart, a node serves its
+    /// snapshot until it has a leader. Without this task, the node would serve the snapshot with
+    /// outdated permissions, or to all clients. Returns when the node has stopped.
     pub(crate) async fn keep_access_saved(&self) {
-        let node = &self.parts.node;
+        let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         loop {
             sleep(CHECK).await;
             let access = self.access();
-            if access.is_enabled() {
+            was_enabled |= access.is_enabled();
+            if was_enabled {
                 let Some(status) = node.status().await else { return };
                 if status.raft.snapshot.index.0 < access.changed_at() {
                     node.trigger_snapshot().await;
@@ -123,7 +125,7 @@ impl Service {
     /// credentials is a client without a user.
     ///
     /// # Errors
-    /// The credentials are wrong, or this node could not check whether they are new.
+    /// The credentials are wrong, or this node could not check whether a recent change has made them valid.
     pub(crate) async fn log_in(&self, credentials: &Credentials) -> Result<UserId, Refusal> {
         // An operator must be able to request the status of this node at any time.
         let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
@@ -173,7 +175,7 @@ impl Service {
             return Ok(Some(user));
         }
         let (hash, password) = (hash.clone(), password.clone());
-        // The client can cancel the call, but not the thread. So the thread keeps the permit.
+        // The thread keeps the permit, because the thread continues even if the client cancels the call.
         let verified = tokio::task::spawn_blocking(move || (verify(&hash, &password), turn)).await;
         let (is_right, _turn) = verified.map_err(|_stopping| Refusal::Busy)?;
         if !is_right {
@@ -183,8 +185,8 @@ impl Service {
         Ok(Some(user))
     }
 
-    /// Refuses a request whose user may certainly not send it. Requests for keys pass, because the
-    /// store checks them.
+    /// Refuses a request if it is already certain that the user may not send it. Requests for keys
+    /// pass, because the store checks them.
     pub(super) fn admit(&self, user: UserId, body: &Body) -> Result<(), AccessError> {
         let access = self.access();
         if !access.is_enabled() {
@@ -288,8 +290,8 @@ pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
     Some(user)
 }
 
-/// Returns what a token proves: the id and the name of its user. After `kvd recover`, another user can
-/// get the same id.
+/// Returns what a token proves: the id and the name of its user. The name is included because
+/// another user can get the same id after `kvd recover`.
 fn signed(access: &Access, user: UserId) -> Option<Vec<u8>> {
     let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
     Some(encode_head(&(user, name)))

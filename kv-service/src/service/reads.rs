@@ -77,12 +77,12 @@ impl Read {
         }
     }
 
-    /// Returns this read with another consistency, and with another minimum revision.
+    /// Returns this read with the given consistency and minimum revision.
     pub(super) fn with(self, consistency: Consistency, min_revision: u64) -> Self {
         Self { consistency, min_revision, ..self }
     }
 
-    /// Returns this read with the choice whether it waits for its revision.
+    /// Sets whether this read waits until the node has applied its revision.
     pub(super) fn waiting(self, waits: bool) -> Self {
         Self { waits, ..self }
     }
@@ -157,8 +157,8 @@ impl Service {
     }
 
     /// Waits for a permit for a long read, and then repeats the read. The first attempt has already
-    /// proved that the node's state is recent, and this state never goes back. So the repeated read
-    /// needs no new proof.
+    /// proved that the node's state is recent, and this state never becomes older. So the repeated
+    /// read needs no new proof.
     fn read_with_permit(self: &Arc<Self>, read: Read) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
@@ -177,7 +177,8 @@ impl Service {
     pub(crate) async fn freeze(&self, user: UserId) -> Result<Box<dyn SnapshotView>, Refusal> {
         let freeze = move |store: &Store| {
             store.access().rights(user)?.everything()?;
-            // A reader of the backup must not be able to log in at this cluster.
+            // The copy gets another secret, so that a reader of the backup cannot create tokens for
+            // this cluster.
             let mut copy = store.clone();
             copy.replace_secret();
             Ok(copy.freeze())
@@ -186,7 +187,7 @@ impl Service {
         frozen.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)
     }
 
-    /// Waits for the permission to read many keys on another thread.
+    /// Waits for a permit to read many keys on another thread.
     pub(crate) async fn long_read(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.long_reads).acquire_owned().await.ok()
     }

@@ -79,7 +79,7 @@ impl Service {
                 statuses[at] = status;
             }
         }
-        // A node that is not a member is after the members.
+        // If this node is not a member, its status comes last in the list.
         if !own.members.iter().any(|member| member.node_id == own.node_id) {
             statuses.push(Some(own));
         }

@@ -10,10 +10,11 @@ use tokio::sync::Notify;
 /// client.
 const MOST: usize = 4 << 20;
 
-/// The same limit for one of several streams, see [`Unsent::part`].
+/// Like `MOST`, but for one of several streams, see [`Unsent::part`].
 const MOST_IN_PART: usize = MOST / 8;
 
-/// Shorter answers are not counted. The maximum number of concurrent calls limits their total size.
+/// Answers with fewer bytes than this number are not counted. The maximum number of concurrent
+/// calls limits their total size.
 const COUNTED: usize = 16 << 10;
 
 /// The number of bytes that wait for a client. All clones share the same counter.
@@ -28,7 +29,7 @@ pub(crate) struct Unsent(Arc<Counter>);
 struct Counter {
     bytes: AtomicUsize,
     fewer: Notify,
-    /// The counter to which the bytes of this one also belong.
+    /// The counter of the whole client, which also counts the bytes of this counter.
     whole: Option<Unsent>,
 }
 

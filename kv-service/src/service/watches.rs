@@ -172,7 +172,8 @@ impl Watches {
                     return Some(());
                 }
             }
-            // An idle cluster applies nothing either. A linearizable read succeeds only in that case.
+            // A node applies no entries if the cluster is idle, or if the node is unable to apply
+            // them. A linearizable read succeeds only in the first case.
             let is_in_doubt = current_at + CHECK <= now;
             if is_done {
                 tokio::select! {

@@ -200,7 +200,8 @@ impl Access {
         if root.password.is_none() {
             return Err(AccessError::NoRootPassword);
         }
-        // Every client could read the earlier secret.
+        // The secret is replaced, because every client could read the earlier secret while access
+        // control was disabled.
         (self.enabled, self.secret) = (true, Some(*secret));
         Ok(())
     }
@@ -251,8 +252,8 @@ impl Rights<'_> {
         self.check(Use::Read, keys)
     }
 
-    /// Whether the user may renew a lease with these keys. Otherwise, each user could keep the lock of
-    /// a dead program.
+    /// Whether the user may renew a lease with these keys. Without this check, any user could renew
+    /// the lock of a program that has ended.
     ///
     /// # Errors
     /// [`AccessError::Denied`]: the user may not write all of them.
@@ -289,13 +290,14 @@ impl Rights<'_> {
         transaction.compare.iter().try_for_each(|comparison| self.read(comparison.keys))?;
         transaction.then.iter().chain(&transaction.or_else).try_for_each(|operation| match operation {
             Operation::Put(Put { key, previous, lease: id, .. }) => {
-                // With a key of its own, the user could keep the keys of other users alive.
+                // Without this check, the user could add its own key to a lease, and prevent the
+                // keys of other users from expiring.
                 id.map_or(Ok(()), lease)?;
                 self.write(Keys::One(key), *previous)
             }
             Operation::Delete(Delete { keys, previous }) => self.write(*keys, *previous),
             Operation::Append { key, .. } => self.write(Keys::One(key), false),
-            // The result contains the value.
+            // The user also needs the permission to read, because the result contains the value.
             Operation::Increment { key, .. } => self.write(Keys::One(key), true),
             Operation::Read(query) => self.query(query),
             Operation::Transaction(nested) => self.transaction(nested, lease),
@@ -311,7 +313,8 @@ impl Rights<'_> {
         if self.0.is_none() {
             return Ok(());
         }
-        // Many keys can have the same lease, and each lease can have many keys.
+        // Each lease is checked only once, because many puts can use the same lease, and a lease
+        // can have many keys.
         let checked = RefCell::new(BTreeSet::new());
         let lease = |lease| match checked.borrow_mut().insert(lease) {
             true => leased(lease).try_for_each(|key| self.check(Use::Write, Keys::One(key))),
@@ -360,7 +363,7 @@ impl Rights<'_> {
 fn covers<'a, I: Iterator<Item = KeyRange<'a>>>(ranges: impl Fn() -> I, wanted: KeyRange<'_>) -> bool {
     let mut at = wanted.start.to_vec();
     while wanted.end.is_empty() || &at[..] < wanted.end {
-        // The range that contains the key `at` and ends last. An empty end is the last one.
+        // The range that contains the key `at` and ends last. An empty end is after all other ends.
         let last = ranges().filter(|range| range.contains(&at)).map(|range| range.end);
         match last.max_by_key(|end| (end.is_empty(), *end)) {
             None => return false,

@@ -30,9 +30,9 @@ pub struct Page {
     pub count: u32,
     /// Whether the range contains more keys after this page.
     pub more: bool,
-    /// The number of all keys from the start of the page to the end of the range, or 0 if the query
-    /// does not request this number. If the page is not in ascending order of the keys, the number
-    /// of all keys in the range.
+    /// The number of all keys from the start of the page to the end of the range. The value is 0 if
+    /// the query does not request this number. If the page is not in ascending order of the keys,
+    /// the number of all keys in the range.
     pub total: u64,
 }
 
@@ -132,8 +132,8 @@ fn fill<'a>(keys: &mut impl Iterator<Item = &'a Version>, query: &RangeQuery) ->
     page
 }
 
-/// Sorts keys by the property in `order`. The keys must be in ascending order before. Keys with
-/// equal properties stay in ascending order.
+/// Sorts keys by the property in `order`. The keys must be in ascending order before this call.
+/// Keys with equal properties stay in ascending order.
 fn sort(keys: &mut [&Version], order: Order) {
     let property = |of: fn(KeyMeta) -> u64| {
         move |left: &Version, right: &Version| of(left.meta()).cmp(&of(right.meta()))

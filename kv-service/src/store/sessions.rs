@@ -107,7 +107,8 @@ impl Sessions {
         idlest.map(|(&id, _)| id)
     }
 
-    /// Closes a session. `user` must be its user, or `None` if all users may use all sessions.
+    /// Closes a session. `user` must be the user who opened the session, or `None` if all users may
+    /// use all sessions.
     pub(super) fn close(&mut self, id: u64, user: Option<UserId>) -> Outcome {
         match self.map.get(&id) {
             Some(session) if session.belongs_to(user) => {

@@ -87,7 +87,8 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
     let scratch = tempfile::tempdir().unwrap();
     let own = Certificates::new(scratch.path().join("own"));
     let other = Certificates::new(scratch.path().join("other"));
-    // The foreign programs trust the nodes, so that only a node can refuse their connections.
+    // The programs with certificates of the other authority trust the nodes, so that only a node
+    // can refuse their connections.
     fs::copy(own.file("ca.pem"), other.file("ca.pem")).unwrap();
     let cluster = start(&own);
     let (address, peer) = (&cluster.nodes[0].client, &cluster.nodes[0].peer);

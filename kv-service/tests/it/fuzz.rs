@@ -1,7 +1,7 @@
 //! Sends random and damaged inputs to a real node. The node must survive them, and must keep its secrets.
 //!
-//! The environment variable `KV_FUZZ_SECONDS` sets the duration of each target (default 2). `KV_FUZZ_SEED`
-//! chooses other inputs (default 0).
+//! The environment variable `KV_FUZZ_SECONDS` sets the duration of each test (default 2).
+//! `KV_FUZZ_SEED` chooses other inputs (default 0).
 
 mod inputs;
 
@@ -25,7 +25,7 @@ const MOMENT: Duration = Duration::from_millis(20);
 /// The number of connections that send inputs at the same time.
 const AT_ONCE: usize = 16;
 
-/// Returns the source of the inputs, and the end of a target.
+/// Returns the source of the inputs, and the time at which the test ends.
 fn begin() -> (Inputs, Instant) {
     let end = Instant::now() + Duration::from_secs(number("KV_FUZZ_SECONDS", 2));
     (Inputs(Rng::new(number("KV_FUZZ_SEED", 0))), end)
@@ -81,7 +81,8 @@ async fn native_frames() {
         for id in 1..10 {
             let (body, tail) = inputs.pick(&requests);
             let head = inputs.mutate(encode_head(&Request { id, deadline_ms: 100, user: None, body }));
-            // The node would connect to the address of a new member.
+            // The test omits changes of the members, because the node would connect to the address
+            // of a new member.
             if !matches!(decode_head(&head), Ok(Request { body: Body::ChangeMembers { .. }, .. })) {
                 bytes.extend(raw::frame(&head, &inputs.mutate(tail)));
             }
@@ -97,7 +98,7 @@ async fn grpc_frames() {
         [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
     };
     let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
-    // Each new password takes long to hash.
+    // The test omits the calls for users, because each new password takes long to hash.
     let calls: Vec<_> = calls().into_iter().filter(|(_, path)| !path.contains("Auth/User")).collect();
     attack_open("app/", |inputs| {
         let mut bytes = frame(4, 0, 0, &[]);

@@ -1,6 +1,5 @@
 //! Tests that the command of `kvctl lock` runs only while `kvctl` holds the lock.
 
-use std::os::unix::process::CommandExt;
 use std::process::Stdio;
 
 use rustix::process::Signal;
@@ -14,7 +13,7 @@ use crate::cluster::{Cluster, PATIENCE, kvctl};
 /// that stays open while one of these processes runs.
 async fn hold(cluster: &Cluster, ttl: &str) -> (Child, ChildStdout) {
     let mut command = kvctl();
-    command.args(["-e", &cluster.nodes[0].client, "lock", "job", "--ttl", ttl]).process_group(0);
+    command.args(["-e", &cluster.nodes[0].client, "lock", "job", "--ttl", ttl]);
     command.args(["--", "sh", "-c", "trap '' TERM; echo; sleep 60; true"]).stdout(Stdio::piped());
     let mut holder = Command::from(command).kill_on_drop(true).spawn().expect("kvctl starts");
     let mut output = holder.stdout.take().expect("it is piped");

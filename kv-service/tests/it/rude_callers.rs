@@ -38,6 +38,7 @@ fn pour(mut stream: TcpStream, chunks: impl Iterator<Item = Vec<u8>>) {
         match stream.read(&mut answer) {
             Ok(0) => return,
             Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) if error.kind() == ErrorKind::ConnectionReset => return,
             Err(error) => panic!("the node neither answers nor closes: {error}"),
         }

@@ -2,7 +2,7 @@
 
 use std::env;
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tokio::process::Command;
@@ -17,27 +17,39 @@ fn blocks(language: &str) -> Vec<&'static str> {
     TUTORIAL.split(&*start).skip(1).filter_map(|rest| Some(rest.split_once("\n```")?.0)).collect()
 }
 
-/// The `PATH` with the folders of the tested programs first.
-fn path() -> OsString {
-    let own = [kvd(), kvctl()].map(|command| PathBuf::from(command.get_program()));
-    let own = own.into_iter().filter_map(|program| Some(program.parent()?.to_owned()));
+/// Returns the folders that contain kvd and kvctl. If `cargo xtask test` has built the Debian package, its
+/// files are extracted to `root`. The test does not change the packages of the machine.
+fn install(root: &Path) -> Vec<PathBuf> {
+    let Some(package) = env::var_os("KVD_PACKAGE") else {
+        let programs = [kvd(), kvctl()].map(|command| PathBuf::from(command.get_program()));
+        return programs.iter().filter_map(|program| Some(program.parent()?.to_owned())).collect();
+    };
+    let extracted = std::process::Command::new("dpkg-deb").arg("--extract").arg(package).arg(root).status();
+    assert!(extracted.expect("dpkg-deb starts").success());
+    assert!(["usr/bin/kvd", "usr/bin/kvctl"].iter().all(|program| root.join(program).exists()));
+    vec![root.join("usr/bin")]
+}
+
+/// The `PATH` with these folders first.
+fn path(own: Vec<PathBuf>) -> OsString {
     let others = env::var_os("PATH").unwrap_or_default();
     let others: Vec<_> = env::split_paths(&others).collect();
-    env::join_paths(own.chain(others)).expect("the folders contain no colon")
+    env::join_paths(own.into_iter().chain(others)).expect("the folders contain no colon")
 }
 
 #[tokio::test]
 async fn the_commands_of_the_tutorial_work() {
     let folder = tempfile::tempdir().unwrap();
+    let path = path(install(&folder.path().join("package")));
     // No other test uses the ports at this address.
     let address = format!("127.{}.{}.1", std::process::id() % 200 + 20, std::process::id() / 200 % 250);
     let script: String = blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
     // If a command fails, the nodes must not continue.
     let start = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";
     let script = [start, &script].concat().replace("127.0.0.1", &address);
-    // After the time limit, this program also stops the nodes.
+    // After the time limit, the program `timeout` also stops the nodes.
     let mut shell = Command::new("timeout");
-    shell.args(["120", "bash", "-c", &script]).current_dir(folder.path()).env("PATH", path());
+    shell.args(["120", "bash", "-c", &script]).current_dir(folder.path()).env("PATH", path);
     let ran = shell.stdin(Stdio::null()).output().await.unwrap();
     let [output, errors] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).unwrap());
     assert!(ran.status.success(), "{}\n{output}\n{errors}", ran.status);

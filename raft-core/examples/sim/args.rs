@@ -46,7 +46,7 @@ pub(crate) struct Args {
     #[arg(long)]
     pub(crate) small: bool,
 
-    /// Print statistics over all runs, and how often each mark was reached
+    /// Print statistics over all runs, and how often each mark (a rare state) was reached
     #[arg(long, conflicts_with_all = ["seed", "shrink"])]
     pub(crate) report: bool,
 

@@ -6,7 +6,8 @@ use smallvec::smallvec;
 use super::{Block, EntryKind, ROW_BYTES, TermRun};
 use crate::types::{LogIndex, Term};
 
-/// Collects the entries of a block. The leader assigns the first index and the term of the block at the end.
+/// Collects the entries of a block. The leader assigns the first index and the term when it finishes the
+/// block.
 #[derive(Clone, Debug, Default)]
 pub struct BlockBuilder {
     table: BytesMut,

@@ -163,8 +163,8 @@ impl<M: StateMachine> Applier<M> {
         (self.snapshot_bytes, self.unsaved_bytes) = (bytes, 0);
     }
 
-    /// The expected size of the next snapshot: the size of the newest one, and of everything that was applied
-    /// since.
+    /// The expected size of the next snapshot: the size of the newest snapshot, plus the bytes of all entries
+    /// that were applied after it.
     pub(super) const fn next_snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes + self.unsaved_bytes + self.applied_bytes
     }
@@ -286,7 +286,7 @@ impl<M: StateMachine> Applier<M> {
         self.creating = None;
     }
 
-    /// Returns the next item of the queue as a job for a background thread, if it takes long.
+    /// If the next item of the queue takes long, returns this item as a job for a background thread.
     pub(super) fn take_job(&mut self) -> Option<StateJob<M>> {
         let state = self.state.as_ref()?;
         let takes_long = |job: &mut Job| match job {
@@ -341,7 +341,7 @@ impl<M: StateMachine> Applier<M> {
 }
 
 /// Subtracts the costs of the entries through `boundary` from `left`. Stops at the first entry that takes
-/// long, or for which nothing is left, and returns it.
+/// long, or at which `left` is already 0. Returns the index of that entry.
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],

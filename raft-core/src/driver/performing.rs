@@ -57,7 +57,8 @@ where
             }
             Effect::RefuseSnapshot { transfer } => self.transport.refuse_snapshot(transfer),
             Effect::PublishSnapshot(info) => {
-                // The store publishes snapshots in the order of their indexes.
+                // The store publishes snapshots in the order of their indexes. So if a snapshot of this
+                // node's own state waits for its turn, the driver starts it first.
                 self.write_snapshot(now, true);
                 self.snapshots.publish(info);
             }
@@ -84,7 +85,9 @@ where
 
     fn has_published(&mut self, info: &SnapshotInfo) {
         let [newest, _] = self.newest_snapshots;
-        self.newest_snapshots = [info.meta.last.index, newest];
+        if info.meta.last.index != newest {
+            self.newest_snapshots = [info.meta.last.index, newest];
+        }
         self.unreadable = Unreadable::default();
         self.applier.newest_snapshot_has(info.length);
     }
@@ -95,15 +98,17 @@ where
         let reader = self.snapshots.reader().filter(|(meta, _)| meta.last == at);
         self.applier.push_restore(at, reader.map(|(_, reader)| reader));
         self.lose_track_through(at.index);
-        // The log continues after the snapshot with entries of the same or a later term. So proposals of
-        // earlier terms were not applied. The next entry may arrive much later, so these proposals end now.
+        // The log continues after the snapshot with entries of the same or a later term. So the remaining
+        // proposals of earlier terms will never be applied. The next entry may arrive much later, so these
+        // proposals end now.
         while let Some(Fate::Displaced(id, ticket)) = self.proposals.decided_by(at) {
             self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
         }
     }
 
     fn send(&mut self, now: Time, to: NodeId, message: Message) {
-        // Only the loss of entries is an input for `Raft`, because `Raft` repeats all other messages anyway.
+        // Only the loss of an AppendEntries message is an input for `Raft`, because `Raft` repeats all other
+        // messages anyway.
         let entries = matches!(message, Message::AppendEntries(_));
         if self.transport.send(to, message).is_err() && entries {
             self.raft.step(now, Input::Unreachable(to));
@@ -204,7 +209,9 @@ where
             return false;
         }
         let Self { applier, proposals, outcomes, .. } = self;
-        applier.covered_through(self.raft.snapshot().last.index);
+        // An unreadable snapshot must be replaced, even if no entry was applied after it.
+        let covered = self.raft.snapshot().last.index;
+        applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
         applier.log_has_written(self.log.written_bytes());
         let applied = applier.run(|blocks, replies| answer(proposals, outcomes, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;

@@ -2,8 +2,8 @@
 //!
 //! A proposal waits until an entry is committed at its index. If the committed entry is the proposal's own,
 //! the command was applied. If another entry is committed at this index, the command will never be applied.
-//! The command will also never be applied if an entry of a later term is committed before the index of the
-//! proposal, because terms never decrease along a log.
+//! The same is true if an entry of a later term is committed before the index of the proposal. The reason is
+//! that terms never decrease along a log.
 //!
 //! The next leader may commit the proposals of a former leader. So a node that no longer leads still waits
 //! for the outcomes, but not forever: it may be partitioned, or its disk may hang. See

@@ -1,8 +1,9 @@
 //! The members of a cluster write their snapshots one after the other.
 //!
 //! All members freeze their states at the same index. If they also wrote at the same time, each quorum would
-//! contain a busy disk. So each member waits for the members with lower ids. The members exchange no messages
-//! for this: each one assumes that the others need as long as it has needed for its own last snapshot.
+//! contain a busy disk. So each member waits for the members with lower ids. The time in which a member
+//! writes is its *turn*. The members exchange no messages about their turns. Each member assumes that the
+//! snapshot of another member takes as long as its own last snapshot.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Detects that a transfer cannot read the newest snapshot. The transport reports only that a transfer has
-//! failed, and not on which side.
+//! failed, and not whether the sender or the receiver has caused the failure.
 
 use std::io;
 use std::sync::Arc;

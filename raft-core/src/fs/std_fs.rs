@@ -14,7 +14,7 @@ pub struct StdFs;
 
 impl Fs for StdFs {
     type File = fs::File;
-    type Lock = fs::File;
+    type Lock = StdLock;
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         fs::create_dir_all(path)
@@ -58,10 +58,21 @@ impl Fs for StdFs {
     fn lock(&self, path: &Path) -> io::Result<Self::Lock> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         match file.try_lock() {
-            Ok(()) => Ok(file),
+            Ok(()) => Ok(StdLock(file)),
             Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
             Err(TryLockError::Error(error)) => Err(error),
         }
+    }
+}
+
+/// An exclusive lock on a file of the operating system. Dropping this value releases the lock.
+#[derive(Debug)]
+pub struct StdLock(fs::File);
+
+impl Drop for StdLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough. A new child process shares the lock until it starts its program.
+        drop(self.0.unlock());
     }
 }
 

@@ -224,8 +224,8 @@ impl Configuration {
         &self.quorum
     }
 
-    /// Whether this is a joint configuration, which needs a majority of the old voters and one of the new
-    /// voters.
+    /// Whether this is a joint configuration, which needs a majority of the old voters and a majority of the
+    /// new voters.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.quorum.outgoing.is_empty()

@@ -62,7 +62,7 @@ impl Configurations {
     }
 
     /// Adds the configuration of the entry at `index`, unless it is already stored. If the entry was damaged
-    /// before, later configurations can already be stored.
+    /// and is now repaired, later configurations can already be stored.
     pub(crate) fn insert(&mut self, index: LogIndex, configuration: Arc<Configuration>) {
         let at = self.0.partition_point(|(set_at, _)| *set_at < index);
         if self.0.get(at).is_none_or(|(set_at, _)| *set_at != index) {

@@ -29,8 +29,8 @@ use crate::types::{LogIndex, NodeId};
 /// The maximum number of inputs of each kind in one batch.
 const MAX_BATCH: usize = 4096;
 
-/// If a turn takes longer than this, the node logs a warning, because peers may conclude that the node has
-/// failed.
+/// If a turn of the event loop takes longer than this duration, the node logs a warning. During such a turn,
+/// peers may conclude that the node has failed.
 const LONG_TURN: Duration = Duration::from_millis(250);
 
 /// The maximum number of serializable reads that wait while a snapshot is loaded.
@@ -121,8 +121,8 @@ where
             if has_paused && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
-            // The runtime reads sockets only while this task is suspended. If the next event is always ready,
-            // for example during a long replay, the task would never be suspended, and heartbeats would wait.
+            // The runtime reads sockets only while this task is suspended. During a long replay, for example,
+            // the next event is always ready. The task must then yield, or heartbeats would wait.
             if !has_paused {
                 yield_now().await;
             }

@@ -43,8 +43,8 @@ pub enum Consistency {
     /// read itself.
     Linearizable,
     /// Like `Linearizable`, but without a quorum round while the leader has a lease.
-    /// [`Options::lease`](crate::Options::lease) must allow it. The read can return old data if the
-    /// conditions of [`Lease`](crate::Lease) are not met.
+    /// [`Options::lease`](crate::Options::lease) must be set. The read can return old data if the conditions
+    /// of [`Lease`](crate::Lease) are not met.
     Lease,
     /// The result reflects the entries that this node has applied. The result can be old, because the node
     /// asks no other node.
@@ -117,7 +117,7 @@ pub(super) type ReadDone<M> = Box<dyn FnOnce(Result<(&M, EntryId), ReadError>) +
 
 /// A request from a handle to the task of the node.
 pub(super) enum Request<M: StateMachine> {
-    /// The time is that of the request.
+    /// A proposal, with the time at which the caller has submitted it.
     Propose(Time, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
@@ -260,8 +260,8 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 
     /// Like [`propose`](Self::propose), but passes the result to `done`. `done` is called exactly once, and
-    /// must be fast, because the node's task waits for it. The result waits only if the queue of the node
-    /// is full.
+    /// must be fast, because the node's task waits for it. The returned future waits only if the queue of the
+    /// node is full.
     pub fn submit(
         &self,
         command: Command,
@@ -330,7 +330,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// Waits until this node has applied all entries through `index`.
     ///
     /// # Errors
-    /// [`ReadError::Stopped`]: the node stopped first.
+    /// [`ReadError::Stopped`]: the node stopped before it had applied these entries.
     pub async fn wait_applied(&self, index: LogIndex) -> Result<(), ReadError> {
         let mut applied = self.applied.clone();
         applied.wait_for(|applied| *applied >= index).await.map_err(|_| ReadError::Stopped)?;

@@ -21,22 +21,23 @@ const QUIET: Duration = Duration::from_secs(5);
 pub struct Metrics {
     /// How often the node has followed a new leader, or become the leader itself.
     pub leader_changes: Counter,
-    /// How late the node's task ran after its timer. The delays are long if the process gets too little CPU
-    /// time.
+    /// The time from the deadline of the node's timer until the node's task ran. The delays are long if the
+    /// process gets too little CPU time.
     pub delay: Histogram,
-    /// Until the leader appends the entry. This stage is long if the process gets too little CPU time.
+    /// Stage 1: from the request until the leader appends the entry. This stage is long if the process gets
+    /// too little CPU time.
     pub queue: Histogram,
-    /// Until the entry is durable on the leader, or committed. This stage is long if the leader's disk is
-    /// slow.
+    /// Stage 2: until the entry is durable on the leader or committed, whichever comes first. This stage is
+    /// long if the leader's disk is slow.
     pub disk: Histogram,
-    /// Until the entry is committed. This stage is long if the network or the disks of too many other voters
-    /// are slow.
+    /// Stage 3: until the entry is committed. This stage is long if the network or the disks of too many
+    /// other voters are slow.
     pub quorum: Histogram,
-    /// Until the state machine has executed the entry.
+    /// Stage 4: until the state machine has executed the entry.
     pub apply: Histogram,
 }
 
-/// The positions of the log that a write has to pass.
+/// The indexes of the last appended, durable, committed and applied entries.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Positions {
     pub(super) last: LogIndex,
@@ -71,14 +72,14 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// A write was requested at this time.
+    /// Records that a write was requested at the time `at`.
     pub(super) fn requested(&mut self, at: Time) {
         let (count, first) = self.requested.get_or_insert((0, at));
         *count += 1;
         *first = at.min(*first);
     }
 
-    /// Ends a turn. `leads` is the current term if this node is the leader.
+    /// Ends a turn of the event loop. `leads` is the current term if this node is the leader.
     pub(super) fn turn(&mut self, now: Time, leads: Option<Term>, at: Positions, metrics: &Metrics) {
         let has_appended = std::mem::replace(&mut self.last, at.last) < at.last;
         let requested = self.requested.take().filter(|_| has_appended);

@@ -4,17 +4,19 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// A submitted request. Await it: if the queue of the node was full, the request waits for room.
+/// A submitted request. The caller must await this future. If the queue of the node was full, the future
+/// waits for room and then sends the request.
 #[must_use = "if the queue of the node is full, the request is sent only when this is awaited"]
 pub struct Submitted(Option<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
 impl Submitted {
-    /// A request that the node has, or that needs no node.
+    /// A future that is ready at once, because the request is already in the node's queue or need not be
+    /// sent.
     pub const fn done() -> Self {
         Self(None)
     }
 
-    /// A request that waits for room.
+    /// A future that sends the request when the node's queue has room.
     pub(super) fn waiting(sending: impl Future<Output = ()> + Send + 'static) -> Self {
         Self(Some(Box::pin(sending)))
     }

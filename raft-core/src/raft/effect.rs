@@ -29,7 +29,8 @@ pub enum Effect {
     /// Apply these committed entries, which follow the last applied or restored entry.
     /// [`Input::Applied`](crate::Input::Applied) reports when the entries are applied.
     Apply(Blocks),
-    /// Replace the state of the state machine by the newest published snapshot, whose last entry is this one.
+    /// Replace the state of the state machine by the newest published snapshot. The value is the last entry
+    /// of that snapshot.
     Restore(EntryId),
     /// Allow the log store to remove old entries.
     Compact {

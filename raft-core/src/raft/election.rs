@@ -75,7 +75,7 @@ impl Raft {
     /// votes for itself and issues RequestVote RPCs".
     ///
     /// `forced`: whether the leader has ordered this campaign. A leader that orders a campaign has disabled
-    /// its lease reads, so no node has to keep its promise to that leader.
+    /// its lease reads. So no node has to keep its promise to that leader to vote for no other candidate.
     pub(in crate::raft) fn campaign(&mut self, forced: bool) {
         self.leave_role();
         let server = &mut self.server;
@@ -150,9 +150,9 @@ impl Raft {
         matches!(self.role, Role::PreCandidate(_)) && (last_entry, rival) > own
     }
 
-    /// Asks a rival again for its vote, after this node has refused the rival a pre-vote. The rival may have
-    /// refused its vote earlier, because it had heard from the leader recently. Now the rival campaigns
-    /// itself, so this reason no longer applies.
+    /// Asks a rival (another node that campaigns) again for its vote, after this node has refused the rival a
+    /// pre-vote. The rival may have refused its vote earlier, because it had heard from the leader recently.
+    /// Now the rival campaigns itself, so this reason no longer applies.
     fn ask_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)
@@ -162,8 +162,8 @@ impl Raft {
     }
 
     /// Whether this node refuses to vote in campaigns that the leader has not ordered. The node refuses if it
-    /// leads, if it has promised a leader to vote for no other candidate, or if it has heard from a leader
-    /// within the election timeout.
+    /// leads, or if it has heard from a leader within the election timeout. It also refuses while it has
+    /// promised a leader to vote for no other candidate.
     fn hears_from_leader(&self) -> bool {
         let Server { now, bound_until, leader_contact, options, .. } = &self.server;
         matches!(self.role, Role::Leader(_))
@@ -173,8 +173,8 @@ impl Raft {
 
     /// The process of `peer` seems to have ended. If `peer` is the leader, this node asks for pre-votes
     /// without waiting for the election timeout. Other nodes grant these pre-votes as soon as they have also
-    /// noticed that the leader's process has ended. If this node has made a promise to the leader, it
-    /// campaigns only after the promise has ended.
+    /// noticed that the leader's process has ended. If this node has promised the leader to vote for no other
+    /// candidate, it campaigns only after the promise has ended.
     pub(super) fn on_gone(&mut self, peer: NodeId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
         if !follows {

@@ -110,7 +110,7 @@ impl Raft {
             if let Fetch::Peer(peer) = fetch {
                 mixer.node(*peer);
             }
-            // The leader uses an answer only if it belongs to the newest read for this peer.
+            // The leader uses an answer of the log store only if it belongs to the newest read for this peer.
             let counts = match (fetch, &self.role) {
                 (Fetch::Peer(peer), Role::Leader(leader)) => {
                     leader.progress.get(*peer).is_some_and(|progress| progress.fetching == Some(*id))

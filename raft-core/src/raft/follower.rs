@@ -104,8 +104,8 @@ impl Raft {
         Some((server, follower))
     }
 
-    /// Reports to the leader that entries are damaged, or no longer damaged. For this, the node sends an
-    /// acknowledgement even if there is nothing new to acknowledge.
+    /// Reports to the leader that entries are damaged, or no longer damaged. The report is part of an
+    /// acknowledgement, so the node sends one even if there is nothing new to acknowledge.
     pub(super) fn report_hole(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.answer_soon();
@@ -138,7 +138,7 @@ impl Follower {
 
     fn on_append_entries(&mut self, server: &mut Server, from: NodeId, request: AppendEntries, echo: Echo) {
         let prev = request.prev_entry;
-        // Entries before the base are committed, so the log of every later leader contains them.
+        // Entries before the start of the log are committed, so the log of every later leader contains them.
         // `[Raft §5.4]`
         let matches = prev.index < server.terms.base().index || server.terms.contains(prev);
         if !matches {
@@ -273,8 +273,8 @@ impl Server {
         self.send(to, Message::AppendEntriesResponse(response));
     }
 
-    /// If an answer repeats the send time of the leader's message, it is a promise: this node votes for no
-    /// other candidate for one election timeout. `[Ongaro §6.4.1]`
+    /// If an answer repeats the send time of the leader's message, the answer is a *promise*. This node then
+    /// votes for no other candidate for one election timeout. `[Ongaro §6.4.1]`
     ///
     /// Invariant (promise-kept): a node makes this promise only if it will keep it, even after a crash or
     /// after the end of the leader's process. The term of the node must therefore be durable. Otherwise the

@@ -20,8 +20,8 @@ use crate::raft::replication::progress::{Peers, Progress, ProgressState};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// A leader announces a commit after a heartbeat interval divided by this number. With default options, this
-/// is 2 ms.
+/// The heartbeat interval divided by this number is the delay after which a leader announces a commit. With
+/// default options, the delay is 2 ms.
 const ANNOUNCEMENTS: u32 = 50;
 
 /// The state that only a leader has.
@@ -38,7 +38,8 @@ pub(super) struct Leader {
     /// Whether lease reads are disabled for the rest of this term. The leader disables lease reads when it
     /// orders a successor to campaign, because voters then do not wait for the lease to end.
     pub(super) lease_is_off: bool,
-    /// When the leader last sent heartbeats. `None` if it had heard from a quorum recently at that time.
+    /// When the leader last sent heartbeats, if the answers of a quorum were overdue at that time. Otherwise
+    /// `None`.
     pub(super) asks_since: Option<Time>,
     /// When to send the commit index to followers that do not know it yet.
     pub(super) announce_at: Option<Time>,
@@ -162,7 +163,8 @@ impl Leader {
                 self.configuration_is_committed(server);
             }
         }
-        // The followers can commit entries without the leader's disk. These entries still need its memory.
+        // Entries can be committed before they are durable on the leader. Such entries stay in the leader's
+        // memory, so they still count towards the limit for proposals.
         self.uncommitted.committed(server.commit_index.min(server.writes.durable_last()));
     }
 

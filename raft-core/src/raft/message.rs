@@ -104,9 +104,9 @@ pub struct AppendEntries {
 }
 
 impl AppendEntries {
-    /// Whether `blocks` follow `prev_entry` without a gap, and no term is earlier than the one before it or
-    /// later than the message's term. A correct leader sends only such messages, and a follower ignores all
-    /// others.
+    /// Whether `blocks` follow `prev_entry` without a gap, and have valid terms. The terms must not decrease,
+    /// and must not be later than the message's term. A correct leader sends only well-formed messages, and a
+    /// follower ignores all others.
     #[must_use]
     pub fn is_well_formed(&self) -> bool {
         let mut previous = self.prev_entry;
@@ -192,12 +192,13 @@ pub struct HeartbeatResponse {
     /// The `sent_at` of the heartbeat, if the follower promises to vote for no other candidate for one
     /// election timeout. Otherwise 0.
     pub sent_at: Time,
-    /// The `sent_at` of the heartbeat, even without this promise. The leader measures the network with it.
+    /// The `sent_at` of the heartbeat, even if the follower makes no promise. The leader calculates the
+    /// round-trip time from this value.
     pub answers: Time,
     /// The follower's clock when it sent this response.
     pub clock: Time,
     /// Whether the follower would obey an order to campaign. A follower obeys only if it is a voter, its log
-    /// is complete, and its disk has room and keeps up with the writes.
+    /// is complete, and its disk keeps up with the writes.
     pub can_lead: bool,
     /// Whether the follower's disk is full or has little room.
     pub disk_is_full: bool,

@@ -6,7 +6,8 @@
 //! majorities that share no node. The dissertation lacks this condition (`[Ongaro §4.1]`). Ongaro published
 //! the correction on the raft-dev mailing list in 2015.
 //! Invariant (joint-is-left): when a joint configuration is committed, the leader appends the configuration
-//! that follows it. If the leader fails before that, the next leader appends this configuration.
+//! that follows it. If the leader fails before it has appended that configuration, the next leader appends
+//! it.
 
 use std::sync::Arc;
 

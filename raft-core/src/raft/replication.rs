@@ -34,7 +34,8 @@ enum Next {
 }
 
 impl Leader {
-    /// Sends each peer as many entries as its window allows.
+    /// Sends each peer as many entries as its *window* allows. The window limits the number and the bytes of
+    /// unanswered messages.
     pub(super) fn replicate(&mut self, server: &mut Server) {
         let peers: smallvec::SmallVec<[NodeId; 8]> = self.progress.ids().collect();
         for peer in peers {
@@ -150,8 +151,8 @@ impl Leader {
         // A correct peer never matches an entry that this leader does not have.
         let is_possible = match_index <= server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from).filter(|_| is_possible) else { return };
-        // The peer has answered all messages, and now acknowledges less than before. This means that the peer
-        // has restarted, and does not know how far the logs match.
+        // The peer has answered all messages, and now acknowledges fewer entries than before. So the peer has
+        // restarted, and does not know how far the logs match.
         let has_forgotten = match_index < progress.match_index && progress.is_idle();
         let is_news = progress.matched(match_index, has_hole);
         if has_forgotten {
@@ -176,7 +177,7 @@ impl Leader {
         }
         // The peer refuses an entry that it has acknowledged. Either this is a delayed answer, or the peer
         // has lost durable entries. A peer that has lost entries would refuse again, so the leader does not
-        // repeat the question at once. The match index does not decrease, see `on_hole`.
+        // probe the peer again at once. The match index does not decrease, see `on_hole`.
         if prev_index <= progress.match_index {
             progress.lost_acknowledged |= matches!(progress.state, ProgressState::Probe { .. });
             return;
@@ -184,9 +185,9 @@ impl Leader {
         let hint = EntryId { index: hint.index.min(prev_index.prev()), ..hint };
         let common = server.terms.last_not_after(hint);
         progress.probe();
-        // If the peer has no entry of the leader's log, not even its base, the peer needs a snapshot.
-        // `next_for` sends a snapshot if `next_index` is the base, because the log does not contain the entry
-        // before the base.
+        // If the peer has no entry of the leader's log, not even the base (the entry before the first one),
+        // the peer needs a snapshot. `next_for` sends a snapshot if `next_index` is the base, because the log
+        // does not contain the entry before the base.
         let base = server.terms.base().index;
         let next = if hint.index < base { base } else { common.index.next() };
         progress.next_index = next.max(progress.match_index.next());

@@ -92,7 +92,8 @@ impl Raft {
         if server.damage.last_hole_through(server.snapshot.last.index).is_some() {
             server.compact(None);
         }
-        // The only voter campaigns at once, unless another leader may still rely on its promise.
+        // The only voter campaigns at once, unless another leader may still rely on this node's promise to
+        // vote for no other candidate.
         if !server.is_lone_voter() || server.may_have_followed() {
             server.restart_election_timer();
         }
@@ -148,9 +149,9 @@ impl Server {
 }
 
 /// Returns the hard state to start with. If the node crashed while it created a cluster, the id of the
-/// cluster can be durable without the first configuration. The node then forgets the cluster. This is safe,
-/// because a node tells other nodes the id only after the id and the configuration are durable. If the log
-/// had entries and has lost them, the node keeps its hard state.
+/// cluster can be durable without the first configuration. The node then forgets the cluster. Forgetting it
+/// is safe, because a node tells other nodes the id only after the id and the configuration are durable. If
+/// the log had entries and has lost them, the node keeps its hard state.
 fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -> HardState {
     let never_written = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
     let is_half = never_written && hard_state.current_term == Term(1) && hard_state.voted_for.is_none();

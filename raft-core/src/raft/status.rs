@@ -39,11 +39,11 @@ pub struct Status {
     /// Whether the node may vote. A node that may not vote has lost entries and does not know which ones.
     /// Replace such a node by a new one.
     pub may_vote: bool,
-    /// Whether the disk is full or has little room. Such a node campaigns later than others. If it leads, it
-    /// transfers leadership to a voter with room.
+    /// Whether the disk is full or has little room. A node with such a disk campaigns later than others. If
+    /// it leads, it transfers leadership to a voter with room.
     pub disk_is_full: bool,
-    /// Whether a write was pending for an election timeout, and none was completed. Such a node does not
-    /// campaign. If it leads, it transfers leadership.
+    /// Whether the disk hangs: for an election timeout, a write was pending and none was completed. A node
+    /// with such a disk does not campaign. If it leads, it transfers leadership.
     pub disk_hangs: bool,
     /// What this node knows about the other members, if it is the leader. Otherwise empty.
     pub peers: Vec<PeerStatus>,
@@ -80,9 +80,9 @@ impl Raft {
     /// The time at which the outcomes of this node's proposals become unknown. `None` if the node leads, or
     /// has not led since it started.
     ///
-    /// A leader that has lost its quorum may not learn the outcomes for hours, so they become unknown as soon
-    /// as it steps down. In all other cases, the node waits for up to one election timeout, because it
-    /// usually learns the outcomes from the next leader.
+    /// A leader that has lost its quorum may not learn the outcomes for hours. So the outcomes become unknown
+    /// as soon as this leader steps down. In all other cases, the node waits for up to one election timeout,
+    /// because it usually learns the outcomes from the next leader.
     #[must_use]
     pub const fn outcomes_lapse_at(&self) -> Option<Time> {
         self.server.outcomes_lapse_at

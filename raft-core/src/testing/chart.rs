@@ -36,9 +36,9 @@ pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option
         }
         let (time, step) = (step.at.as_nanos() as f64 / 1e6, step.to_string());
         let message =
-            player.delivered().map_or_else(String::new, |message| format!(" ({})", summary(message)));
+            player.delivered.as_ref().map_or_else(String::new, |message| format!(" ({})", summary(message)));
         _ = write!(rows, "<tr><td>{time:.3} ms</td><td>{}</td>", escape(&(step + &message)));
-        let nodes = states(player.cluster());
+        let nodes = states(&player.cluster);
         for (place, (role, state)) in nodes.iter().enumerate() {
             let is_same = before.get(place).is_some_and(|(_, earlier)| earlier == state);
             let text = if is_same { String::new() } else { escape(state) };

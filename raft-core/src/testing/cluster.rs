@@ -38,7 +38,6 @@ use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::options::Options;
 use crate::raft::input::Ticket;
 use crate::raft::message::Message;
-use crate::raft::{Raft, RoleName};
 use crate::state_machine::StateMachine as _;
 use crate::storage::Write;
 use crate::testing::hash::TraceHash;
@@ -80,7 +79,6 @@ pub struct Setup {
     pub application: Option<Arc<dyn Application>>,
 }
 
-/// A message that a node has sent.
 #[derive(Clone)]
 pub(super) struct Sent {
     /// The place of the sender: its position among the nodes, counted from 0.
@@ -128,6 +126,15 @@ pub struct Tally {
     pub trace_hash: u64,
 }
 
+/// The results of actions, which the caller must process.
+#[derive(Default)]
+pub(super) struct Output {
+    pub(super) sent: Vec<Sent>,
+    /// The links on which a snapshot transfer has started.
+    pub(super) offered: Vec<(usize, usize)>,
+    pub(super) ended: Vec<(Ticket, Answer)>,
+}
+
 /// The nodes, the network and the checker of a simulated cluster.
 pub(super) struct Cluster {
     setup: Setup,
@@ -136,11 +143,9 @@ pub(super) struct Cluster {
     now: Time,
     nodes: Vec<SimNode>,
     transfers: Transfers,
-    checker: Checker,
-    sent: Vec<Sent>,
-    offered: Vec<(usize, usize)>,
-    ended: Vec<(Ticket, Answer)>,
-    last_ticket: u64,
+    pub(super) checker: Checker,
+    pub(super) output: Output,
+    pub(super) last_ticket: u64,
     tally: Tally,
     trace: TraceHash,
 }
@@ -160,9 +165,7 @@ impl Cluster {
             nodes,
             transfers: Transfers::default(),
             checker: Checker::default(),
-            sent: Vec::new(),
-            offered: Vec::new(),
-            ended: Vec::new(),
+            output: Output::default(),
             last_ticket: 0,
             tally: Tally::default(),
             trace: TraceHash::default(),
@@ -179,29 +182,9 @@ impl Cluster {
         self.nodes.len()
     }
 
-    /// The messages that were sent since the last call.
-    pub(super) fn take_sent(&mut self) -> Vec<Sent> {
-        std::mem::take(&mut self.sent)
-    }
-
-    /// The links on which a snapshot transfer has started since the last call.
-    pub(super) fn take_offered(&mut self) -> Vec<(usize, usize)> {
-        std::mem::take(&mut self.offered)
-    }
-
-    /// The requests that have ended since the last call.
-    pub(super) fn take_ended(&mut self) -> Vec<(Ticket, Answer)> {
-        std::mem::take(&mut self.ended)
-    }
-
-    /// The ticket of the last request.
-    pub(super) const fn last_ticket(&self) -> Ticket {
-        Ticket(self.last_ticket)
-    }
-
     pub(super) fn tally(&self) -> Tally {
         Tally {
-            elections: self.checker.elections(),
+            elections: self.checker.history.leaders.len() as u64,
             committed: self.checker.commit_index().0,
             nodes: self.nodes.len() as u64,
             trace_hash: self.trace.value(),
@@ -214,7 +197,6 @@ impl Cluster {
         self.trace.value()
     }
 
-    /// The node at `place`.
     pub(super) fn node(&self, place: usize) -> &SimNode {
         &self.nodes[place]
     }
@@ -225,12 +207,6 @@ impl Cluster {
         members.members().iter().map(|member| place_of(member.id)).collect()
     }
 
-    /// Whether a configuration in the node's log has this node as its only voter. No other node could repair
-    /// the log of such a node.
-    pub(super) fn is_only_voter(&self, place: usize) -> bool {
-        self.checker.is_only_voter(place)
-    }
-
     /// Whether the newest committed configuration is joint.
     pub(super) fn is_joint(&self) -> bool {
         self.checker.agreed().is_some_and(|members| members.is_joint())
@@ -238,12 +214,8 @@ impl Cluster {
 
     /// Whether the leader is not a voter of its configuration.
     pub(super) fn is_led_from_outside(&self) -> bool {
-        let mut leaders = self.rafts().filter(|raft| raft.role() == RoleName::Leader);
+        let mut leaders = self.nodes.iter().filter(|node| node.leads()).filter_map(SimNode::raft);
         leaders.any(|raft| raft.configuration().is_none_or(|members| !members.quorum().contains(raft.id())))
-    }
-
-    fn rafts(&self) -> impl Iterator<Item = &Raft> {
-        self.nodes.iter().filter_map(SimNode::raft)
     }
 
     /// The learners that become voters when they have caught up. The list includes the learners of all
@@ -296,21 +268,15 @@ impl Cluster {
         self.members().into_iter().map(|member| self.node(member).unanswered()).sum()
     }
 
-    /// The index of the last entry that any node has applied, and of the last entry that a client knows to be
-    /// applied.
-    pub(super) fn last_applied(&self) -> (LogIndex, LogIndex) {
-        (self.checker.last_applied(), self.checker.acknowledged_through)
-    }
-
     /// Checks that members with the same last applied entry have the same state.
     pub(super) fn check_states(&self) -> Result<(), Violation> {
         let mut states = BTreeMap::new();
         for place in self.members() {
-            let machine = self.nodes[place].running().and_then(|running| running.driver.state());
+            let machine = self.nodes[place].running.as_ref().and_then(|running| running.driver.state());
             let Some(machine) = machine else { continue };
             let mut state = Vec::new();
             machine.freeze().write_to(&mut state).expect("memory takes every write");
-            if states.entry(machine.applied()).or_insert_with(|| state.clone()) != &state {
+            if states.entry(machine.applied).or_insert_with(|| state.clone()) != &state {
                 let what = format!("the state of node {} differs from another node", place + 1);
                 return Err(Violation::new(Rule::StateMachineSafety, what));
             }
@@ -319,12 +285,10 @@ impl Cluster {
     }
 }
 
-/// The id of the node at `place`.
 pub(super) fn node_id(place: usize) -> NodeId {
     NodeId::new(place as u64 + 1).expect("ids start at 1")
 }
 
-/// The place of the node with this id.
 pub(super) fn place_of(id: NodeId) -> usize {
     usize::try_from(id.get() - 1).expect("simulated ids are small")
 }

@@ -62,7 +62,11 @@ pub struct Report {
 /// # Errors
 /// A shortest sequence of actions that breaks a rule.
 pub fn explore(bounds: &Bounds, mut watch: impl FnMut(&Report)) -> Result<Report, Box<Counterexample>> {
-    let mut search = Search::begin(bounds)?;
+    let mut model = Model::new(bounds.clone());
+    let initial = model.initial().map_err(|violation| Counterexample { violation, steps: Vec::new() })?;
+    let seen = Set::from_iter([model.fingerprint(&initial)]);
+    let report = Report { states: 1, newest: 1, ..Report::default() };
+    let mut search = Search { model, seen, trail: Trail::default(), level: vec![initial], report };
     while !search.level.is_empty() && search.report.states < bounds.states {
         search.next_level(bounds.states)?;
         watch(&search.report);
@@ -84,16 +88,6 @@ struct Search {
 }
 
 impl Search {
-    fn begin(bounds: &Bounds) -> Result<Self, Box<Counterexample>> {
-        let mut model = Model::new(bounds.clone());
-        let initial = model.initial().map_err(Counterexample::at_start)?;
-        let (mut seen, mut trail) = (Set::default(), Trail::default());
-        seen.insert(model.fingerprint(&initial));
-        trail.begin();
-        let report = Report { states: 1, newest: 1, ..Report::default() };
-        Ok(Self { model, seen, trail, level: vec![initial], report })
-    }
-
     fn next_level(&mut self, limit: u64) -> Result<(), Box<Counterexample>> {
         let level = std::mem::take(&mut self.level);
         let first = self.report.states - level.len() as u64;
@@ -114,7 +108,8 @@ impl Search {
         }
         self.report.depth += u32::from(!self.level.is_empty());
         self.report.newest = self.level.len() as u64;
-        [self.report.local_states, self.report.messages] = self.model.sizes();
+        self.report.local_states = self.model.nodes.len();
+        self.report.messages = self.model.messages.len();
         Ok(())
     }
 

@@ -95,7 +95,7 @@ sentences! {
 /// A sentence of the contract that the store breaks.
 pub type LogFailure = SuiteFailure<LogSentence>;
 
-type Checked = Result<(), LogFailure>;
+type Checked<T = ()> = Result<T, LogFailure>;
 
 /// Runs the whole suite. `fresh` creates a harness with an empty medium.
 ///

@@ -19,12 +19,11 @@ use crate::raft::message::Message;
 
 /// A cluster that performs recorded steps.
 pub(super) struct Player {
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     /// The links, by the places of sender and receiver.
     links: BTreeMap<(usize, usize), Link>,
-    /// The message that the last step has delivered: its link, and its position among all messages of the
-    /// link.
-    delivered: Option<((usize, usize), usize)>,
+    /// The message that the last step has delivered.
+    pub(super) delivered: Option<Message>,
 }
 
 /// All messages that were sent on a link.
@@ -44,17 +43,6 @@ impl Player {
         Ok(player)
     }
 
-    /// The cluster after the last step.
-    pub(super) const fn cluster(&self) -> &Cluster {
-        &self.cluster
-    }
-
-    /// The message that the last step has delivered.
-    pub(super) fn delivered(&self) -> Option<&Message> {
-        let (link, place) = self.delivered?;
-        self.links.get(&link)?.messages.get(place).map(|sent| &sent.message)
-    }
-
     /// Performs a step. Returns `false` if the step was not possible.
     pub(super) fn play(&mut self, step: &Step) -> Result<bool, Violation> {
         self.delivered = None;
@@ -70,18 +58,16 @@ impl Player {
     }
 
     fn deliver(&mut self, step: &Step, delivery: &Delivery) -> Result<bool, Violation> {
-        let ends = (delivery.from, step.node);
-        let Some(link) = self.links.get_mut(&ends) else { return Ok(false) };
+        let Some(link) = self.links.get_mut(&(delivery.from, step.node)) else { return Ok(false) };
         let Some(place) = link.find(delivery) else { return Ok(false) };
-        self.delivered = Some((ends, place));
+        self.delivered = Some(link.messages[place].message.clone());
         let happened = self.cluster.deliver(step.at, link.messages[place].clone())?;
         link.arrived[place] |= happened;
         Ok(happened)
     }
 
     fn collect(&mut self) {
-        drop((self.cluster.take_ended(), self.cluster.take_offered()));
-        for sent in self.cluster.take_sent() {
+        for sent in std::mem::take(&mut self.cluster.output).sent {
             self.links.entry((sent.from, sent.to)).or_default().put(sent);
         }
     }

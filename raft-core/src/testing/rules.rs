@@ -9,6 +9,7 @@ pub(super) mod quorum;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::block::EntryKind;
+use crate::raft::input::Ticket;
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
 sentences! {
@@ -119,4 +120,10 @@ pub(super) fn check_matching(
     }
     let what = format!("in the log of {} entry {entry} is {found:?}, elsewhere {expected:?}", name(node));
     Err(Violation::new(Rule::LogMatching, what))
+}
+
+/// The violation of a node that has given a wrong answer.
+pub(super) fn untrue(node: NodeId, ticket: Ticket, answer: &str, truth: &str) -> Violation {
+    let what = format!("{} answers request {}: {answer}. But {truth}", name(node), ticket.0);
+    Violation::new(Rule::TruthfulAnswers, what)
 }

@@ -36,11 +36,14 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::os::fd::BorrowedFd;
 use std::panic::Location;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use self::disk::Disk;
-use self::names::Node;
+use self::faults::Fate;
+use self::file_data::FileData;
+use self::names::{Entry, Node, absolute};
+use super::lock;
 use super::suite::Leaves;
 use crate::fs::{File, Fs};
 
@@ -161,7 +164,9 @@ impl SimFs {
     /// Makes all data durable, as the operating system does after some time. This call does not count as an
     /// operation.
     pub fn settle(&self) {
-        self.disk().settle();
+        let mut disk = self.disk();
+        disk.files.values_mut().for_each(FileData::sync);
+        disk.names.settle();
     }
 
     /// The places that have called `sync_data` or `sync_dir` so far, on this disk and on all disks that were
@@ -181,7 +186,8 @@ impl SimFs {
     /// # Errors
     /// There is no such file.
     pub fn contents(&self, path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-        Ok(self.disk().contents(path.as_ref())?.to_vec())
+        let disk = self.disk();
+        Ok(disk.files[&disk.find_file(path.as_ref())?].cached().to_vec())
     }
 
     /// Replaces the bytes of an existing file, on the medium and in the cache.
@@ -189,7 +195,10 @@ impl SimFs {
     /// # Errors
     /// There is no such file.
     pub fn set_contents(&self, path: impl AsRef<Path>, bytes: Vec<u8>) -> io::Result<()> {
-        self.disk().set_contents(path.as_ref(), bytes)
+        let mut disk = self.disk();
+        let node = disk.find_file(path.as_ref())?;
+        disk.files.insert(node, FileData::durable(bytes));
+        Ok(())
     }
 
     /// Flips bit `bit` (of byte `bit / 8`) of a file, on the medium and in the cache.
@@ -205,7 +214,7 @@ impl SimFs {
     /// Flips a bit in every copy of `pattern` in every file, on the medium and in the cache. Returns the
     /// number of copies.
     pub fn damage(&self, pattern: &[u8]) -> usize {
-        self.disk().damage(pattern)
+        self.disk().files.values_mut().map(|file| file.damage(pattern)).sum()
     }
 
     /// The disk after a [`Crash`](super::suite::Crash) in a conformance suite.
@@ -222,7 +231,13 @@ impl SimFs {
     /// # Errors
     /// There is no such folder.
     pub fn image(&self, folder: impl AsRef<Path>) -> io::Result<BTreeMap<String, Vec<u8>>> {
-        self.disk().image(folder.as_ref())
+        let disk = self.disk();
+        let path = absolute(folder.as_ref())?;
+        let bytes = |entry| {
+            if let Entry::File(node) = entry { Some(disk.files[&node].cached().to_vec()) } else { None }
+        };
+        let files = disk.names.below(&path)?;
+        Ok(files.filter_map(|(path, entry)| Some((path.display().to_string(), bytes(entry)?))).collect())
     }
 }
 
@@ -237,11 +252,29 @@ impl Fs for SimFs {
     type Lock = SimLock;
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        self.disk().create_dir_all(path)
+        let mut disk = self.disk();
+        disk.faults.check_alive()?;
+        let mut missing: Vec<PathBuf> = Vec::new();
+        for folder in absolute(path)?.ancestors() {
+            match disk.names.get(folder) {
+                Some(Entry::Folder) => break,
+                Some(Entry::File(_)) => return Err(ErrorKind::NotADirectory.into()),
+                None => missing.push(folder.to_owned()),
+            }
+        }
+        if !missing.is_empty() {
+            disk.begin(OperationKind::CreateDir, path)?;
+        }
+        missing.into_iter().rev().for_each(|folder| disk.names.change(Entry::Folder, None, Some(folder)));
+        Ok(())
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        self.disk().read_dir(path)
+        let disk = self.disk();
+        disk.faults.check_alive()?;
+        let path = absolute(path)?;
+        let names = disk.names.below(&path)?.filter(|(path, _)| path.components().count() == 1);
+        Ok(names.map(|(path, _)| path.display().to_string()).collect())
     }
 
     fn create_new(&self, path: &Path) -> io::Result<SimFile> {
@@ -250,26 +283,61 @@ impl Fs for SimFs {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<SimFile> {
-        let node = self.disk().open(path)?;
+        let disk = self.disk();
+        disk.faults.check_alive()?;
+        let node = disk.find_file(path)?;
         Ok(SimFile { fs: self.clone(), node, path: path.into(), writable })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.disk().rename(from, to)
+        let mut disk = self.disk();
+        disk.faults.check_alive()?;
+        let (node, added) = (disk.find_file(from)?, absolute(to)?);
+        if disk.names.find(&added)? == Some(Entry::Folder) {
+            return Err(ErrorKind::IsADirectory.into());
+        }
+        disk.begin(OperationKind::Rename, from)?;
+        disk.names.change(Entry::File(node), Some(absolute(from)?), Some(added));
+        Ok(())
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.disk().remove_file(path)
+        let mut disk = self.disk();
+        disk.faults.check_alive()?;
+        let node = disk.find_file(path)?;
+        disk.begin(OperationKind::RemoveFile, path)?;
+        disk.names.change(Entry::File(node), Some(absolute(path)?), None);
+        Ok(())
     }
 
     #[track_caller]
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let suppressed = *lock(&self.sites).entry(Location::caller()).or_default();
-        self.disk().sync_dir(path, suppressed)
+        let mut disk = self.disk();
+        disk.faults.check_alive()?;
+        let folder = absolute(path)?;
+        disk.names.find(&folder)?.ok_or(ErrorKind::NotFound)?;
+        match disk.faults.begin(OperationKind::SyncDir, path.to_owned())? {
+            Fate::Broken(error) => {
+                disk.names.fail_sync(&folder);
+                return Err(error);
+            }
+            Fate::Whole if suppressed => {}
+            Fate::Whole => disk.names.sync(&folder),
+        }
+        Ok(())
     }
 
     fn lock(&self, path: &Path) -> io::Result<SimLock> {
-        let node = self.disk().lock(path)?;
+        let mut disk = self.disk();
+        disk.faults.check_alive()?;
+        let node = match disk.find_file(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => disk.create_new(path)?,
+            found => found?,
+        };
+        if !disk.locked.insert(node) {
+            return Err(ErrorKind::WouldBlock.into());
+        }
         Ok(SimLock { fs: self.clone(), node })
     }
 }
@@ -307,22 +375,56 @@ impl File for SimFile {
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.check_writable()?;
-        self.fs.disk().write(self.node, &self.path, bytes, offset)
+        let mut disk = self.fs.disk();
+        let offset = usize::try_from(offset).map_err(|_| ErrorKind::FileTooLarge)?;
+        let (bytes, outcome) = match disk.faults.begin(OperationKind::Write, self.path.to_path_buf())? {
+            Fate::Whole => (bytes, Ok(())),
+            Fate::Broken(error) => {
+                let kept = disk.faults.broken_write(disk.seed, bytes.len());
+                (&bytes[..kept], Err(error))
+            }
+        };
+        let room = disk.room_for(self.node).saturating_sub(offset);
+        let file = disk.file(self.node);
+        file.write(&bytes[..bytes.len().min(room)], offset);
+        outcome?;
+        if bytes.len() > room { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
         self.check_writable()?;
-        self.fs.disk().set_len(self.node, &self.path, length)
+        let mut disk = self.fs.disk();
+        disk.begin(OperationKind::SetLen, &self.path)?;
+        let length = usize::try_from(length).map_err(|_| ErrorKind::FileTooLarge)?;
+        if length > disk.room_for(self.node) {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        disk.file(self.node).set_len(length);
+        Ok(())
     }
 
     #[track_caller]
     fn sync_data(&self) -> io::Result<()> {
         let suppressed = *lock(&self.fs.sites).entry(Location::caller()).or_default();
-        self.fs.disk().sync_data(self.node, &self.path, suppressed)
+        let mut disk = self.fs.disk();
+        let fate = disk.faults.begin(OperationKind::SyncData, self.path.to_path_buf())?;
+        let file = disk.file(self.node);
+        match fate {
+            Fate::Broken(error) => {
+                file.fail_sync();
+                return Err(error);
+            }
+            Fate::Whole if suppressed => {}
+            Fate::Whole => file.sync(),
+        }
+        Ok(())
     }
 
     fn drop_cache(&self) -> io::Result<()> {
-        self.fs.disk().drop_cache(self.node)
+        let mut disk = self.fs.disk();
+        disk.faults.check_alive()?;
+        disk.file(self.node).drop_cache();
+        Ok(())
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
@@ -339,11 +441,6 @@ pub struct SimLock {
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        self.fs.disk().unlock(self.node);
+        self.fs.disk().locked.remove(&self.node);
     }
-}
-
-/// Locks a mutex. A panic never leaves the data invalid, so a poisoned lock is still usable.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

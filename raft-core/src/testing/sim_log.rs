@@ -12,11 +12,12 @@ pub use image::{LogImage, Part};
 
 use std::collections::VecDeque;
 use std::iter;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::storage::{LogEvent, LogStore, ReadRequest, Recovered, Sink, StoreError, Write};
 use crate::testing::draw::{draw, draw_below};
 use crate::testing::fuse::Fuse;
+use crate::testing::lock;
 use crate::types::{EntryId, LogIndex, WriteId};
 
 /// A handle to a simulated log. Clones share the log.
@@ -70,32 +71,27 @@ impl SimLog {
         (Self { state: Arc::new(Mutex::new(state)) }, recovered)
     }
 
-    /// Sets the fuse. When the fuse has burnt, the log ignores the calls of the node.
+    /// Makes the log ignore the calls of the node after the power failure that `fuse` simulates.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
-        self.state().fuse = fuse.clone();
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid, so a poisoned lock is still usable.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state).fuse = fuse.clone();
     }
 
     /// The number of writes that are not durable.
     #[must_use]
     pub fn pending_writes(&self) -> usize {
-        self.state().writes.len()
+        lock(&self.state).writes.len()
     }
 
     /// The number of reads without an answer.
     #[must_use]
     pub fn pending_reads(&self) -> usize {
-        self.state().reads.len()
+        lock(&self.state).reads.len()
     }
 
     /// Makes up to `count` writes durable, oldest first. Reports only the newest of these writes, as after
     /// one sync, and returns its id. On a full disk, stops before the first write that needs space.
     pub fn complete_writes(&self, count: usize) -> Option<WriteId> {
-        let state = self.state();
+        let state = lock(&self.state);
         let needs_room = |write: &Write| {
             Write { id: write.id, hard_state: write.hard_state, ..Write::default() } != *write
         };
@@ -115,7 +111,7 @@ impl SimLog {
     /// Reports an event to the node. If the event reports writes as durable, first applies them to the
     /// medium.
     pub(in crate::testing) fn report(&self, event: LogEvent) {
-        let mut guard = self.state();
+        let mut guard = lock(&self.state);
         let State { writes, durable, sink, .. } = &mut *guard;
         if let LogEvent::Durable(id) = event {
             while let Some(write) = writes.pop_front_if(|write| write.id <= id) {
@@ -129,7 +125,7 @@ impl SimLog {
 
     /// Answers the oldest read. Returns `false` if no read is waiting.
     pub fn answer_read(&self) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let Some(request) = state.reads.pop_front() else { return false };
         let answer = state.durable.read(&request);
         drop(state);
@@ -139,7 +135,7 @@ impl SimLog {
 
     /// Removes and returns all waiting reads. The caller must answer these reads.
     pub(in crate::testing) fn take_reads(&self) -> VecDeque<ReadRequest> {
-        std::mem::take(&mut self.state().reads)
+        std::mem::take(&mut lock(&self.state).reads)
     }
 
     /// Completes all writes, and then answers all reads.
@@ -150,7 +146,7 @@ impl SimLog {
 
     /// Makes the disk fail. The log reports this once, and still answers reads.
     pub fn fail(&self, reason: StoreError) {
-        let was_poisoned = std::mem::replace(&mut self.state().poisoned, true);
+        let was_poisoned = std::mem::replace(&mut lock(&self.state).poisoned, true);
         if !was_poisoned {
             self.report(LogEvent::Failed(reason));
         }
@@ -158,7 +154,7 @@ impl SimLog {
 
     /// Sets whether the disk is full. The log reports each change.
     pub fn set_full(&self, full: bool) {
-        let was_full = std::mem::replace(&mut self.state().full, full);
+        let was_full = std::mem::replace(&mut lock(&self.state).full, full);
         if was_full != full {
             self.report(LogEvent::Full(full));
         }
@@ -167,13 +163,13 @@ impl SimLog {
     /// Whether the disk is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.state().full
+        lock(&self.state).full
     }
 
     /// Crashes the store, and returns the surviving log. The store does not work afterwards.
     #[must_use]
     pub fn crash(&self, survivors: Survivors) -> LogImage {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.poisoned = true;
         state.reads.clear();
         let mut image = state.durable.clone();
@@ -191,7 +187,7 @@ impl SimLog {
     ///
     /// The store does not work afterwards.
     pub(in crate::testing) fn crash_as(&self, found: &Recovered, floor: EntryId) -> LogImage {
-        let writes = self.state().writes.clone();
+        let writes = lock(&self.state).writes.clone();
         let durable = self.crash(Survivors::default());
         let mut before = durable.clone();
         let partly = writes.iter().flat_map(|write| {
@@ -209,39 +205,39 @@ impl SimLog {
 
     /// Calls `look` with each waiting write that was submitted after write `after`, oldest first.
     pub fn with_submitted_after(&self, after: WriteId, look: impl FnMut(&Write)) {
-        let state = self.state();
+        let state = lock(&self.state);
         let newest = state.writes.iter().rev().take_while(|write| write.id > after).count();
         state.writes.range(state.writes.len() - newest..).for_each(look);
     }
 
     /// Calls `look` with the durable log.
     pub fn with_durable<T>(&self, look: impl FnOnce(&LogImage) -> T) -> T {
-        look(&self.state().durable)
+        look(&lock(&self.state).durable)
     }
 
     /// Damages a durable entry, see [`LogImage::damage`].
     pub fn damage(&self, index: LogIndex) -> bool {
-        self.state().durable.damage(index)
+        lock(&self.state).durable.damage(index)
     }
 }
 
 impl LogStore for SimLog {
     fn submit(&mut self, write: Write) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.fuse.admits() && !state.poisoned {
             state.writes.push_back(write);
         }
     }
 
     fn read(&mut self, request: ReadRequest) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.fuse.admits() {
             state.reads.push_back(request);
         }
     }
 
     fn compact(&mut self, through: LogIndex) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         if state.fuse.admits() {
             state.durable.compact(through);
         }

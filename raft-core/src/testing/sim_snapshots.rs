@@ -13,7 +13,7 @@ pub use image::{SnapshotFile, SnapshotImage};
 
 use std::collections::VecDeque;
 use std::io::{self, Cursor, ErrorKind, Read};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
@@ -22,6 +22,7 @@ use crate::snapshot::{
 };
 use crate::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 use crate::testing::fuse::Fuse;
+use crate::testing::lock;
 use crate::types::EntryId;
 
 /// A handle to a simulated snapshot store. Clones share the store.
@@ -102,7 +103,7 @@ impl SimSnapshots {
         (Self { state: Arc::new(Mutex::new(state)) }, set_aside)
     }
 
-    /// Sets the fuse. When the fuse has burnt, the store ignores new jobs.
+    /// Makes the store ignore new jobs after the power failure that `fuse` simulates.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
         lock(&self.state).fuse = fuse.clone();
     }
@@ -224,7 +225,6 @@ impl ChunkSource for SimSource {
     }
 }
 
-/// Receives the chunks of a snapshot.
 struct SimSink {
     state: Shared,
     info: SnapshotInfo,
@@ -283,9 +283,4 @@ impl ChunkSink for SimSink {
             Ok(())
         })
     }
-}
-
-/// Locks the state. A panic never leaves the state invalid, so a poisoned lock is still usable.
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -91,7 +91,7 @@ sentences! {
 /// A sentence of the contract that the store breaks.
 pub type SnapshotFailure = SuiteFailure<SnapshotSentence>;
 
-type Checked = Result<(), SnapshotFailure>;
+type Checked<T = ()> = Result<T, SnapshotFailure>;
 
 /// Runs the whole suite. `fresh` creates a harness with an empty medium.
 ///

@@ -140,20 +140,12 @@ where
             for _ in 0..2 {
                 let mut later = Vec::new();
                 let is_written = view.write_to(&mut later).is_ok();
-                expect(
-                    is_written && later == at_once,
-                    MachineSentence::Frozen,
-                    &check,
-                    "it gives other bytes later",
-                )?;
+                let found = "it gives other bytes later";
+                expect(is_written && later == at_once, MachineSentence::Frozen, &check, found)?;
             }
             let is_same = written(&check, &machine)? == straight.state;
-            expect(
-                is_same,
-                MachineSentence::Frozen,
-                &check,
-                "while a frozen copy exists, the log leads to another state",
-            )?;
+            let found = "while a frozen copy exists, the log leads to another state";
+            expect(is_same, MachineSentence::Frozen, &check, found)?;
         }
         Ok(())
     }
@@ -171,12 +163,8 @@ where
                 self.apply(&check, &mut machine, (1, used), |_| 3)?;
                 restore(&check, &mut machine, &snapshot)?;
                 let is_same = written(&check, &machine)? == snapshot;
-                expect(
-                    is_same,
-                    MachineSentence::Restored,
-                    &check,
-                    "a snapshot of the restored state has other bytes",
-                )?;
+                let found = "a snapshot of the restored state has other bytes";
+                expect(is_same, MachineSentence::Restored, &check, found)?;
                 let replies = self.apply(&check, &mut machine, (at + 1, ENTRIES), |first| 1 + first % 9)?;
                 let rest = Run { replies, state: written(&check, &machine)? };
                 compare(MachineSentence::GoesOn, &check, straight, &rest)?;
@@ -228,10 +216,8 @@ struct Trickle<'a>(&'a [u8]);
 
 impl io::Read for Trickle<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let count = out.len().min(self.0.len()).min(7);
-        out[..count].copy_from_slice(&self.0[..count]);
-        self.0 = &self.0[count..];
-        Ok(count)
+        let count = out.len().min(7);
+        self.0.read(&mut out[..count])
     }
 }
 
@@ -241,7 +227,7 @@ fn log(mut command: impl FnMut(u64) -> Vec<u8>) -> Vec<Vec<u8>> {
         .map(|index| match kind(index) {
             EntryKind::Normal => command(index),
             EntryKind::NoOp => Vec::new(),
-            EntryKind::Configuration => configuration(),
+            EntryKind::Configuration => suite::configuration_payload(1),
         })
         .collect()
 }
@@ -259,12 +245,6 @@ const fn kind(index: u64) -> EntryKind {
 
 const fn term(index: u64) -> u64 {
     1 + (index + 18) / 20
-}
-
-fn configuration() -> Vec<u8> {
-    let mut bytes = Vec::new();
-    suite::configuration(1).encode(&mut bytes);
-    bytes
 }
 
 /// The entries `from..=through`, in blocks of at most four entries of one term.

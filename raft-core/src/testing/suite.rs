@@ -1,11 +1,13 @@
 //! Types and functions that all conformance suites share.
 
 use std::fmt;
+use std::sync::Arc;
 
 use super::draw::draw;
 use super::sim_fs::PowerLoss;
 use crate::membership::configuration::{Configuration, Member, MemberRole};
-use crate::types::NodeId;
+use crate::snapshot::SnapshotMeta;
+use crate::types::{EntryId, LogIndex, NodeId};
 
 /// The moment at which a process crashes during a check, and the writes that survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +80,17 @@ pub(super) fn configuration(voters: u64) -> Configuration {
     Configuration::new(1, (1..=voters).map(member).collect()).expect("distinct members")
 }
 
+pub(super) fn configuration_payload(voters: u64) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    configuration(voters).encode(&mut bytes);
+    bytes
+}
+
+/// A published snapshot that ends with `last`.
+pub(super) fn snapshot(last: EntryId) -> SnapshotMeta {
+    SnapshotMeta { last, configuration_index: LogIndex(1), configuration: Some(Arc::new(configuration(3))) }
+}
+
 impl Crash {
     /// A power failure. Only synced data survives.
     pub(super) const POWER_CUT: Self = Self { after: 0, leaves: Leaves::Medium(PowerLoss::NothingUnsynced) };
@@ -90,7 +103,8 @@ impl fmt::Display for Crash {
 }
 
 /// A violation of a contract by an implementation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{check}: the contract says \"{sentence}\", but {found}")]
 pub struct SuiteFailure<S> {
     /// The sentence of the contract that the implementation breaks.
     pub sentence: S,
@@ -99,15 +113,6 @@ pub struct SuiteFailure<S> {
     /// What was found, and what was expected.
     pub found: String,
 }
-
-impl<S: fmt::Display> fmt::Display for SuiteFailure<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { sentence, check, found } = self;
-        write!(f, "{check}: the contract says \"{sentence}\", but {found}")
-    }
-}
-
-impl<S: fmt::Debug + fmt::Display> std::error::Error for SuiteFailure<S> {}
 
 /// The result for an implementation that keeps its contract.
 #[derive(Clone, Debug, PartialEq, Eq)]

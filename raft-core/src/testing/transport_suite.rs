@@ -67,7 +67,7 @@ sentences! {
 /// A sentence of the contract that the transport breaks.
 pub type TransportFailure = SuiteFailure<TransportSentence>;
 
-type Checked = Result<(), TransportFailure>;
+type Checked<T = ()> = Result<T, TransportFailure>;
 
 /// Runs the whole suite. `fresh` creates a harness with an empty network.
 ///
@@ -111,6 +111,10 @@ impl<H: TransportHarness> Session<H> {
 
     fn failure(&self, sentence: TransportSentence, found: impl Into<String>) -> TransportFailure {
         TransportFailure { sentence, check: self.name.clone(), found: found.into() }
+    }
+
+    fn require(&self, is_kept: bool, sentence: TransportSentence, found: impl Into<String>) -> Checked {
+        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
     }
 
     /// Gives node `number` a configuration with `members` as voters.

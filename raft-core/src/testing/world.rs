@@ -32,8 +32,8 @@ use crate::testing::cluster::{
 };
 use crate::testing::draw::Dice;
 use crate::time::Time;
-use clients::{Client, Next, Request};
-use network::{Fate, MAX_NODES, Network};
+use clients::{Client, Next};
+use network::{Fate, Network};
 use plan::{DiskPlan, Range};
 use queue::{Event, Job, Queue};
 
@@ -107,7 +107,7 @@ impl World {
             seed,
             now: Time::ZERO,
             queue: Queue::default(),
-            network: Network::new(seed, MAX_NODES),
+            network: Network::new(seed),
             clients: (1..=plan.clients.count).map(|number| Client::new(seed, number)).collect(),
             tickets: BTreeMap::new(),
             endpoints: Vec::new(),
@@ -133,7 +133,6 @@ impl World {
         Ok(world)
     }
 
-    /// Starts to record all actions.
     pub(super) fn record(&mut self) {
         self.recording = Some(Recording::default());
     }
@@ -190,19 +189,15 @@ impl World {
                 Ok(())
             }
             Event::Fault { fault } => self.strike(fault),
-            Event::Restart { node, incarnation } => {
-                if self.sites[node].incarnation != incarnation || self.cluster.node(node).is_up() {
-                    return Ok(());
-                }
+            Event::Restart { node, incarnation }
+                if self.sites[node].incarnation == incarnation && !self.cluster.node(node).is_up() =>
+            {
                 self.restart(node)
             }
-            Event::Resume { node, incarnation } if self.is_same_process(node, incarnation) => {
-                self.act(node, Action::Resume)
+            Event::EndFault { node, incarnation, action } if self.is_same_process(node, incarnation) => {
+                self.act(node, action)
             }
-            Event::DiskRoom { node, incarnation } if self.is_same_process(node, incarnation) => {
-                self.act(node, Action::DiskFull(false))
-            }
-            Event::Job { .. } | Event::Resume { .. } | Event::DiskRoom { .. } => Ok(()),
+            Event::Job { .. } | Event::Restart { .. } | Event::EndFault { .. } => Ok(()),
             Event::Join => self.join(),
             Event::ChangeMembers => {
                 self.has_operator = false;
@@ -307,13 +302,14 @@ impl World {
         if let Some(recording) = &mut self.recording {
             recording.traces.push(self.cluster.trace_hash());
         }
-        for sent in self.cluster.take_sent() {
+        let output = std::mem::take(&mut self.cluster.output);
+        for sent in output.sent {
             self.send(sent);
         }
-        for (ticket, answer) in self.cluster.take_ended() {
+        for (ticket, answer) in output.ended {
             self.answer(ticket, answer);
         }
-        for (from, to) in self.cluster.take_offered() {
+        for (from, to) in output.offered {
             self.schedule_transfer(from, to);
         }
         if node == self.sites.len() {
@@ -331,11 +327,9 @@ impl World {
     fn send(&mut self, sent: Sent) {
         let Sent { from, to, .. } = sent;
         match self.network.fate(&self.plan.network, self.now, from, to) {
-            Fate::Lost { reported } => {
-                if reported {
-                    let wait = self.plan.network.delay.max;
-                    self.schedule_in(wait, Event::Unreachable { node: from, peer: to });
-                }
+            Fate::Lost { reported: false } => {}
+            Fate::Lost { reported: true } => {
+                self.schedule_in(self.plan.network.delay.max, Event::Unreachable { node: from, peer: to });
             }
             Fate::Arrives { at, again } => {
                 if let Some(again) = again {
@@ -418,15 +412,14 @@ impl World {
         if self.is_closing && client.request.is_none() {
             return Ok(());
         }
-        let request = client.request(&self.plan.clients);
+        let action = client.request(&self.plan.clients);
         let node = client.target;
-        let (action, is_tracked) = match request {
-            Request::Read(proof) => (Action::Read(proof), true),
-            Request::Propose(command) => (Action::Propose(command), command.client > 0),
-        };
+        // A client does not wait for the answer to a command without a session.
+        let is_tracked = client.request.is_some();
         let is_up = self.cluster.node(node).is_up();
-        let ticket = Ticket(self.cluster.last_ticket().0 + 1);
-        client.sent((is_up && is_tracked).then_some(ticket));
+        let ticket = Ticket(self.cluster.last_ticket + 1);
+        client.ticket = (is_up && is_tracked).then_some(ticket);
+        client.attempt += 1;
         let attempt = client.attempt;
         if !is_tracked {
             self.think(number);
@@ -444,7 +437,7 @@ impl World {
     fn answer(&mut self, ticket: Ticket, answer: Answer) {
         let Some(number) = self.tickets.remove(&ticket) else { return };
         let client = &mut self.clients[usize::from(number)];
-        if client.is_waiting_for(ticket) {
+        if client.ticket == Some(ticket) {
             let next = client.answered(answer, &self.endpoints);
             self.schedule_client(number, next);
         }

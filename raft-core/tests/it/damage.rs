@@ -72,7 +72,7 @@ fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
 }
 
 /// A node that has lost the last entries of its log may know how far the log reached. Such a node votes only
-/// for candidates that have all lost entries, because those entries may be committed.
+/// for candidates that have all the entries that it has lost, because those entries may be committed.
 #[test]
 fn a_node_with_a_lost_tail_votes_only_for_candidates_that_have_it() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -453,8 +453,8 @@ fn led_by_the_only_complete_log() -> Network {
     net
 }
 
-/// If an operator chooses a successor that lacks committed entries, the leader stays, because that node
-/// cannot win an election.
+/// If an operator chooses a successor that lacks committed entries, the leader continues to lead, because the
+/// successor cannot win an election.
 #[test]
 fn an_operator_cannot_depose_the_only_node_that_can_lead() {
     let mut net = led_by_the_only_complete_log();

@@ -12,8 +12,8 @@ use crate::support::{Disk, entry, voters};
 
 // The following tests check snapshots that a node takes of its own state.
 
-/// Settings with which a node takes a snapshot after it has applied `every_bytes` bytes of entries, at the
-/// next index that is a multiple of `alignment`.
+/// Settings with which a node takes a snapshot after it has applied `every_bytes` bytes of entries. The
+/// snapshot ends at the next index that is a multiple of `alignment`.
 fn snapshots_every(every_bytes: usize, alignment: u64) -> Settings {
     Settings { policy: SnapshotPolicy { every_bytes, alignment }, ..Settings::default() }
 }
@@ -93,7 +93,7 @@ fn a_snapshot_can_be_triggered() {
 
 /// Regression test for openraft#1829: if an operator requests a snapshot while another one is being written,
 /// the node takes the requested snapshot afterwards. The second snapshot is only taken if the node has
-/// applied more entries since.
+/// applied more entries since the first one.
 #[test]
 fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -209,7 +209,8 @@ fn a_restart_without_a_snapshot_applies_everything_again() {
     }
 }
 
-/// The first snapshot takes three heartbeat intervals on each node. So this is the length of a turn.
+/// The first snapshot takes three heartbeat intervals on each node. So each node starts its next snapshot
+/// three intervals after the previous node.
 #[test]
 fn the_members_write_their_snapshots_one_after_the_other() {
     let mut cluster = Cluster::with_settings(3, snapshots_every(1000, 1));
@@ -366,8 +367,15 @@ fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
 
 #[test]
 fn a_leader_replaces_a_snapshot_that_it_cannot_read() {
-    let mut cluster = cluster_with_an_outdated_node();
-    assert_eq!(cluster.node(1).snapshots.with_image(|image| image.damage(b"command 39")), 1);
-    cluster.heartbeats(1, 20);
-    assert_eq!(cluster.node(3).commands().len(), 41);
+    for covers_all in [false, true] {
+        let mut cluster = cluster_with_an_outdated_node();
+        if covers_all {
+            cluster.node(1).driver.trigger_snapshot();
+            cluster.node(1).settles();
+        }
+        cluster.isolate(2);
+        assert!(cluster.node(1).snapshots.with_image(|image| image.damage(b"command 39")) > 0);
+        cluster.heartbeats(1, 20);
+        assert_eq!(cluster.node(3).commands().len(), 41);
+    }
 }

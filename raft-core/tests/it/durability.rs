@@ -342,8 +342,9 @@ fn completions_are_cumulative_and_never_go_back() {
     assert_eq!((node.raft.durable().1, node.sent()), (LogIndex(4), vec![]));
 }
 
-/// Regression test for openraft (io_ordering.md): a write never contains an entry of a term that is not
-/// stored before it or with it. A crash may leave a term without its entries, but no entry without its term.
+/// Regression test for openraft (io_ordering.md): a write never contains an entry of a term that neither this
+/// write nor an earlier one stores. A crash may leave a term without its entries, but no entry without its
+/// term.
 #[test]
 fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
     let mut net = Network::of(3);
@@ -449,8 +450,8 @@ fn a_follower_applies_only_entries_that_are_durable_locally() {
 }
 
 /// Like `TestLeaderMsgAppSelfAckAfterTermChange` of etcd/raft: a node loses its leadership and wins it again.
-/// If writes of its first term complete after that, they do not count as copies of the entries of the later
-/// term.
+/// If writes of its first term complete after the second election, they do not count as copies of the entries
+/// of the later term.
 #[test]
 fn a_completion_of_an_earlier_leadership_commits_nothing_in_a_later_one() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -504,8 +505,8 @@ fn entries_that_are_not_durable_stay_in_memory() {
 
 // The following tests check the order of effects.
 
-/// Invariant (safe-when-emitted): a node breaks no promise if the power fails between two effects of a batch.
-/// A message that leaves before a write therefore depends only on earlier writes.
+/// Invariant (safe-when-emitted): no message that a node has sent becomes untrue if the power fails between
+/// two effects of a batch. A message that leaves before a write therefore depends only on earlier writes.
 #[test]
 fn effects_of_a_batch_leave_in_a_safe_order() {
     let mut node = Peer::with_log(&[1, 1]).elected();

@@ -70,8 +70,8 @@ fn without_the_option_there_is_no_lease() {
 }
 
 /// Regression test for etcd/raft#99: after a leader has ordered a successor to campaign, it serves no more
-/// reads with its lease in this term. The successor campaigns at once, and voters do not wait for the end of
-/// the lease.
+/// reads with its lease in this term. The reason is that the successor campaigns at once, and voters do not
+/// wait for the end of the lease.
 #[test]
 fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
     let mut node = leader_with_lease();
@@ -90,7 +90,7 @@ fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
 }
 
 /// Regression test for etcd#7331: a new leader serves no reads with a lease until it has committed an entry
-/// of its own term. Before that, the new leader does not know which entries are committed.
+/// of its own term. Before that commit, the new leader does not know which entries are committed.
 #[test]
 fn a_lease_serves_no_read_before_the_first_commit_of_the_term() {
     let lease = Some(Lease { max_drift_permille: DRIFT });

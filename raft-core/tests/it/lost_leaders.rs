@@ -31,8 +31,8 @@ fn a_leader_whose_process_ended_is_replaced_without_a_timeout() {
     }
 }
 
-/// If all followers detect the end of their leader at the same moment, they request pre-votes from each
-/// other. One of the followers still wins the first election.
+/// If all followers detect the end of their leader's process at the same moment, they request pre-votes from
+/// each other. One of the followers still wins the first election.
 #[test]
 fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
     for count in [3, 5] {
@@ -67,8 +67,8 @@ fn a_pre_candidate_withdraws_only_for_a_longer_log() {
     assert_eq!(node.role(), RoleName::Follower, "the node has withdrawn");
 }
 
-/// A follower can wrongly detect the end of its leader, for example if a firewall refuses connections. The
-/// other follower still gets heartbeats and refuses the pre-vote, so the leader stays.
+/// A follower can wrongly conclude that its leader's process has ended, for example if a firewall refuses
+/// connections. The other follower still gets heartbeats and refuses the pre-vote, so the leader stays.
 #[test]
 fn a_false_alarm_at_one_node_deposes_no_leader() {
     let mut net = Network::of(3);
@@ -144,9 +144,9 @@ fn a_paused_leader_reads_waiting_answers_before_it_steps_down() {
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
 }
 
-/// Node 2 has the longer log, and detects the end of the leader first. Node 3 refuses its pre-vote to node 2,
-/// because node 3 still follows the leader. When node 3 detects the end too, node 2 requests the pre-vote
-/// again and wins.
+/// Node 2 has the longer log, and detects the end of the leader's process first. Node 3 refuses its pre-vote
+/// to node 2, because node 3 still follows the leader. When node 3 detects the end too, node 2 requests the
+/// pre-vote again and wins.
 #[test]
 fn the_node_with_the_longer_log_wins_although_its_first_request_was_refused() {
     let mut net = Network::of(3);
@@ -245,8 +245,8 @@ fn followers_replace_an_ended_leader_in_whichever_order_they_detect_it() {
 }
 
 /// A voter has granted a pre-vote, and then reads the last heartbeat of the leader whose process has ended.
-/// The voter therefore refuses its vote. When the voter detects the end of the leader again, the candidate
-/// repeats its request and wins.
+/// The voter therefore refuses its vote. When the voter detects the end of the leader's process again, the
+/// candidate repeats its request and wins.
 #[test]
 fn a_late_heartbeat_between_pre_vote_and_vote_causes_no_timeout() {
     let mut net = Network::of(3);
@@ -266,10 +266,10 @@ fn a_late_heartbeat_between_pre_vote_and_vote_causes_no_timeout() {
     assert_eq!(net.node(5 - voter).role(), RoleName::Leader);
 }
 
-/// A follower with a full disk cannot campaign, so it requests no pre-vote when the leader ends. The other
-/// follower repeats its own request after a heartbeat interval, and wins.
+/// A follower with a full disk delays its campaign, so it requests no pre-vote when the leader's process
+/// ends. The other follower repeats its own request after a heartbeat interval, and wins.
 #[test]
-fn a_follower_that_cannot_campaign_delays_its_next_leader_by_a_heartbeat_interval() {
+fn a_follower_with_a_full_disk_delays_its_next_leader_by_a_heartbeat_interval() {
     let mut net = Network::of(3);
     net.elect(1);
     net.heartbeats(1, 2);

@@ -5,6 +5,7 @@
 
 mod damage;
 mod driver;
+mod driver_failures;
 mod driver_snapshots;
 mod durability;
 mod exploration;
@@ -27,6 +28,7 @@ mod paper_5_3_pace;
 mod paper_5_4;
 mod paper_6;
 mod paper_7;
+mod paper_7_receiver;
 mod paper_8;
 mod quorums;
 mod recovery;

@@ -50,7 +50,7 @@ fn several_members_change_through_a_joint_configuration() {
     }
 }
 
-/// Regression test for the bug in single-server changes that Ongaro reported in 2015: a leader refuses
+/// Regression test for the bug in single-server changes that Ongaro reported in 2015. A leader refuses
 /// changes of the members until it has committed an entry of its own term. The leader also refuses a change
 /// while another one is running.
 #[test]

@@ -108,7 +108,7 @@ fn a_node_without_a_cluster_changes_no_members() {
     assert_eq!(blank.log(), Vec::<u64>::new());
 }
 
-/// Regression test for the bug in single-server changes that Ongaro reported in 2015: a new leader starts no
+/// Regression test for the bug in single-server changes that Ongaro reported in 2015. A new leader starts no
 /// change before it has committed an entry of its own term. Otherwise nodes 1, 4 and 5 could commit as a
 /// majority of {1, 2, 3, 4, 5}, and nodes 2 and 3 as a majority of {2, 3, 4}.
 #[test]
@@ -145,7 +145,7 @@ fn a_new_leader_changes_no_members_before_its_first_commit() {
 // The following tests check joint configurations.
 
 /// Regression test for etcd#12136: if the leader crashes during a change of several members, the next leader
-/// completes the change. The joint configuration need not be committed for this.
+/// completes the change. The next leader does so even if the joint configuration is not committed yet.
 #[test]
 fn the_next_leader_completes_a_joint_change() {
     for committed in [false, true] {

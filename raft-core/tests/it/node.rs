@@ -371,8 +371,8 @@ async fn a_node_starts_again_from_its_snapshot_and_log() {
     );
 }
 
-/// `change_members` returns only when the configuration that follows the joint one is committed. Before that,
-/// a crash could undo the end of the change.
+/// `change_members` returns only when the configuration that follows the joint one is committed. Before that
+/// commit, a crash could restore the joint configuration.
 #[tokio::test]
 async fn a_change_of_several_members_ends_when_the_configuration_that_follows_is_committed() {
     let node = alone().await;
@@ -543,8 +543,8 @@ impl StateMachine for PauseCounter {
     }
 }
 
-/// A node that replays a long log must let other tasks run in between. Other tasks read the sockets on the
-/// same thread, so the node still answers heartbeats.
+/// A node that replays a long log must let other tasks run during the replay. Other tasks read the sockets on
+/// the same thread, so the node still answers heartbeats.
 #[tokio::test]
 async fn other_tasks_run_while_a_node_replays_a_long_log() {
     const COMMANDS: usize = 160;

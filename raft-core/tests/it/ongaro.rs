@@ -407,7 +407,7 @@ fn the_next_round_starts_at_once() {
 }
 
 /// Regression test for etcd#20418 and etcd/raft#397: only a round that started after a read arrived can
-/// confirm that read. Since an earlier round, another node may have become the leader.
+/// confirm that read. Another node may have become the leader between an earlier round and the read.
 #[test]
 fn a_read_is_not_confirmed_by_an_answer_to_an_earlier_round() {
     let mut node = Peer::with_log(&[1]).elected();

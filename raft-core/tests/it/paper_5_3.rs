@@ -1,5 +1,5 @@
 //! Tests log replication `[Raft §5.3]`: how a leader sends entries, how logs become equal, and when entries
-//! are committed. The file `paper_5_3_pace.rs` tests how fast this happens.
+//! are committed. The file `paper_5_3_pace.rs` tests the speed of replication.
 
 use raft_core::{Block, BlockBuilder, Effect, EntryKind, Halt, LogIndex, ProposeError, RoleName};
 
@@ -273,8 +273,8 @@ fn figure_7_a_leader_makes_all_logs_equal() {
     assert_eq!(net.commits(), [11; 7]);
 }
 
-/// `[Raft §5.3]` A new leader assumes that each follower has its whole log. The leader sends earlier entries
-/// to a follower only after that follower has refused a message.
+/// `[Raft §5.3]` A new leader assumes that each follower has all entries of the leader's log. The leader
+/// sends earlier entries to a follower only after that follower has refused a message.
 #[test]
 fn a_new_leader_first_sends_the_entries_after_its_last_one() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();
@@ -333,8 +333,8 @@ fn a_lost_message_is_sent_again() {
     );
 }
 
-/// A restarted follower does not know which of its entries are committed. The follower learns this from the
-/// next message of its leader, even if there is no new entry.
+/// A restarted follower does not know which of its entries are committed. The follower learns the commit
+/// index from the next message of its leader, even if there is no new entry.
 #[test]
 fn a_restarted_follower_catches_up_without_a_new_entry() {
     let mut net = Network::of(3);

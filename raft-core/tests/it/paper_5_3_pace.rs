@@ -318,8 +318,8 @@ fn a_follower_gets_all_entries_through_the_smallest_window() {
 
 // The following tests check the limits for proposals.
 
-/// A leader refuses proposals while the uncommitted entries exceed a limit. The error contains both sizes.
-/// After a commit the leader accepts proposals again.
+/// A leader refuses proposals while the uncommitted entries exceed a limit. The error contains the size of
+/// these entries and the limit. After a commit the leader accepts proposals again.
 #[test]
 fn a_leader_with_too_much_uncommitted_is_busy() {
     let mut node = leader(Options { max_uncommitted_bytes: 1_000, ..options() });
@@ -561,7 +561,8 @@ fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
     assert_eq!((net.node(3).last(), net.node(2).wants_to_send_snapshots_to()), (net.node(2).last(), vec![]));
 }
 
-/// The whole window needs longer than an election timeout, but acknowledgements continue to arrive.
+/// On a slow link, delivering a full window of messages takes longer than an election timeout, but
+/// acknowledgements continue to arrive.
 #[test]
 fn a_slow_link_gets_no_entry_twice() {
     let mut node = leader(Options { max_inflight_messages: 20, ..options() });
@@ -575,7 +576,8 @@ fn a_slow_link_gets_no_entry_twice() {
     }
 }
 
-/// The followers commit without the leader's disk, but the entries stay in the leader's memory.
+/// Entries can be committed before they are durable on the leader. Such entries stay in the leader's memory,
+/// so they still count towards the limit for proposals.
 #[test]
 fn a_leader_refuses_proposals_while_too_many_wait_for_its_own_disk() {
     let mut node = leader(Options { max_uncommitted_bytes: 1, ..options() });

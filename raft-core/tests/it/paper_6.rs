@@ -189,8 +189,8 @@ fn an_acknowledgement_of_an_unknown_node_does_not_count() {
 }
 
 /// Regression test for hashicorp#524: a removed voter that does not know of its removal campaigns in a later
-/// term. The remaining nodes hear from their leader, so they refuse its requests and keep their term
-/// `[Raft §6]`.
+/// term. The remaining nodes hear from their leader, so they refuse the removed voter's requests and keep
+/// their term `[Raft §6]`.
 #[test]
 fn a_removed_voter_with_a_later_term_does_not_disturb_the_cluster() {
     let two_of_three = voters([1, 2]);

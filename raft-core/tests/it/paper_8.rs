@@ -37,8 +37,8 @@ fn a_no_op_commits_entries_of_earlier_terms() {
 }
 
 /// Regression test for etcd#7331, Invariant (read-after-own-commit): a new leader serves no reads until it
-/// has committed its no-op. Before that, the leader may not know that an acknowledged write is committed
-/// `[Raft §8]`.
+/// has committed its no-op. Before that commit, the leader may not know that an acknowledged write is
+/// committed `[Raft §8]`.
 #[test]
 fn a_read_waits_until_an_entry_of_the_leaders_term_is_committed() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();
@@ -55,7 +55,7 @@ fn a_read_waits_until_an_entry_of_the_leaders_term_is_committed() {
 }
 
 /// Regression test for etcd/raft#105: after a restart, the only voter of a cluster serves no reads until its
-/// no-op is committed. Before that, the node does not know which entries are committed.
+/// no-op is committed. Before that commit, the node does not know which entries are committed.
 #[test]
 fn a_lone_voter_serves_no_read_before_its_no_op_is_committed() {
     let mut node = Peer::member_of(&voters([1]), &[1, 1]);
@@ -104,9 +104,9 @@ fn a_deposed_leader_serves_no_read() {
     assert_eq!(net.node(1).outcome(read), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// Read rounds start at 0 in each term. If a follower gets a delayed heartbeat of an earlier term, its answer
-/// must not contain the old round. The answer belongs to the current term, and would confirm reads of that
-/// term.
+/// The numbers of read rounds start again in each term. If a follower gets a delayed heartbeat of an earlier
+/// term, its answer must not contain the old round. The answer belongs to the current term, and would confirm
+/// reads of that term.
 #[test]
 fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
     let old = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 1, sent_at: Time::MAX };

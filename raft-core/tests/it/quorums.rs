@@ -216,8 +216,8 @@ fn every_change_leads_to_the_requested_members_in_steps_that_overlap() {
     assert!(at_once > 1_000 && joint > 10_000, "{at_once} {joint}");
 }
 
-/// Tests the model itself: it must detect two majorities without a common node. Two concurrent changes of one
-/// member can lead to such majorities (Ongaro 2015).
+/// Tests the model itself: it must detect two majorities without a common node. Two concurrent changes that
+/// each add or remove one member can lead to such majorities (Ongaro 2015).
 #[test]
 fn the_model_detects_majorities_without_a_common_node() {
     let first = members(&[(1, Voter), (2, Voter), (3, Voter), (4, Voter)]);

@@ -22,8 +22,8 @@ fn a_node_that_is_down_has_no_room_for_writes() {
     assert!(!net.node(1).raft.lacks_room(), "nodes 1 and 2 have room");
 }
 
-/// A leader that was paused must not report full disks. The leader has heard from no other node since, so it
-/// cannot know whether they have room.
+/// A leader that was paused must not report full disks. The leader has heard from no other node since the
+/// pause began, so it cannot know whether the other nodes have room.
 #[test]
 fn a_leader_that_was_paused_does_not_lack_room() {
     let mut net = Network::of(3);
@@ -34,7 +34,8 @@ fn a_leader_that_was_paused_does_not_lack_room() {
     assert_eq!((net.node(1).role(), net.node(1).raft.lacks_room()), (RoleName::Leader, false));
 }
 
-/// The reset of the log waits for an earlier write, and that write waits for room.
+/// A received snapshot resets the log. The reset waits for an earlier write, and that write waits for room on
+/// the disk. So the node lets the log remove the applied entries first.
 #[test]
 fn a_received_snapshot_makes_room_for_the_writes_that_wait() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

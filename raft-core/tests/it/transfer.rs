@@ -21,8 +21,8 @@ fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
     assert_eq!(net.node(3).log(), [1, 2, 2, 3]);
 }
 
-/// A leader orders its successor to campaign only after the successor has all entries. Before that, the
-/// successor could not win.
+/// A leader orders its successor to campaign only after the successor has all entries. Without these entries,
+/// the successor could not win.
 #[test]
 fn a_successor_that_lacks_entries_is_not_ordered_yet() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -150,8 +150,8 @@ fn a_single_node_stays_leader_while_its_disk_hangs() {
     assert_eq!(alone.role(), RoleName::Leader);
 }
 
-/// If all disks have little room, no node is a better leader. This changes when the writes of the leader
-/// wait: it cannot apply the deletes that would make room.
+/// If all disks have little room, no node is a better leader. The leader transfers leadership only when its
+/// own writes wait, because it then cannot apply the deletes that would make room.
 #[test]
 fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
     let mut net = Network::of(3);
@@ -295,8 +295,8 @@ fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
     tried
 }
 
-/// During a transfer, the leader accepts proposals until the successor has answered. An operator may have
-/// chosen a node that does not answer.
+/// During a transfer, the leader accepts proposals until the successor has answered. The reason is that an
+/// operator may have chosen a node that does not answer.
 #[test]
 fn proposals_are_accepted_until_the_successor_has_answered() {
     let mut node = Peer::with_log(&[1]).elected();

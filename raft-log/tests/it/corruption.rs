@@ -330,7 +330,7 @@ fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
     Ok(open_log(&fs, dir, &options, &SnapshotMeta::NONE)?.opened.recovered.last)
 }
 
-/// In both logs, term 3 starts at index 3. In the second one, the lost batch has also replaced entry 2. If
+/// In both logs, term 3 starts at index 3. In the second log, the lost batch has also replaced entry 2. If
 /// the log returned the old entry 2, its node would apply another command than the other nodes.
 #[test]
 fn a_lost_batch_does_not_bring_back_an_entry_that_it_has_replaced() {

@@ -88,9 +88,9 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
 struct Aftermath {
     name: String,
     fs: SimFs,
-    /// The metadata slots to damage, each on its own copy of the disk. After a kill, these are all four
-    /// slots, because the page cache may hide that a copy is not durable. After a power cut, this is only one
-    /// slot, because the tests simulate many power cuts.
+    /// The metadata slots to damage, each on its own copy of the disk. After a kill of the process, the test
+    /// damages all four slots, because the page cache may hide that a copy is not durable. After a power cut,
+    /// the test damages only one slot, because the tests simulate many power cuts.
     slots: Range<usize>,
 }
 
@@ -377,8 +377,8 @@ fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
 }
 
 /// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must continue by
-/// itself, except while it is opening, or if it could not remove a file or sync a file name. Everything that
-/// it reported durable must survive.
+/// itself. It may stop only while it is opening, or if it could not remove a file or sync a file name.
+/// Everything that it reported durable must survive.
 fn refuse_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.full_at(operation);

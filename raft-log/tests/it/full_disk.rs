@@ -160,7 +160,7 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
 
 /// On some file systems, every write needs new disk space. A write to a sparse or shared copy of a segment
 /// needs new space on any file system. After a failed sync, the kernel does not write the bytes again, so the
-/// log must do this.
+/// log must repeat the write.
 #[test]
 fn a_write_that_finds_no_room_in_an_existing_file_waits_and_is_written_again() {
     for refused in 0..2 {

@@ -56,7 +56,7 @@ fn an_inspection_returns_what_the_log_contains_while_it_is_open_and_after_it_was
 #[test]
 fn an_inspection_continues_after_damage_that_prevents_opening() {
     let mut world = world();
-    // Without the header of this batch, recovery cannot determine which entries it has overwritten.
+    // Without the header of this batch, recovery cannot determine which entries the batch has overwritten.
     world.run_on(&[Step::RotBatch(12, false)]).unwrap();
     let log = inspect(Path::new(DIR), world.fs.clone()).unwrap();
     assert!(matches!(&log.refusals[..], [OpenError::Damaged(_)]), "{:?}", log.refusals);

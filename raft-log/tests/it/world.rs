@@ -494,7 +494,7 @@ impl World {
     }
 
     /// Opens the log after a crash. Its contents become the only durable state of the model. If the crash
-    /// interrupted the creation of the log, this creates the log again.
+    /// interrupted the creation of the log, this method creates the log again.
     pub(crate) fn recover(&mut self) -> Checked {
         match self.try_recover() {
             Err(_) if self.fs.crashed().is_some() => Ok(()),

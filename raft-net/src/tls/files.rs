@@ -25,9 +25,10 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// The files for TLS, in the format PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The certificate of the authority. A file can contain several, so that the authority can be replaced.
+    /// The certificate of the authority. A file can contain several certificates, so that the
+    /// authority can be replaced.
     pub authority: PathBuf,
-    /// The certificate of this end, and its key. A client can have none.
+    /// The certificate of this end, and its key. A client does not need them.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
@@ -81,7 +82,8 @@ struct Current {
 #[derive(Clone, Debug)]
 struct Loaded {
     connecting: Arc<ClientConfig>,
-    /// The first one requires a certificate of the caller. `None` if this end has no certificate.
+    /// The configurations for accepting connections. Only the first one requires a certificate of
+    /// the caller. `None` if this end has no certificate.
     accepting: Option<[Arc<ServerConfig>; 2]>,
     /// The end of the validity of this end's certificate.
     expires_at: Option<SystemTime>,

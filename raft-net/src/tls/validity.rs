@@ -16,7 +16,7 @@ pub(super) fn end_of_validity(certificate: &[u8]) -> Option<SystemTime> {
     if fields.first() == Some(&VERSION) {
         fields = element(fields, None)?.2;
     }
-    // The serial number, the algorithm and the issuer.
+    // Skips the serial number, the algorithm and the issuer.
     for _ in 0..3 {
         fields = element(fields, None)?.2;
     }

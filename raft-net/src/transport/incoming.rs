@@ -32,7 +32,7 @@ use crate::transport::snapshot_transfer::receive_snapshot;
 /// files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Accepts connections until the future is dropped. This also closes all accepted connections.
+/// Accepts connections until the future is dropped. Dropping the future also closes all accepted connections.
 pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Listener>) {
     let mut connections = JoinSet::new();
     let handshakes = PendingHandshakes::new(shared.options.max_pending_handshakes);

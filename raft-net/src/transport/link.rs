@@ -40,8 +40,8 @@ use crate::transport::shared::Shared;
 const PROMPT_DIALS: u32 = 3;
 
 /// Pause before each quick attempt. When the peer closes this connection, it usually closes its own
-/// connections to this node as well. During the pause, this node notices that. If no configuration lists the
-/// peer, this node then closes the link and does not reconnect.
+/// connections to this node as well. During the pause, this node notices that these connections are closed.
+/// If no configuration lists the peer, this node then closes the link and does not reconnect.
 const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.

@@ -215,7 +215,8 @@ async fn a_new_connection_closes_the_one_that_has_waited_longest_for_its_handsha
         Raw::call(&wires.network, "n1:1", &local(3).hello(Lane::Control, Some(id(1)))).await;
     oldest.closed().await;
     traces.assert_once(&["incoming connection refused", "allowed 2 at a time"]);
-    // The caller with a completed handshake does not count, so one more silent caller fits.
+    // The caller with a completed handshake does not count toward the limit of pending handshakes,
+    // so one more silent caller fits.
     let _newer = connect().await;
     older.write(&Preamble::Peer.bytes()).await;
     older.send(|_, out| local(4).hello(Lane::Control, Some(id(1))).encode(out)).await;

@@ -6,8 +6,8 @@
 //! * If a snapshot was reported as published, or accepted by an earlier opening, the folder contains it or a
 //!   newer one.
 //! * A finished transfer resumes without sending any chunk.
-//! * Opening again finds the same snapshot. This also holds if the first opening crashed, or if the power
-//!   failed right after it.
+//! * Opening again finds the same snapshot. This rule also holds if the first opening crashed, or if the
+//!   power failed right after it.
 //! * The store can create a new snapshot, which survives a power cut.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! Tests with a disk that reports successful syncs, but stores wrong bytes. The store must find this when it
-//! reads the file back.
+//! Tests with a disk that reports successful syncs, but stores wrong bytes. The store must detect the wrong
+//! bytes when it reads the file back.
 
 use std::io;
 use std::os::fd::BorrowedFd;

@@ -99,10 +99,21 @@ fn the_store_keeps_the_newest_two_snapshots() {
 }
 
 #[test]
-fn an_older_or_equal_snapshot_is_refused() {
+fn a_snapshot_with_the_same_last_entry_replaces_the_newest() {
     let mut store = Store::open(&disk());
     store.create(20);
-    for index in [20, 10, 0] {
+    store.files.create(meta_at(20), Box::new(State(b"repaired".to_vec())));
+    assert!(matches!(only(store.run()), SnapshotEvent::Created { .. }));
+    assert_eq!(store.read().unwrap(), b"repaired");
+    store.create(30);
+    store.create(40);
+}
+
+#[test]
+fn an_older_snapshot_is_refused() {
+    let mut store = Store::open(&disk());
+    store.create(20);
+    for index in [10, 0] {
         let event = store.try_create(index);
         assert!(
             matches!(event, SnapshotEvent::Failed { received: false, last, .. } if last == meta_at(index).last)

@@ -139,7 +139,7 @@ fn an_intact_file_with_other_metadata_than_offered_is_refused() {
         assert_eq!(error.kind(), ErrorKind::InvalidData);
         assert!(error.to_string().contains("found a snapshot of entry 10@1"), "{error}");
         assert!(reason(&store.publish(&wrong)).contains("no transfer"));
-        // The wrong offer is refused even after the right one was finished.
+        // The wrong offer is refused even after the transfer for the correct offer has finished.
         transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
         assert_eq!(store.sink(&wrong).have().unwrap_err().kind(), ErrorKind::InvalidData);
         assert!(received(&store.publish(&info)));

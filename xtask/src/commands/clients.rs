@@ -179,7 +179,7 @@ impl Workshop {
             ("KV_CLUSTER", self.cluster.clone().into()),
             ("XTASK", self.xtask.clone().into()),
             ("PYTHONDONTWRITEBYTECODE", "1".into()),
-            // The messages of the library etcd3 need this implementation.
+            // The messages of the library etcd3 need the Python implementation of Protobuf.
             ("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python".into()),
         ])
     }
@@ -190,7 +190,7 @@ fn scripts() -> PathBuf {
 }
 
 /// Runs a command of xtask for the cluster in the folder `cluster`. The build may have replaced the
-/// running program, so the command uses the new one.
+/// running program, so the command uses the new xtask at `program`.
 fn xtask(program: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
     command::run(Command::new(program).args(arguments).arg("--dir").arg(cluster))
 }

@@ -81,8 +81,8 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
             args.location.flag()
         );
     }
-    // This cluster never served a client, so its folders contain no acknowledged writes. They refer
-    // to the old ports and are removed.
+    // This cluster never served a client, so its folders contain no acknowledged writes. The
+    // folders refer to the old ports and are removed.
     for node in &present.nodes {
         node.remove_folder()?;
     }

@@ -27,19 +27,21 @@ const FILES: [(&str, &str); 11] = [
     ("docs/deploy/debian/postrm", "DEBIAN/postrm"),
 ];
 
-#[derive(Debug, clap::Args)]
-pub(crate) struct Args {
-    /// Use the kvd and kvctl in this folder and build nothing
-    #[arg(long, value_name = "DIR", hide = true)]
-    bin_dir: Option<PathBuf>,
+pub(crate) fn run() -> Result<ExitCode> {
+    let package = build(&command::build_programs("release")?, "xz")?;
+    println!("{}", command::shown(&package));
+    Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let programs = match &args.bin_dir {
-        Some(dir) => std::path::absolute(dir)?,
-        None => command::build_programs("release")?,
-    };
-    let folder = workspace::metadata(workspace::root())?.target_directory.join("package");
+/// Whether this machine has the programs that build and install packages.
+pub(crate) fn is_possible() -> bool {
+    Command::new("dpkg-query").args(["--show", "libc6"]).output().is_ok_and(|output| output.status.success())
+}
+
+/// Builds a package from the kvd and kvctl in the folder `programs`, and returns its path. `compression`
+/// is a value for `dpkg-deb -Z`.
+pub(crate) fn build(programs: &Path, compression: &str) -> Result<PathBuf> {
+    let folder = programs.join("package");
     let (tree, manual) = (folder.join("tree"), folder.join("manual"));
     for dir in [&tree, &manual] {
         if dir.exists() {
@@ -64,12 +66,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(tree.join("usr/share/man")),
     )?;
     let package = describe(&tree)?;
-    // The modes of the files depend on the umask of the developer.
+    // Sets the modes of the files, which would otherwise depend on the umask of the developer.
     command::run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(&tree))?;
     let package = folder.join(package);
-    command::run(Command::new("dpkg-deb").args(["--root-owner-group", "--build"]).args([&tree, &package]))?;
-    println!("{}", command::shown(&package));
-    Ok(ExitCode::SUCCESS)
+    let options = ["--root-owner-group", "-Z", compression, "--build"];
+    command::run(Command::new("dpkg-deb").args(options).args([&tree, &package]))?;
+    Ok(package)
 }
 
 /// Copies a file with its mode, and creates the missing folders.

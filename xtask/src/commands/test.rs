@@ -9,7 +9,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 
 use crate::command;
-use crate::commands::{bugs, clients, sim};
+use crate::commands::{bugs, clients, package, sim};
 use crate::workspace;
 
 #[derive(Debug, clap::Args)]
@@ -57,6 +57,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut test = command::cargo(["test", "--all-features", "--no-fail-fast"]);
     test.args(selection(&args.packages)).args(&args.arguments);
     test.env("KVD", bin_dir.join("kvd")).env("KVCTL", bin_dir.join("kvctl"));
+    if args.packages.is_empty() && package::is_possible() {
+        test.env("KVD_PACKAGE", package::build(&bin_dir, "none")?);
+    }
     let (count, success) = counted(&mut test)?;
     let tested = Instant::now();
     let simulated = !args.covers_simulation()

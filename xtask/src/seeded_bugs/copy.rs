@@ -65,8 +65,8 @@ impl Copy {
         let mut build =
             command::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
         build.args(["--example", "sim", "--example", "explore"]).current_dir(&folder);
-        // The build uses the target folder of the workspace, which already contains most
-        // dependencies. The next build of raft-core overwrites the programs in this folder.
+        // The build uses the target folder of the workspace, which already contains most dependencies. The
+        // next build of raft-core overwrites the programs in this folder, so the loop below copies them.
         command::run(build.env("CARGO_TARGET_DIR", &target))?;
         for program in ["sim", "explore"] {
             let built = target.join("debug/examples").join(program);

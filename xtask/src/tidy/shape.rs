@@ -12,10 +12,9 @@ pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
     broken.map(|file| Finding::new(&file.path, 1, "is not valid Rust; see the error of rustc")).collect()
 }
 
-/// Every file except tests has at most [`MOST_FILE_LINES`] lines.
+/// Every file has at most [`MOST_FILE_LINES`] lines.
 pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
-    let lengths =
-        tree.rust().filter(|(_, rust)| !rust.is_test).map(|(file, _)| (file, file.text.lines().count()));
+    let lengths = tree.rust().map(|(file, _)| (file, file.text.lines().count()));
     let long = lengths.filter(|(_, lines)| *lines > MOST_FILE_LINES);
     let what = |lines| {
         format!("{lines} lines (at most {MOST_FILE_LINES}); move one of its concepts to its own file")

@@ -1,5 +1,6 @@
 #!/bin/sh
-# Replaces kvctl in tests. A node answers if its fake kvd runs, the first one that answers leads, and one file is the store.
+# Replaces kvctl in tests. A node answers if its fake kvd runs, the first one that answers leads,
+# and one file is the store.
 here=$(dirname "$0")
 endpoints=$2
 while [ "${1#-}" != "$1" ]; do shift 2; done

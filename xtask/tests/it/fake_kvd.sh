@@ -1,5 +1,6 @@
 #!/bin/sh
-# Replaces kvd in tests: it only keeps running. Called as `kvd run --name NAME --dir DIR --client ADDRESS ...`.
+# Replaces kvd in tests: it only keeps running. Called as
+# `kvd run --name NAME --dir DIR --client ADDRESS ...`.
 here=$(dirname "$0")
 name=$3 address=$7
 echo "$name starts at $address" >&2

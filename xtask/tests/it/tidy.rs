@@ -65,7 +65,7 @@ fn clean() -> Files {
     put("raft-core/src/node/mod.rs", "//! The shell.\nuse std::thread;\nuse crate::raft::Raft;\n");
     put("raft-core/src/testing.rs", "//! The world.\nuse std::collections::HashMap;\n");
     put("raft-log/src/map.rs", "//! The map.\nfn f() { unsafe { } }\n");
-    put("raft-log/tests/it/main.rs", &"fn long() {}\n".repeat(700));
+    put("raft-log/tests/it/main.rs", &"fn long() {}\n".repeat(599));
     put("kv-client/src/bin/kvctl.rs", "//! A program.\nfn main() { println!(\"unwrap()\") }\n");
     put("ARCHITECTURE.md", &architecture.replace("## raft-log\n", "## raft-log\n`map`\n"));
     put("README.md", "# Read\n");
@@ -242,7 +242,7 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "banned-code",
-        at: "raft-log/tests/it/main.rs:701",
+        at: "raft-log/tests/it/main.rs:600",
         edit: |files| append(files, "raft-log/tests/it/main.rs", "#[test] #[ignore = \"slow\"] fn f() {}\n"),
     },
     Violation {

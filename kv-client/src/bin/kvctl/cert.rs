@@ -1,5 +1,5 @@
-//! The command `cert`, which creates certificates for TLS. One folder contains the authority and everything that it has
-//! signed.
+//! The command `cert`, which creates certificates for TLS. One folder contains the certificate
+//! authority and all certificates that the authority has signed.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
@@ -15,14 +15,15 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-/// The name of the authority in its certificate, and of its files.
+/// The name of the authority in its certificate, and the name of the authority's files.
 const AUTHORITY: &str = "kvd authority";
 const AUTHORITY_FILE: &str = "ca";
 
 /// The validity of the authority's certificate.
 const AUTHORITY_DAYS: u32 = 3650;
 
-/// The start of the validity is this much earlier, because the clocks of other machines can be slow.
+/// A certificate is valid from this long before its creation, because the clocks of other machines
+/// can be slow.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -52,7 +53,8 @@ pub(crate) enum CertCommand {
 pub(crate) struct Common {
     /// Name of the node or the client
     name: String,
-    /// Folder for the files. The authority is created there if it does not exist. Keep its key, ca-key.pem, secret
+    /// Folder for the files. The authority is created there if it does not exist. Keep its key,
+    /// ca-key.pem, secret
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     /// Validity of the certificate in days
@@ -127,7 +129,7 @@ fn files(dir: &Path, name: &str) -> [PathBuf; 2] {
 /// Writes a certificate and its key. Existing files are never replaced.
 fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> {
     let contents = [(certificate, 0o644), (&*key.serialize_pem(), 0o600)];
-    // The key of an authority shows that its certificate exists, so it is written last.
+    // The key is written last, because `authority` assumes that the certificate exists if the key exists.
     for (path, (text, mode)) in files(dir, name).into_iter().zip(contents) {
         let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
         let written = created.and_then(|mut file| file.write_all(text.as_bytes()));

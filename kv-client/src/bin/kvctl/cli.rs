@@ -140,8 +140,8 @@ pub(crate) enum Command {
     },
     /// Show all nodes of the cluster and compare their data
     ///
-    /// Exit code 0: a node leads and the data of all nodes matches, even if some nodes are down. 1: a node belongs
-    /// to another cluster. 5: no node leads or answers. 8: the data differs.
+    /// Exit code 0: a node leads and the data of all nodes matches, even if some nodes are down. 1:
+    /// a node belongs to another cluster. 5: no node leads or answers. 8: the data differs.
     Status,
     /// Measure all nodes for a few seconds, and name each problem with its remedy
     Doctor(doctor::DoctorArgs),

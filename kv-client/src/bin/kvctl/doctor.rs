@@ -16,27 +16,27 @@ use crate::cli::Global;
 use crate::exit::Kind;
 use crate::status::{Asked, ask_all, check_login};
 
-/// A sync of a healthy disk takes less time.
+/// A sync that takes longer than this time counts as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
-/// Each stage of a write takes less time in a healthy cluster.
+/// A stage of a write that takes longer than this time counts as slow.
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
-/// The task of a healthy node runs within this time after its timer.
+/// The task of a healthy node runs within this time after the task's timer has expired.
 const SLOW_TASK: Duration = Duration::from_millis(20);
 
-/// A connection between members is slow if an answer takes longer than this part of the election
-/// timeout, and also longer than [`SLOW_TASK`].
+/// The divisor of the election timeout that gives the limit for a round trip between members. A
+/// connection is slow if a round trip exceeds both this limit and [`SLOW_TASK`].
 const SLOW_CONNECTION_PART: u32 = 10;
 
 /// The election timeout if a node does not report it.
 const USUAL_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The clocks of healthy machines differ by less time.
+/// The largest tolerated difference between a node's clock and this machine's clock, in milliseconds.
 const CLOCK_DIFFERENCE: u64 = 1000;
 
-/// The minimum number of measured durations. If there are fewer, the durations since the start of
-/// the node count.
+/// The minimum number of durations that a node must measure during this command. With fewer
+/// durations, the command uses all durations since the start of the node.
 const ENOUGH: u64 = 10;
 
 /// The pause between two test writes.
@@ -47,7 +47,8 @@ const PROBE: &str = "kvctl doctor";
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
-    /// Duration of the measurement. Meanwhile, kvctl deletes a key that does not exist, about 50 times a second
+    /// Duration of the measurement. Meanwhile, kvctl deletes a key that does not exist, about 50
+    /// times a second
     #[arg(long, value_name = "SECONDS", default_value_t = 3)]
     seconds: u64,
 }
@@ -65,7 +66,7 @@ struct Finding {
 struct Measured {
     before: NodeStatus,
     after: NodeStatus,
-    /// The time of this machine's clock at the end, in milliseconds since 1970.
+    /// The time of this machine's clock at the end of the measurement, in milliseconds since 1970.
     own_clock_ms: u64,
 }
 
@@ -121,8 +122,8 @@ fn pairs(before: Vec<Asked>, after: Vec<Asked>, own_clock_ms: u64) -> Vec<Measur
 }
 
 impl Measured {
-    /// Returns a quantile of the durations that were measured during this command, or since the
-    /// start of the node if there are few of them.
+    /// Returns a quantile of the durations that the node has measured during this command. If there
+    /// are too few, uses all durations since the start of the node.
     fn quantile(&self, name: &str, quantile: f64) -> Duration {
         let none = Durations::default();
         let of = |status: &NodeStatus| status.durations.get(name).unwrap_or(&none).clone();
@@ -153,7 +154,7 @@ fn examine(nodes: &[Measured]) -> Vec<Finding> {
     findings
 }
 
-/// Names the stage in which the writes of the leader spend most of their time, if it is slow.
+/// Names the stage in which the writes of the leader spend most of their time, if that stage is slow.
 fn slow_stage(leader: &Measured) -> Option<Finding> {
     let stages = [
         (times::QUEUE, "Give the leader more CPU time."),

@@ -97,7 +97,7 @@ pub(crate) fn report(error: &anyhow::Error, advice: Option<&str>) -> u8 {
     if let Some(Error::NotApplied(Cause::Refused(refused))) = find(error)
         && let Problem::Refused(_) = refused.problem
     {
-        // All nodes would give the same answer, so the address does not help.
+        // All nodes would give the same answer, so the message omits the node's address.
         text = text.replace(&format!("not applied: {}: ", refused.address), "");
     }
     eprintln!("error: {text}");

@@ -17,7 +17,8 @@ use crate::value::Key;
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
-    /// Output file; - for standard output. The file appears when the export is complete, and replaces an older one
+    /// Output file; - for standard output. The file appears when the export is complete, and
+    /// replaces an older one
     ///
     /// The export shows the store at one revision. Writes during the export do not change its
     /// content.

@@ -86,7 +86,8 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
     if let Ok(taken) = timeout(limit.saturating_sub(SILENCE), taking).await {
         return Ok(taken?);
     }
-    // The wait also times out if no majority is up. This read then returns that error.
+    // The wait also times out if no majority is up. This read then fails, so the command reports
+    // the outage instead of a taken lock.
     client.winner(args.name.as_bytes()).await?;
     Err(LockTaken.into())
 }
@@ -96,9 +97,9 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
 async fn guard(lock: &Lock, mut job: Job, patience: Duration) -> Result<ExitStatus> {
     tokio::select! {
         status = job.finish() => return Ok(status?),
-        () = lock.lost_within(patience) => {}
+        () = lock.lost_within(patience * 3 / 2) => {}
     }
-    // The end of this function kills all processes that are left.
+    // `job` is dropped at the end of this function, which kills all processes that are left.
     drop(timeout(patience, job.terminate()).await);
     Err(LockLost.into())
 }

@@ -59,7 +59,12 @@ fn once(global: &Global, command: Command) -> Result<u8> {
         // safely repeat a put, but not an increment, so only some commands need a session.
         let exactly_once = matches!(
             command,
-            Command::Append(_) | Command::Incr(_) | Command::Import(_) | Command::Lock(_) | Command::Elect(_)
+            Command::Append(_)
+                | Command::Incr(_)
+                | Command::Txn(_)
+                | Command::Import(_)
+                | Command::Lock(_)
+                | Command::Elect(_)
         );
         let client = clients::connect(global, exactly_once)?;
         let code = run::run(&client, global, command).await;

@@ -39,8 +39,8 @@ pub(crate) enum MemberCommand {
     Promote(PromoteArgs),
     /// Replace a member with another node in one change, for example after the member's data folder was lost
     ///
-    /// A voter is replaced by a voter, and a learner by a learner. If you repeat the command, it waits until the
-    /// new node has caught up.
+    /// A voter is replaced by a voter, and a learner by a learner. If you repeat the command, it
+    /// waits until the new node has caught up.
     Replace(add::ReplaceArgs),
 }
 

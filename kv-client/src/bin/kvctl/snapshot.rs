@@ -24,15 +24,16 @@ use crate::clients::connector;
 use crate::new_file::NewFile;
 use crate::progress;
 
-/// The node must send the next bytes within this time. Before the first ones, it measures the whole state.
+/// The node must send the next bytes within this time. Before it sends the first bytes, the node
+/// measures the length of the whole state.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the whole store, with its leases and its history, while the cluster runs
     ///
-    /// The backup contains every write that was acknowledged before. kvd snapshot verify checks it, and kvd snapshot
-    /// restore creates a new cluster from it.
+    /// The backup contains every write that was acknowledged before this command. kvd snapshot
+    /// verify checks the backup, and kvd snapshot restore creates a new cluster from it.
     Save {
         /// Output file. It appears when the backup is complete, and replaces an older one
         file: PathBuf,

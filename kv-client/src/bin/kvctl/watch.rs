@@ -30,9 +30,9 @@ pub(crate) struct WatchArgs {
     /// Start with the changes of this revision [default: the next revision]
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
-    /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY,
-    /// KV_VALUE and KV_REVISION describe the change. Standard input also contains the value. KV_VALUE is
-    /// unset if the value has more than 100 kB, or contains a 0 byte. If the command fails, the watch continues
+    /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY, KV_VALUE
+    /// and KV_REVISION describe the change. Standard input also contains the value. KV_VALUE is unset if the
+    /// value has more than 100 kB, or contains a 0 byte. If the command fails, the watch continues
     #[arg(long, value_name = "COMMAND")]
     exec: Option<OsString>,
 }

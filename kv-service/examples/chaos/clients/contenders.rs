@@ -51,7 +51,7 @@ async fn live(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
             }
         }
         if rng.below(4) == 0 {
-            // `forget` prevents that the guard of the lock ends the lease.
+            // `forget` prevents the guard of the lock from ending the lease.
             std::mem::forget(lock);
             return recorder.calls;
         }

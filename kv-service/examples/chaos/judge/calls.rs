@@ -157,8 +157,8 @@ impl Replay<'_> {
         }
     }
 
-    /// Finds the cause of a revision that no answer reports: the end of a lease, a new candidate
-    /// for the lock, or a write with an unknown outcome.
+    /// Finds the cause of a revision that no answer reports. The cause is the end of a lease, a new
+    /// candidate for the lock, or a write with an unknown outcome.
     fn explain(&mut self, revision: u64, before: &Pairs, changes: &Changes) -> Result<(), String> {
         if leases_have_ended(before, changes) || is_candidate(changes) {
             return Ok(());

@@ -17,8 +17,8 @@ use std::time::Duration;
 use super::calls::Returned;
 use crate::record::{Call, History, Lease, Outcome, Record, Source, text};
 
-/// The maximum time between two successful writes that counts as service. The rest of a longer gap
-/// does not count.
+/// The cluster counts as serving for at most this time between two successful writes. The rest of a
+/// longer gap counts as an outage.
 const GAP: Duration = Duration::from_millis(250);
 /// The tolerated delay of the end of a lease.
 const SLACK: Duration = Duration::from_secs(3);

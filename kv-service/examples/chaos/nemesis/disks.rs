@@ -126,8 +126,9 @@ impl Nemesis {
         self.wait_until_caught_up(&[node])
     }
 
-    /// Waits until `nodes` have the committed entries again, so that the next fault cannot affect a
-    /// second member before. Replaces each node that has not caught up after [`CATCH_UP_LIMIT`].
+    /// Waits until `nodes` have the committed entries again. Otherwise, the next fault could affect
+    /// a second member while these nodes still lack entries. Replaces each node that has not caught
+    /// up after [`CATCH_UP_LIMIT`].
     fn wait_until_caught_up(&mut self, nodes: &[usize]) -> Result<()> {
         let (began, mut late) = (Instant::now(), nodes.to_vec());
         while !late.is_empty() && began.elapsed() < CATCH_UP_LIMIT {

@@ -56,8 +56,8 @@ pub(super) fn transaction(request: &TxnRequest) -> Result<Transaction<'_>, Statu
 fn operation(operation: &RequestOp) -> Result<Operation<'_>, Status> {
     match &operation.request {
         Some(Request::RequestRange(request)) if request.revision < 0 => {
-            // Outside of transactions, a negative revision means the current one. Here, etcd treats
-            // it like any other old revision.
+            // Outside of transactions, a negative revision means the current one. In a transaction,
+            // etcd treats a negative revision like any other old revision.
             query(&RangeRequest { revision: 1, ..request.clone() }).map(Operation::Read)
         }
         Some(Request::RequestRange(request)) => query(request).map(Operation::Read),
@@ -81,7 +81,8 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
         ) => number,
         Some(TargetUnion::Value(_)) | None => 0,
     };
-    // All properties of a key are greater than a negative number, but less than its unsigned form.
+    // The store compares unsigned numbers. Each property of a key is greater than a negative number, but less
+    // than the unsigned form of that number. So `Less` and `Greater` are swapped for a negative number.
     let is_negative = number < 0;
     let relation = match known(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
@@ -169,8 +170,8 @@ pub(super) fn response(
     responses(request, done, newest, &mut revision)
 }
 
-/// Converts the results of a transaction or of a nested transaction. `revision` is `newest` after
-/// the first change, and the revision of the store before the transaction until then.
+/// Converts the results of a transaction or of a nested transaction. Until the first change, `revision` is
+/// the revision of the store before the transaction. From the first change on, it is `newest`.
 fn responses(
     request: &TxnRequest,
     done: TransactionResult,

@@ -1,16 +1,18 @@
-//! Counts the parts of a transaction before it is decoded. Each part needs much more memory than its
-//! bytes in the request, so a short request could otherwise fill the memory of the node.
+//! Counts the parts (comparisons and operations) of a transaction before the transaction is
+//! decoded. Each part needs much more memory than its bytes in the request, so a short request
+//! could otherwise fill the memory of the node.
 
 use bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use crate::etcd::answers::Encoding;
 
-/// The maximum number of parts. The store accepts fewer, and then returns a better error.
+/// The maximum number of parts. The store has a lower limit, and returns a more precise error for a
+/// transaction between the two limits.
 const MOST: usize = 10_000;
 
-/// The maximum depth of nested transactions that are counted. The store accepts fewer, and the
-/// decoder refuses more.
+/// The maximum depth of nested transactions that are counted. The store has a lower limit, and the
+/// decoder refuses a greater depth.
 const DEEPEST: usize = 100;
 
 /// The field of an operation that contains a nested transaction.

@@ -125,7 +125,8 @@ fn pairs(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
 }
 
 impl Long {
-    /// Reads all pages. Completes the head of the response, and returns the length of the others.
+    /// Reads all pages. Completes the head of the response, and returns the encoded length of all
+    /// pages, without the head.
     fn measure(&mut self, mut pages: Pages) -> Result<usize, Status> {
         let (mut length, mut count, mut follows) = (0, 0, false);
         while let Some((kvs, more)) = pages.next()? {
@@ -144,7 +145,7 @@ impl Long {
         let measure = move || {
             let pages = Pages::new(&self);
             let length = self.measure(pages.clone())?;
-            // The client can cancel the call, but not the thread. So the thread keeps the permit.
+            // The thread keeps the permit, because the thread continues even if the client cancels the call.
             drop(permit);
             Ok::<_, Status>((self.head, pages, length))
         };

@@ -48,7 +48,7 @@ pub(super) struct Follower {
     pub(super) is_within_revision: bool,
     /// The right to send a response on the stream.
     pub(super) turn: Arc<AsyncMutex<()>>,
-    /// The same right, if this watch will send the next response.
+    /// The guard of `turn`, if this watch will send the next response.
     pub(super) kept_turn: Option<OwnedMutexGuard<()>>,
 }
 
@@ -100,8 +100,8 @@ impl Outlet for Place {
     }
 }
 
-/// Copies a change out of the answer of the store. While the answer exists, it counts as unread by the
-/// client.
+/// Copies a change out of the answer of the store. Without the copy, the change would keep the
+/// answer in memory, and the answer would still count as unread by the client.
 fn copied(mut event: Event) -> Event {
     for pair in [&mut event.kv, &mut event.prev_kv].into_iter().flatten() {
         pair.key = Bytes::copy_from_slice(&pair.key);
@@ -125,8 +125,9 @@ impl Follower {
                         Some(turn) => turn,
                         None if answered.data.is_empty() => self.turn().await,
                         None => {
-                            // These changes count as unread by the client, and could prevent that the
-                            // watch with the turn reads its next changes. So this watch reads them again.
+                            // Another watch has the right to send. These changes count as unread by
+                            // the client, and could prevent that watch from reading its next
+                            // changes. So this watch drops its changes, and reads them again later.
                             drop(answered.data);
                             self.kept_turn = Some(self.turn().await);
                             continue;

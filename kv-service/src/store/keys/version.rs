@@ -37,7 +37,7 @@ impl Version {
         Self(ThinArc::from_header_and_slice(header, &bytes))
     }
 
-    /// Whether a key that exists can have this metadata.
+    /// Whether this metadata is valid for a key that exists.
     pub(in crate::store) const fn fits(meta: KeyMeta) -> bool {
         meta.create_revision > 0 && meta.version < 1 << 48
     }

@@ -83,8 +83,8 @@ fn all_keys_with_a_prefix_form_a_range() {
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
-    // The map stores keys of up to 30 bytes differently, so some keys have lengths around that
-    // limit.
+    // A node of the tree stores a shared prefix of up to 32 bytes without an allocation, so some
+    // keys have lengths around that limit.
     prop_oneof![
         3 => prop::collection::vec(0u8..4, 1..4),
         1 => prop::collection::vec(0u8..2, 28..34),

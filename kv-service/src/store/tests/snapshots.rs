@@ -89,7 +89,7 @@ fn the_format_of_snapshots_has_not_changed() {
             "0200000000000000",
             "0100000000000000"
         ),
-        "55e6a9b3875e3161f62f8306e58819b1",
+        "48c4e0319b794a478804fc07746ffaee",
     ]
     .concat();
     assert_eq!(hex(&snapshot(&store)), golden);

@@ -14,11 +14,11 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     let mut old = Cluster::start(3);
     let new = Cluster::start(1);
     let (source, target) = (old.client(), new.client());
-    let lease = source.grant_lease(77, Duration::from_secs(3)).await.unwrap().value;
     for number in 0..2500 {
         source.put(format!("key/{number:04}"), number.to_string()).await.unwrap();
     }
-    let keep = source.lease(Duration::from_secs(10)).await.unwrap();
+    let lease = source.grant_lease(77, Duration::from_secs(3)).await.unwrap().value;
+    let mut keep = Vec::new();
     let renewing = tokio::spawn({
         let source = source.clone();
         async move {
@@ -31,7 +31,9 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     source.put("leased", "1").await.unwrap();
     // The order of these keys differs from the order of their creation.
     for candidate in ["lock/c", "lock/a", "lock/b"] {
-        keep.put(candidate, "").await.unwrap();
+        let lease = source.lease(Duration::from_secs(10)).await.unwrap();
+        lease.put(candidate, "").await.unwrap();
+        keep.push(lease);
     }
 
     let endpoints: Vec<_> = old.nodes.iter().map(|node| node.client.as_str()).collect();

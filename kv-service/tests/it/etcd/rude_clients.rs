@@ -33,7 +33,7 @@ async fn unread_changes_need_little_memory_and_delay_no_other_call() {
         assert!(watches.expect().await.created);
     }
     let before = cluster.nodes[at].memory("VmRSS");
-    // The small value fills the window of the stream, so that the node cannot send the others.
+    // The small value fills the HTTP/2 window of the stream, so that the node cannot send the later values.
     put(&grpc, "key", vec![b'v'; 5000]).await;
     for _ in 0..15 {
         put(&grpc, "key", vec![b'v'; MEGABYTE]).await;

@@ -190,8 +190,8 @@ impl Configuration {
         Ok(())
     }
 
-    /// Returns the configuration that follows this joint one. The leader appends it when the joint
-    /// configuration is committed.
+    /// Returns the configuration that follows this joint one. The leader appends the returned configuration
+    /// when the joint configuration is committed.
     #[must_use]
     pub fn after_joint(&self) -> Self {
         let members = self.members.iter().filter(|member| member.role.stays()).map(|member| {

@@ -15,7 +15,7 @@ use crate::time::Time;
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct ElectionTimer {
     expires_at: Time,
-    /// Whether the timer has expired once, so that the node campaigns the next time.
+    /// Whether the timer has expired once, so that the node campaigns when the timer expires again.
     has_warned: bool,
 }
 

@@ -17,9 +17,8 @@ use crate::raft::{Raft, Server};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// After a failed transfer, a leader that must transfer leadership does not choose the same successor for
-/// this many election timeouts. The leader refuses proposals during a transfer, so failed transfers must be
-/// rare.
+/// The number of election timeouts after a failed transfer during which the leader does not choose the same
+/// successor by itself. The leader refuses proposals during a transfer, so failed transfers must be rare.
 const PASSED_OVER: u32 = 10;
 
 /// A transfer of leadership that has not ended yet.
@@ -93,8 +92,8 @@ impl Leader {
     /// method also sets the time limit for the order to campaign.
     ///
     /// Invariant (order-lapses): an order to campaign is void when the leader gives up the transfer. The
-    /// successor's clock showed `clock` before this response arrived. The rest of the transfer's time,
-    /// counted from `clock`, therefore ends no later than the transfer.
+    /// successor's clock showed `clock` before this response arrived. The time limit is `clock` plus the time
+    /// that is left for the transfer. So the order becomes void no later than the transfer ends.
     pub(in crate::raft) fn note_readiness(
         &mut self,
         server: &Server,
@@ -156,7 +155,8 @@ impl Leader {
         if !must_leave && !server.disk_is_full {
             return;
         }
-        // A node with little room still applies deletes, so it is better than a leader that cannot serve.
+        // A node with little room on its disk can still apply commands that delete data. So a leader that
+        // cannot continue accepts such a node as its successor.
         let is_welcome = |progress: &Progress| {
             server.now >= progress.passed_over_until && (must_leave || !progress.disk_is_full)
         };
@@ -184,8 +184,8 @@ impl Progress {
         hole.map_or(server.terms.last().index, LogIndex::prev)
     }
 
-    /// The last entry of the peer's log after the leader has sent all that it can. This is usually the last
-    /// entry that the leader can send. If damage limits what the leader can send, the peer may keep an old
+    /// The last entry of the peer's log after the leader has sent all entries that it can send. The result is
+    /// usually the last of these entries. If damage limits what the leader can send, the peer may keep an old
     /// entry that is more up-to-date.
     fn last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);
@@ -211,7 +211,7 @@ impl Server {
     ///
     /// The node refuses if its disk has not completed a write for half an election timeout. A leader
     /// transfers leadership only after its disk has hung for a whole election timeout. If all disks hang at
-    /// the same time, the leader therefore stays.
+    /// the same time, the leader therefore continues to lead.
     pub(in crate::raft) fn can_take_over(&self) -> bool {
         self.may_campaign() && !self.disk_lags(self.options.election_timeout / 2)
     }

@@ -71,8 +71,8 @@ impl Cache {
     }
 
     /// The position of the first block that ends at `index` or later. This is usually one of the newest
-    /// blocks, which the processor has in its cache. A binary search would also read older blocks from the
-    /// slower main memory.
+    /// blocks, which are in the CPU cache. A binary search would also read older blocks from the slower main
+    /// memory.
     fn block_of(&self, index: LogIndex) -> usize {
         let end = self.blocks.len();
         let newest = end.saturating_sub(4);

@@ -6,8 +6,8 @@
 //!
 //! Invariant (no-ack-over-hole): a node that has lost entries acknowledges and applies only the entries
 //! before the first lost one. Until the log is complete again, the node neither campaigns nor accepts
-//! leadership. It votes only for candidates whose last entry is at least as up-to-date as the last entry that
-//! it may have acknowledged. If the node does not know this entry, it never votes.
+//! leadership. The node votes only for candidates whose last entry is at least as up-to-date as the floor. If
+//! the node does not know the floor, it never votes.
 
 #[cfg(feature = "testing")]
 mod fingerprint;

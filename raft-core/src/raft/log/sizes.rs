@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// The minimum number of bytes between two entries of `LogSizes::marks`.
+/// The minimum number of bytes between two elements of `LogSizes::marks`.
 const MARK_BYTES: u64 = 1 << 20;
 
 /// The sizes of the entries in a log.

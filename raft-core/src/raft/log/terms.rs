@@ -57,8 +57,8 @@ impl LogTerms {
     /// entry, returns the base.
     ///
     /// All entries after the result, up to `other.index`, have later terms than `other`. A log that contains
-    /// `other` therefore contains none of these entries. The leader and the follower both use this to skip
-    /// conflicting entries. This is the optimization at the end of `[Raft §5.3]`.
+    /// `other` therefore contains none of these entries. The leader and the follower both use this method to
+    /// skip conflicting entries, as in the optimization at the end of `[Raft §5.3]`.
     pub(crate) fn last_not_after(&self, other: EntryId) -> EntryId {
         let mut index = other.index.min(self.last.index);
         let mut after = self.runs.partition_point(|run| run.first <= index);

@@ -96,7 +96,7 @@ impl Writes {
     /// Removes the entry at `from` and all entries after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let open = self.open();
-        // A fill may replace only entries that are still in the log.
+        // A fill (a copy of damaged entries) may replace only entries that are still in the log.
         open.fill =
             open.fill.drain(..).filter_map(|block| kept(&block, block.first_index(), from.prev())).collect();
         while let Some(block) = open.append.pop() {

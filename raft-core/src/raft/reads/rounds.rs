@@ -2,12 +2,12 @@
 //!
 //! Each message of the leader contains the number of the newest round, and each answer repeats it. When a
 //! quorum has repeated this number or a higher one, no later leader had been elected when the round began.
-//! This confirms all reads that arrived before the round began. Only one round is under way at a time, so the
-//! number of messages does not grow with the number of reads.
+//! These answers therefore confirm all reads that arrived before the round began. Only one round is under way
+//! at a time, so the number of messages does not grow with the number of reads.
 //!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
-//! committed. Before that, the leader may not know which entries are committed, so the read is *parked*.
-//! `[Raft §8]`
+//! committed. Before that commit, the leader may not know which entries are committed. So the read waits
+//! without an index: it is *parked*. `[Raft §8]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;

@@ -65,8 +65,8 @@ pub(crate) struct Progress {
     pub(crate) heard_at: Time,
     /// The newest read round that the peer has answered.
     pub(crate) read_seq: u64,
-    /// The send time of the newest message that the peer has answered with a promise. The leader's lease
-    /// relies on this promise.
+    /// The send time of the newest message that the peer has answered with a promise to vote for no other
+    /// candidate. The leader's lease relies on this promise.
     pub(crate) answered_at: Time,
     /// The time between the last answered heartbeat and its answer.
     pub(crate) round_trip: Option<Duration>,
@@ -102,8 +102,8 @@ pub(crate) struct Progress {
 
 /// One round in which a learner catches up. `[Ongaro §4.2.1]`
 ///
-/// The round ends when the learner has all entries that the leader had at its start. If the round has taken
-/// at most one election timeout, the learner is fast enough to become a voter.
+/// The round ends when the learner has all entries that the leader had when the round began. If the round has
+/// taken at most one election timeout, the learner is fast enough to become a voter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CatchUp {
     /// The last entry of the leader's log when the round began.
@@ -114,14 +114,14 @@ pub(crate) struct CatchUp {
 /// How the leader sends entries to the peer.
 #[derive(Clone, Debug)]
 pub(crate) enum ProgressState {
-    /// The leader does not know the last entry that both logs share. The leader sends one message, and the
-    /// next one after an answer or at `retry_at`.
+    /// The leader does not know the last entry that both logs share. The leader sends one message (a
+    /// *probe*), and the next one after an answer or at `retry_at`.
     Probe {
         /// `None` if the leader may send now.
         retry_at: Option<Time>,
     },
     /// The leader knows the last entry that both logs share. The leader sends messages without waiting for
-    /// answers, until the window is full.
+    /// answers, until the unanswered messages reach their limit (the *window*).
     Replicate(Inflights),
     /// The leader's log no longer contains the entries that the peer needs, so the leader sends a snapshot.
     /// Entries follow when the peer has acknowledged the snapshot.
@@ -135,8 +135,8 @@ pub(crate) enum ProgressState {
 }
 
 impl Progress {
-    /// The initial state. The leader assumes that the peer has its whole log, and verifies this with a probe.
-    /// `[Raft §5.3]`
+    /// The initial state. The leader assumes that the peer has all entries of the leader's log, and verifies
+    /// this assumption with a probe. `[Raft §5.3]`
     pub(crate) const fn new(next_index: LogIndex, now: Time) -> Self {
         Self {
             match_index: LogIndex::ZERO,
@@ -161,9 +161,9 @@ impl Progress {
         }
     }
 
-    /// The last entries that the peer may have when the leader sends it entries again, lowest first. Each is
-    /// the last entry of the peer's log, or the last entry of a snapshot that the peer is receiving or
-    /// installing. A peer that refuses the newest snapshot may still be installing an earlier one.
+    /// The two indexes after which replication to the peer may continue, lowest first. Each index is the last
+    /// entry of the peer's log, or the last entry of a snapshot that the peer is receiving or installing. A
+    /// peer that refuses the newest snapshot may still be installing an earlier one.
     pub(crate) fn has_through(&self) -> [LogIndex; 2] {
         let received = self.match_index.max(self.received);
         match self.state {

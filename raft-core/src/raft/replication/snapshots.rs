@@ -202,7 +202,8 @@ impl Server {
     /// `[Raft Figure 13, 7 and 8]`: "Discard the entire log. Reset state machine using snapshot contents (and
     /// load snapshot's cluster configuration)".
     fn restart_from(&mut self, meta: SnapshotMeta) {
-        // On a full disk, the reset waits for earlier writes. They need the room of the applied entries.
+        // On a full disk, the reset waits for earlier writes. So the log first removes the entries that the
+        // state machine has received, to make room for these writes.
         let through = self.applying.emitted().min(self.writes.durable_last());
         if through > self.terms.base().index {
             self.effects.push(Effect::Compact { through });

@@ -13,8 +13,7 @@ pub const REFUSED: u64 = 0;
 /// An application under test. [`Setup::application`](super::Setup::application) adds it to each
 /// node.
 ///
-/// A value belongs to one cluster. So its processes can share data through it, to compare what they
-/// see.
+/// All nodes of a cluster share one value of this type. Their processes can use it to compare what they see.
 pub trait Application: Debug + Send + Sync {
     /// Starts the application in the process of a node.
     fn start(&self) -> Started;
@@ -29,7 +28,7 @@ pub struct Started {
     /// replies must differ. If a repeated command has no second effect, its reply must be the first
     /// reply or [`REFUSED`].
     pub machine: Box<dyn StateMachine<Reply = u64>>,
-    /// Everything else.
+    /// The part that sends requests to the node.
     pub service: Box<dyn Service>,
 }
 

@@ -10,9 +10,7 @@ mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-pub(super) use clients::untrue;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::apply_history::ApplyHistory;
 use super::node::{Running, SimNode};
@@ -23,7 +21,8 @@ use crate::raft::input::Ticket;
 use crate::raft::log::terms::LogTerms;
 use crate::raft::{Raft, RoleName};
 use crate::snapshot::SnapshotInfo;
-use crate::storage::{Recovered, VoteFloor, Write};
+use crate::storage::{Recovered, SnapshotStore as _, VoteFloor, Write};
+use crate::testing::lock;
 use crate::testing::rules::durability::{Sender as _, not_durable};
 use crate::testing::rules::history::History;
 use crate::testing::rules::quorum::{check_commit, is_quorum};
@@ -33,9 +32,9 @@ use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteI
 
 /// The facts that the checker has observed on all nodes.
 #[derive(Default)]
-pub(super) struct Checker {
+pub(in crate::testing) struct Checker {
     /// The leaders and the committed entries.
-    history: History,
+    pub(super) history: History,
     /// Every entry that any node has written to its log.
     entries: BTreeMap<EntryId, Content>,
     views: Vec<View>,
@@ -55,7 +54,7 @@ pub(super) struct Checker {
     reads: BTreeMap<Ticket, LogIndex>,
     pub(super) cluster_id: Option<ClusterId>,
     /// The last entry that a client knows to be applied.
-    pub(super) acknowledged_through: LogIndex,
+    pub(in crate::testing) acknowledged_through: LogIndex,
 }
 
 /// The state of a node at its last check.
@@ -80,7 +79,7 @@ struct View {
 
 impl Checker {
     pub(super) fn apply_history(&self) -> MutexGuard<'_, ApplyHistory> {
-        self.apply_history.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.apply_history)
     }
 
     /// The last entry that any node has committed.
@@ -88,19 +87,14 @@ impl Checker {
         self.history.commit_index()
     }
 
-    /// The number of terms that had a leader.
-    pub(super) fn elections(&self) -> u64 {
-        self.history.leaders().len() as u64
-    }
-
     /// The last entry that any node has applied.
-    pub(super) fn last_applied(&self) -> LogIndex {
+    pub(in crate::testing) fn last_applied(&self) -> LogIndex {
         self.apply_history().last_applied()
     }
 
     /// Reads the disk of a node that has just started.
     pub(super) fn started(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
-        let Some(running) = node.running() else { return Ok(()) };
+        let Some(running) = &node.running else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
             node.with_disk(LogImage::recovered);
         // A power failure can leave only a part of the write that creates a cluster. The node then ignores
@@ -157,8 +151,7 @@ impl Checker {
 
     /// Checks the state of a node after a step.
     pub(super) fn check_node(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
-        let Some(running) = nodes[place].running() else { return Ok(()) };
-        let raft = running.driver.raft();
+        let Some(raft) = nodes[place].raft() else { return Ok(()) };
         self.cluster_id = self.cluster_id.or(raft.durable().0.cluster_id);
         self.check_term(place, raft)?;
         self.check_written(place, raft)?;
@@ -316,7 +309,7 @@ impl Checker {
     /// Checks that the last entry that a node has applied is on its disk. The entry can become part of a
     /// snapshot, so a power failure must not remove the entry.
     fn check_applied(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
-        let Some(running) = node.running() else { return Ok(()) };
+        let Some(running) = &node.running else { return Ok(()) };
         let applied = running.driver.applied();
         let before = std::mem::replace(&mut self.views[place].applied, applied);
         if applied == before || node.disk_holds(applied) {
@@ -328,14 +321,13 @@ impl Checker {
     /// Checks the commit index of a node. This check is also necessary if a power failure has interrupted the
     /// step, because other nodes may have learned the commit index.
     pub(super) fn check_commit_index(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
-        let Some(running) = nodes[place].running() else { return Ok(()) };
-        let raft = running.driver.raft();
+        let Some(raft) = nodes[place].raft() else { return Ok(()) };
         let after = raft.commit_index();
         let before = std::mem::replace(&mut self.views[place].commit, after);
         if after == before {
             return Ok(());
         }
-        let others = nodes.iter().filter_map(SimNode::running).map(|running| running.driver.raft());
+        let others = nodes.iter().filter_map(SimNode::raft);
         if !self.history.advance(raft, before, before, others)? {
             return Ok(());
         }
@@ -363,7 +355,8 @@ impl Checker {
 
     /// Checks that the newest snapshot of a node equals the snapshots of other nodes at the same index.
     pub(super) fn check_snapshot(&mut self, node: &SimNode) -> Result<(), Violation> {
-        let Some(newest) = node.running().and_then(Running::newest_snapshot) else { return Ok(()) };
+        let Some(running) = &node.running else { return Ok(()) };
+        let Some(newest) = running.snapshots.latest() else { return Ok(()) };
         let last = newest.meta.last;
         if node.disk_hard_state().current_term < last.term {
             return Err(not_durable(node, &format!("publishes a snapshot through entry {last}")));

@@ -5,7 +5,7 @@
 //! commands, and checks the entries that each state machine applies.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::Command;
 use super::application::REFUSED;
@@ -15,11 +15,12 @@ use crate::raft::input::Ticket;
 use crate::snapshot::SnapshotView;
 use crate::state_machine::{ApplyError, LONG_COST, StateMachine};
 use crate::testing::hash::TraceHash;
+use crate::testing::lock;
 use crate::types::LogIndex;
 
 /// The state of the machine after its last applied entry.
 pub(super) struct SimMachine {
-    applied: LogIndex,
+    pub(super) applied: LogIndex,
     state: u64,
     /// The sessions, by the number of the client.
     sessions: Vec<Session>,
@@ -40,11 +41,6 @@ impl SimMachine {
         history: Arc<Mutex<ApplyHistory>>,
     ) -> Self {
         Self { applied: LogIndex::ZERO, state: 0, sessions: Vec::new(), application, history }
-    }
-
-    /// The last applied entry.
-    pub(super) const fn applied(&self) -> LogIndex {
-        self.applied
     }
 
     /// Executes a command and returns the reply. A repeated command gets the first reply, or [`REFUSED`] if
@@ -93,7 +89,7 @@ impl StateMachine for SimMachine {
         }
         let mut theirs = theirs.into_iter();
         let history = Arc::clone(&self.history);
-        let mut history = history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = lock(&history);
         for entry in batch.iter().flat_map(Block::entries) {
             let (ticket, _) = split(&entry);
             let EntryRef { id, kind, crc, .. } = entry;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::action::{Action, Loss};
 use super::clock::Clock;
@@ -11,19 +11,18 @@ use super::real::{NodeSnapshots, RealStores};
 use super::service::Serving;
 use super::transport::NodeTransport;
 use super::{Setup, SimDriver};
-use crate::driver::{Driver, Event, Outcome, Parts, StateJob};
+use crate::driver::{Driver, Event, Parts, StateJob};
 use crate::membership::configuration::{Configuration, MemberChange};
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
 use crate::raft::{Raft, RoleName};
-use crate::snapshot::SnapshotInfo;
-use crate::storage::SnapshotStore as _;
 use crate::testing::fuse::Fuse;
-use crate::testing::rules::durability::describe_disk;
+use crate::testing::lock;
+use crate::testing::rules::durability::Sender as _;
 use crate::testing::sim_log::{LogImage, SimLog};
 use crate::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
 use crate::time::Time;
-use crate::types::{EntryId, LogIndex, NodeId};
+use crate::types::{EntryId, LogIndex, NodeId, Term};
 
 /// A node that runs, or the data on its disks while it is down.
 pub(in crate::testing) struct SimNode {
@@ -35,18 +34,16 @@ pub(in crate::testing) struct SimNode {
     pub(in crate::testing) is_gone: bool,
     /// Whether entries were damaged since the node started. The node may not know of this damage yet.
     pub(super) latent_damage: bool,
-    running: Option<Running>,
-    log_image: LogImage,
+    pub(super) running: Option<Running>,
+    pub(super) log_image: LogImage,
     snapshot_image: SnapshotImage,
     real: Option<RealStores>,
 }
 
-/// The error of a simulated disk.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("simulated disk: the write or sync failed")]
 struct DiskFailure;
 
-/// The parts of a running node.
 pub(super) struct Running {
     pub(super) driver: SimDriver,
     pub(super) log: SimLog,
@@ -63,31 +60,22 @@ pub(super) struct Running {
     pub(super) serving: Option<Serving>,
     pub(super) transport: NodeTransport,
     fuse: Fuse,
-    events: Events,
+    pub(super) events: Events,
 }
 
 /// An input for a node.
 pub(super) enum Waiting {
     Event(Event<SimMachine>),
-    Initialize(Ticket, Configuration),
-    Propose(Ticket, Vec<u8>),
-    Read(Ticket, ReadProof),
-    ChangeMembers(Ticket, Vec<MemberChange>),
-    TransferLeadership(Ticket, Option<NodeId>),
+    Request(Ticket, Call),
 }
 
-impl Waiting {
-    /// The ticket of the request, if the input is a request.
-    const fn ticket(&self) -> Option<Ticket> {
-        match self {
-            Self::Event(_) => None,
-            Self::Initialize(ticket, _)
-            | Self::Propose(ticket, _)
-            | Self::Read(ticket, _)
-            | Self::ChangeMembers(ticket, _)
-            | Self::TransferLeadership(ticket, _) => Some(*ticket),
-        }
-    }
+/// A request of a client or an operator.
+pub(super) enum Call {
+    Initialize(Configuration),
+    Propose(Vec<u8>),
+    Read(ReadProof),
+    ChangeMembers(Vec<MemberChange>),
+    TransferLeadership(Option<NodeId>),
 }
 
 type Events = Arc<Mutex<VecDeque<Event<SimMachine>>>>;
@@ -175,51 +163,53 @@ impl SimNode {
         }
     }
 
-    pub(super) const fn running(&self) -> Option<&Running> {
-        self.running.as_ref()
-    }
-
     pub(in crate::testing) fn raft(&self) -> Option<&Raft> {
-        self.running().map(|running| running.driver.raft())
+        self.running.as_ref().map(|running| running.driver.raft())
     }
 
     pub(in crate::testing) fn leads(&self) -> bool {
         self.raft().is_some_and(|raft| raft.role() == RoleName::Leader)
     }
 
+    /// The term of the node, if the node leads.
+    pub(in crate::testing) fn led_term(&self) -> Option<Term> {
+        self.raft().filter(|_| self.leads()).map(|raft| raft.hard_state().current_term)
+    }
+
     pub(in crate::testing) const fn is_up(&self) -> bool {
-        self.running().is_some()
+        self.running.is_some()
     }
 
     /// Whether the node runs and is not paused.
     pub(in crate::testing) fn is_awake(&self) -> bool {
-        self.running().is_some_and(|running| running.paused.is_none())
+        self.running.as_ref().is_some_and(|running| running.paused.is_none())
     }
 
     /// The number of requests that this process has not answered.
     pub(in crate::testing) fn unanswered(&self) -> usize {
-        self.running().map_or(0, |running| running.unanswered.len())
+        self.running.as_ref().map_or(0, |running| running.unanswered.len())
     }
 
     /// The true time of the node's next deadline, but not before `now`.
     pub(in crate::testing) fn timer(&self, now: Time) -> Option<Time> {
-        Some(self.clock.moment_of(self.running()?.driver.next_deadline(), now))
+        Some(self.clock.moment_of(self.running.as_ref()?.driver.next_deadline(), now))
     }
 
     /// The number of writes that are not durable, and the number of reads without an answer.
     pub(in crate::testing) fn disk_queue(&self) -> (usize, usize) {
-        self.running().map_or((0, 0), |running| (running.log.pending_writes(), running.log.pending_reads()))
+        let Some(running) = &self.running else { return (0, 0) };
+        (running.log.pending_writes(), running.log.pending_reads())
     }
 
     /// The number of jobs of the snapshot store, and whether the state machine is loading a snapshot.
     pub(in crate::testing) fn snapshot_queue(&self) -> (usize, bool) {
-        self.running()
-            .map_or((0, false), |running| (running.snapshots.queue.pending(), running.restoring.is_some()))
+        let Some(running) = &self.running else { return (0, false) };
+        (running.snapshots.queue.pending(), running.restoring.is_some())
     }
 
     /// Whether the log's writes wait until the disk has free space.
     pub(in crate::testing) fn waits_for_room(&self) -> bool {
-        self.running().is_some_and(|running| match &self.real {
+        self.running.as_ref().is_some_and(|running| match &self.real {
             Some(real) => real.waits_for_room(&running.log),
             None => running.log.is_full(),
         })
@@ -227,11 +217,7 @@ impl SimNode {
 
     /// The last applied entry. `None` if the node is down or is loading a snapshot.
     pub(in crate::testing) fn applied(&self) -> Option<LogIndex> {
-        Some(self.running()?.driver.state()?.applied())
-    }
-
-    pub(super) const fn running_mut(&mut self) -> Option<&mut Running> {
-        self.running.as_mut()
+        Some(self.running.as_ref()?.driver.state()?.applied)
     }
 
     pub(in crate::testing) fn with_disk<T>(&self, look: impl FnOnce(&LogImage) -> T) -> T {
@@ -241,18 +227,11 @@ impl SimNode {
         }
     }
 
-    pub(super) fn with_snapshots<T>(&self, look: impl FnOnce(&SnapshotImage) -> T) -> T {
-        match &self.running {
-            Some(running) => running.snapshots.queue.with_image(|image| look(image)),
-            None => look(&self.snapshot_image),
-        }
-    }
-
     /// Damages an entry on disk. Returns `false` if this is not possible.
     pub(super) fn damage(&mut self, index: LogIndex) -> bool {
         if let Some(real) = &self.real {
             let payload = self.with_disk(|image| image.unique_payload(index));
-            let log = self.running().map(|running| &running.log);
+            let log = self.running.as_ref().map(|running| &running.log);
             if !payload.is_some_and(|payload| real.damage(log, &payload)) {
                 return false;
             }
@@ -267,22 +246,19 @@ impl SimNode {
         }
     }
 
-    /// Removes durable entries from the end of the log. Returns `false` if the log has no entries. The node
-    /// must be down.
-    pub(super) fn lose_tail(&mut self, count: u64, known: bool) -> bool {
-        self.log_image.lose_tail(count, known)
-    }
-
     /// The index of the first entry after `after` that is damaged or lost on disk.
     pub(in crate::testing) fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
         self.with_disk(|image| image.first_damaged(after))
     }
 
     pub(super) fn snapshot_on_disk(&self) -> LogIndex {
-        if let Some(real) = &self.real {
-            return real.newest_snapshot().index;
+        let newest =
+            |image: &SnapshotImage| image.latest().map_or(LogIndex::ZERO, |file| file.info.meta.last.index);
+        match (&self.real, &self.running) {
+            (Some(real), _) => real.newest_snapshot().index,
+            (None, Some(running)) => running.snapshots.queue.with_image(|image| newest(image)),
+            (None, None) => newest(&self.snapshot_image),
         }
-        self.with_snapshots(|image| image.latest().map_or(LogIndex::ZERO, |file| file.info.meta.last.index))
     }
 
     /// Whether `entry` is on disk, in the log or in a snapshot.
@@ -313,14 +289,6 @@ impl SimNode {
         let (last, commit) = (raft.last_entry(), raft.commit_index());
         format!("{role}{paused}, term {term}, log to {last}, commit {commit}; disk: {disk}")
     }
-
-    pub(super) fn describe_disk(&self) -> String {
-        let disk = self.with_disk(|image| describe_disk(image.hard_state, image.last()));
-        match self.snapshot_on_disk() {
-            LogIndex::ZERO => disk,
-            last => format!("{disk}, snapshot to {last}"),
-        }
-    }
 }
 
 impl Running {
@@ -330,18 +298,22 @@ impl Running {
             waiting.push(input);
             return false;
         }
-        self.unanswered.extend(input.ticket());
         match input {
             Waiting::Event(event) => self.driver.handle(now, event),
-            Waiting::Initialize(ticket, founder) => self.driver.initialize(now, ticket, founder),
-            Waiting::Propose(ticket, command) => {
-                self.driver.propose(now, ticket, &[&ticket.0.to_le_bytes(), &command]);
-            }
-            Waiting::Read(ticket, proof) => self.driver.read(now, ticket, proof),
-            Waiting::ChangeMembers(ticket, changes) => self.driver.change_members(now, ticket, changes),
-            Waiting::TransferLeadership(ticket, to) => self.driver.transfer_leadership(now, ticket, to),
+            Waiting::Request(ticket, call) => self.request(now, ticket, call),
         }
         true
+    }
+
+    fn request(&mut self, now: Time, ticket: Ticket, call: Call) {
+        self.unanswered.insert(ticket);
+        match call {
+            Call::Initialize(founder) => self.driver.initialize(now, ticket, founder),
+            Call::Propose(command) => self.driver.propose(now, ticket, &[&ticket.0.to_le_bytes(), &command]),
+            Call::Read(proof) => self.driver.read(now, ticket, proof),
+            Call::ChangeMembers(changes) => self.driver.change_members(now, ticket, changes),
+            Call::TransferLeadership(to) => self.driver.transfer_leadership(now, ticket, to),
+        }
     }
 
     /// Processes the events of the stores, and flushes the driver. Returns the number of events.
@@ -360,18 +332,6 @@ impl Running {
         count
     }
 
-    /// Adds an event that the next flush processes.
-    pub(super) fn post(&self, event: Event<SimMachine>) {
-        lock(&self.events).push_back(event);
-    }
-
-    pub(super) fn take_outcomes(&mut self) -> Vec<Outcome<u64>> {
-        let mut outcomes = Vec::new();
-        self.driver.drain_outcomes(&mut outcomes);
-        outcomes
-    }
-
-    /// Plans a crash after this many further effects.
     pub(super) fn crash_after(&mut self, effects: u32, loss: Loss) {
         self.fuse.arm(effects);
         self.planned_crash = Some(loss);
@@ -380,10 +340,6 @@ impl Running {
     /// The data that survives the planned crash, if this crash has interrupted the last flush.
     pub(super) fn interrupted(&self) -> Option<Loss> {
         self.planned_crash.filter(|_| self.fuse.is_burnt())
-    }
-
-    pub(super) fn newest_snapshot(&self) -> Option<SnapshotInfo> {
-        self.snapshots.latest()
     }
 
     /// Performs an action on the disk of the log.
@@ -409,9 +365,4 @@ impl Running {
             None => queue.complete_next(),
         }
     }
-}
-
-/// Locks the queue. A panic never leaves it invalid, so a poisoned lock is still usable.
-fn lock(events: &Events) -> MutexGuard<'_, VecDeque<Event<SimMachine>>> {
-    events.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,7 @@
 use super::node::Running;
 use crate::driver::Outcome;
 use crate::error::{ProposeError, ReadError};
-use crate::membership::configuration::{Configuration, MemberRole};
+use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::raft::RoleName;
 use crate::raft::message::{AppendOutcome, Message};
 use crate::testing::sim_log::{Part, Survivors};
@@ -86,12 +86,10 @@ pub(super) fn members_change(leader: NodeId, before: &Configuration, after: &Con
             _ => {}
         }
     }
-    if after
-        .members()
-        .iter()
-        .any(|member| before.member(member.id).is_none() || member.role == MemberRole::Voter)
-        && after.quorum().voters().iter().any(|id| !before.quorum().contains(*id))
-    {
+    let is_new_or_voter =
+        |member: &Member| before.member(member.id).is_none() || member.role == MemberRole::Voter;
+    let has_new_voter = after.quorum().voters().iter().any(|id| !before.quorum().contains(*id));
+    if has_new_voter && after.members().iter().any(is_new_or_voter) {
         mark!(VoterAdded);
     }
     if before.quorum().contains(leader) && !after.quorum().contains(leader) {

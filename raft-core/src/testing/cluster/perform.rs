@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::machine::SimMachine;
-use super::node::{SimNode, Waiting};
+use super::node::{Call, Running, SimNode, Waiting};
 use super::service::Serving;
 use super::transfers::{TransferState, copy};
 use super::{
@@ -11,17 +11,13 @@ use super::{
     place_of,
 };
 use crate::driver::Event;
-use crate::membership::configuration::MemberChange;
-use crate::raft::RoleName;
 use crate::raft::input::Ticket;
-use crate::raft::message::ReadProof;
 use crate::testing::rules::name;
 use crate::testing::sim_log::LogImage;
 use crate::time::Time;
 use crate::transport::TransportEvent;
 use crate::types::LogIndex;
 
-/// The number of padding bytes in the shortest command.
 const LEAST_PADDING: usize = 6;
 
 impl Cluster {
@@ -57,16 +53,19 @@ impl Cluster {
                 self.report(node, TransportEvent::Unreachable { peer: node_id(peer) })
             }
             Action::Gone(peer) => self.report(node, TransportEvent::Gone { peer: node_id(peer) }),
-            Action::Initialize => {
-                let founder = self.founder.clone();
-                self.operate(node, |ticket| Waiting::Initialize(ticket, founder))
-            }
+            Action::Initialize => self.operate(node, Call::Initialize(self.founder.clone())),
+            Action::Propose(_) | Action::Read(_) if !self.nodes[node].is_up() => Ok(false),
             Action::Propose(command) => self.propose(node, command),
-            Action::Read(proof) => self.read(node, proof),
-            Action::ChangeMembers(ref changes) => self.change_members(node, changes),
-            Action::TransferLeadership(to) => {
-                self.operate(node, |ticket| Waiting::TransferLeadership(ticket, to.map(node_id)))
+            Action::Read(proof) => {
+                let ticket = self.next_ticket();
+                self.checker.read_begun(ticket);
+                self.input(node, Waiting::Request(ticket, Call::Read(proof)))
             }
+            Action::ChangeMembers(ref changes) => {
+                let are_known = changes.iter().all(|change| place_of(change.id()) < self.nodes.len());
+                if are_known { self.operate(node, Call::ChangeMembers(changes.clone())) } else { Ok(false) }
+            }
+            Action::TransferLeadership(to) => self.operate(node, Call::TransferLeadership(to.map(node_id))),
             Action::Wipe => Ok(self.wipe(node)),
             Action::Join(seed) => self.join(seed),
             Action::Damage(back) => Ok(self.damage(node, back)),
@@ -74,12 +73,12 @@ impl Cluster {
             Action::TriggerSnapshot => self.with_running(node, |running| running.driver.trigger_snapshot()),
             Action::Crash(loss) => Ok(self.crash(node, loss)),
             Action::CrashAfter(effects, loss) => {
-                let running = self.nodes[node].running_mut();
+                let running = self.nodes[node].running.as_mut();
                 Ok(running.map(|running| running.crash_after(effects.max(1), loss)).is_some())
             }
             Action::Restart(seed) => self.start(node, seed),
             Action::Pause => {
-                let running = self.nodes[node].running_mut();
+                let running = self.nodes[node].running.as_mut();
                 Ok(running.map(|running| running.paused.get_or_insert_default()).is_some())
             }
             Action::Resume => self.resume(node),
@@ -98,7 +97,7 @@ impl Cluster {
     pub(in crate::testing) fn deliver(&mut self, at: Time, sent: Sent) -> Result<bool, Violation> {
         let Sent { from, to, digest, message } = sent;
         self.now = self.now.max(at);
-        let Some(running) = self.nodes[to].running() else { return Ok(false) };
+        let Some(running) = &self.nodes[to].running else { return Ok(false) };
         // If the receiver belongs to no cluster yet, it first gets the cluster id from the sender. A real
         // transport sends this id in its handshake.
         let is_new = running.driver.raft().hard_state().cluster_id.is_none();
@@ -117,7 +116,7 @@ impl Cluster {
 
     /// Processes one input and all its consequences.
     fn input(&mut self, node: usize, input: Waiting) -> Result<bool, Violation> {
-        if self.nodes[node].running().is_none() {
+        if self.nodes[node].running.is_none() {
             return Ok(false);
         }
         self.enter(node, input);
@@ -127,7 +126,7 @@ impl Cluster {
 
     pub(super) fn enter(&mut self, node: usize, input: Waiting) {
         let now = self.nodes[node].clock.read(self.now);
-        if let Some(running) = self.nodes[node].running_mut() {
+        if let Some(running) = &mut self.nodes[node].running {
             self.tally.events += u64::from(running.step(now, input));
         }
     }
@@ -151,7 +150,7 @@ impl Cluster {
             // removing the end of the log.
             return self.damage(node, count.saturating_sub(1)) || was_running;
         }
-        let lost = self.nodes[node].lose_tail(count, known);
+        let lost = self.nodes[node].log_image.lose_tail(count, known);
         match (lost, known) {
             (true, true) => mark!(TailLost),
             (true, false) => mark!(TailForgotten),
@@ -160,12 +159,8 @@ impl Cluster {
         was_running || lost
     }
 
-    fn with_running(
-        &mut self,
-        node: usize,
-        act: impl FnOnce(&mut super::node::Running),
-    ) -> Result<bool, Violation> {
-        let Some(running) = self.nodes[node].running_mut() else { return Ok(false) };
+    fn with_running(&mut self, node: usize, act: impl FnOnce(&mut Running)) -> Result<bool, Violation> {
+        let Some(running) = &mut self.nodes[node].running else { return Ok(false) };
         act(running);
         self.settle(node)?;
         Ok(true)
@@ -174,12 +169,10 @@ impl Cluster {
     /// Fires the timer of a node. If the timer is not due yet, the clock first jumps to the deadline. With
     /// leases, the timer does not fire early, because leases require clocks that do not jump.
     fn tick(&mut self, node: usize) -> Result<bool, Violation> {
-        let Some(running) = self.nodes[node].running() else { return Ok(false) };
-        if running.paused.is_some() {
-            return Ok(false);
-        }
+        let Some(running) = &self.nodes[node].running else { return Ok(false) };
         let due = running.driver.next_deadline();
-        if self.setup.options.lease.is_some() && self.nodes[node].clock.read(self.now) < due {
+        let is_early = self.setup.options.lease.is_some() && self.nodes[node].clock.read(self.now) < due;
+        if running.paused.is_some() || is_early {
             return Ok(false);
         }
         self.nodes[node].clock.advance_to(self.now, due);
@@ -187,7 +180,7 @@ impl Cluster {
     }
 
     fn end_snapshot_job(&mut self, node: usize, fails: bool) -> Result<bool, Violation> {
-        let Some(running) = self.nodes[node].running_mut() else { return Ok(false) };
+        let Some(running) = &mut self.nodes[node].running else { return Ok(false) };
         if !running.end_snapshot_job(fails) {
             return Ok(false);
         }
@@ -200,7 +193,7 @@ impl Cluster {
     }
 
     fn end_restoring(&mut self, node: usize) -> Result<bool, Violation> {
-        let Some(job) = self.nodes[node].running_mut().and_then(|running| running.restoring.take()) else {
+        let Some(job) = self.nodes[node].running.as_mut().and_then(|running| running.restoring.take()) else {
             return Ok(false);
         };
         mark!(StateRestored);
@@ -208,12 +201,12 @@ impl Cluster {
     }
 
     /// Sends a request of an operator to a node.
-    fn operate(&mut self, node: usize, request: impl FnOnce(Ticket) -> Waiting) -> Result<bool, Violation> {
-        if self.nodes[node].running().is_none() {
+    fn operate(&mut self, node: usize, call: Call) -> Result<bool, Violation> {
+        if self.nodes[node].running.is_none() {
             return Ok(false);
         }
         let ticket = Ticket(OPERATOR.0 | self.next_ticket().0);
-        self.input(node, request(ticket))
+        self.input(node, Waiting::Request(ticket, call))
     }
 
     pub(super) fn next_ticket(&mut self) -> Ticket {
@@ -222,35 +215,15 @@ impl Cluster {
     }
 
     fn propose(&mut self, node: usize, command: Command) -> Result<bool, Violation> {
-        if self.nodes[node].running().is_none() {
-            return Ok(false);
-        }
         for _ in 0..=command.more {
             let ticket = self.next_ticket();
             self.checker.apply_history().proposal(ticket).command = command;
             let padding = || vec![0x55; LEAST_PADDING + usize::from(command.padding)];
             let bytes = self.encode(node, command).unwrap_or_else(padding);
-            self.enter(node, Waiting::Propose(ticket, bytes));
+            self.enter(node, Waiting::Request(ticket, Call::Propose(bytes)));
         }
         self.settle(node)?;
         Ok(true)
-    }
-
-    fn read(&mut self, node: usize, proof: ReadProof) -> Result<bool, Violation> {
-        if self.nodes[node].running().is_none() {
-            return Ok(false);
-        }
-        let ticket = self.next_ticket();
-        self.checker.read_begun(ticket);
-        self.input(node, Waiting::Read(ticket, proof))
-    }
-
-    fn change_members(&mut self, node: usize, changes: &[MemberChange]) -> Result<bool, Violation> {
-        let is_known = |change: &MemberChange| place_of(change.id()) < self.nodes.len();
-        if !changes.iter().all(is_known) {
-            return Ok(false);
-        }
-        self.operate(node, |ticket| Waiting::ChangeMembers(ticket, changes.to_vec()))
     }
 
     fn wipe(&mut self, node: usize) -> bool {
@@ -267,12 +240,8 @@ impl Cluster {
 
     /// Simulates a power failure of a node. Returns `false` if the node was down.
     pub(super) fn crash(&mut self, node: usize, loss: Loss) -> bool {
-        if self.nodes[node].running().is_none() {
-            return false;
-        }
-        if let Some(running) = self.nodes[node].running() {
-            observe::crashed(running, loss.log);
-        }
+        let Some(running) = &self.nodes[node].running else { return false };
+        observe::crashed(running, loss.log);
         self.nodes[node].crash(loss);
         self.trace.add_all([2, node as u64]);
         self.tally.crashes += 1;
@@ -286,7 +255,7 @@ impl Cluster {
     }
 
     fn start(&mut self, node: usize, seed: u64) -> Result<bool, Violation> {
-        if self.nodes[node].running().is_some() || self.nodes[node].is_gone {
+        if self.nodes[node].running.is_some() || self.nodes[node].is_gone {
             return Ok(false);
         }
         let application = self.setup.application.as_ref().map(|application| application.start());
@@ -303,13 +272,15 @@ impl Cluster {
     }
 
     fn resume(&mut self, node: usize) -> Result<bool, Violation> {
-        let Some(waiting) = self.nodes[node].running_mut().and_then(|running| running.paused.take()) else {
+        let Some(waiting) = self.nodes[node].running.as_mut().and_then(|running| running.paused.take())
+        else {
             return Ok(false);
         };
         if waiting.len() >= 10 {
             mark!(BatchAfterPause);
         }
-        if self.is_outdated_leader(node) {
+        let led_term = self.nodes[node].led_term();
+        if led_term.is_some() && self.nodes.iter().any(|other| other.led_term() > led_term) {
             mark!(LeaderWakesUp);
         }
         waiting.into_iter().for_each(|input| self.enter(node, input));
@@ -317,22 +288,11 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Whether the node is a leader although another node leads in a later term.
-    fn is_outdated_leader(&self, node: usize) -> bool {
-        let term_led = |node: &SimNode| {
-            node.raft()
-                .filter(|raft| raft.role() == RoleName::Leader)
-                .map(|raft| raft.hard_state().current_term)
-        };
-        let own = term_led(&self.nodes[node]);
-        own.is_some() && self.nodes.iter().any(|other| term_led(other) > own)
-    }
-
     fn transfer_step(&mut self, from: usize, to: usize, step: TransferStep) -> Result<bool, Violation> {
         let Some(transfer) = self.transfers.by_link.get_mut(&(from, to)) else { return Ok(false) };
         // The connection breaks when the process of the sender ends.
         let sender = &self.nodes[from];
-        let broken = sender.running().is_none() || sender.incarnation != transfer.sender;
+        let broken = sender.running.is_none() || sender.incarnation != transfer.sender;
         let step = if broken { TransferStep::Break } else { step };
         match (step, &mut transfer.state) {
             (TransferStep::Offer, TransferState::Offered) => {
@@ -363,7 +323,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn end_transfer(&mut self, from: usize, to: usize, complete: bool) {
+    fn end_transfer(&mut self, from: usize, to: usize, complete: bool) {
         if let Some(transfer) = self.transfers.by_link.get_mut(&(from, to)) {
             transfer.state = TransferState::Ended { complete };
         }
@@ -381,13 +341,8 @@ impl Cluster {
     /// Reports the result of a transfer to the sender, unless the sender has restarted since the transfer
     /// began.
     fn report_transfer(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
-        let link = (from, to);
-        let Some(TransferState::Ended { complete }) = self.transfers.by_link.get(&link).map(|one| &one.state)
-        else {
-            return Ok(false);
-        };
-        let complete = *complete;
-        let Some(transfer) = self.transfers.by_link.remove(&link) else { return Ok(false) };
+        let Some(&TransferState::Ended { complete }) = self.transfer(from, to) else { return Ok(false) };
+        let Some(transfer) = self.transfers.by_link.remove(&(from, to)) else { return Ok(false) };
         if self.nodes[from].incarnation != transfer.sender {
             return Ok(true);
         }

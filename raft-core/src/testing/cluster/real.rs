@@ -9,12 +9,13 @@
 
 use std::io::Read;
 use std::sync::mpsc::{self, Receiver};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::action::{Action, Loss};
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{LogEvent, LogStore, Recovered, Sink, SnapshotEvent, SnapshotStore, StoreError, Write};
 use crate::testing::draw::Dice;
+use crate::testing::lock;
 use crate::testing::sim_fs::{PowerLoss, SimFs};
 use crate::testing::sim_log::{LogImage, SimLog, Survivors};
 use crate::testing::sim_snapshots::{Job, SimSnapshots};
@@ -76,8 +77,7 @@ struct State {
     disks: Disks,
     /// The stores, which are also open while the node is down. If they fail to open, the node does not start.
     stores: Result<OpenedStores, StoreError>,
-    log_events: Receiver<LogEvent>,
-    snapshot_events: Receiver<SnapshotEvent>,
+    events: Events,
     /// The last write of this process that the log has received.
     submitted: WriteId,
     /// The last entry of the newest snapshot that the store has reported or recovered.
@@ -93,20 +93,9 @@ impl RealStores {
     pub(super) fn new(open: OpenStores, id: NodeId, seed: u64, image: &LogImage) -> Self {
         let mut dice = Dice::new(seed, id.get());
         let disks = Disks { log: SimFs::new(dice.next_u64()), snapshots: SimFs::new(dice.next_u64()) };
-        let (stores, log_events, snapshot_events) = opened(open, id, &disks);
+        let (stores, events) = opened(open, id, &disks);
         let (submitted, published, is_troubled) = (WriteId(0), EntryId::ZERO, false);
-        let mut state = State {
-            id,
-            open,
-            disks,
-            stores,
-            log_events,
-            snapshot_events,
-            submitted,
-            published,
-            is_troubled,
-            dice,
-        };
+        let mut state = State { id, open, disks, stores, events, submitted, published, is_troubled, dice };
         if let Ok(OpenedStores { log, .. }) = &mut state.stores
             && *image != LogImage::default()
         {
@@ -118,16 +107,11 @@ impl RealStores {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic never leaves the state invalid, so a poisoned lock is still usable.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The data that the log has recovered. Fails if this data does not match `image`.
     pub(super) fn recovered(&self, image: &mut LogImage) -> Result<Recovered, StoreError> {
         image.start_after(self.newest_snapshot());
         let found =
-            self.state().stores.as_ref().map(|stores| stores.recovered.clone()).map_err(Arc::clone)?;
+            lock(&self.0).stores.as_ref().map(|stores| stores.recovered.clone()).map_err(Arc::clone)?;
         if image.is_recovered_as(&found) {
             return Ok(found);
         }
@@ -136,12 +120,12 @@ impl RealStores {
 
     /// The last entry of the newest snapshot.
     pub(super) fn newest_snapshot(&self) -> EntryId {
-        self.state().newest_snapshot()
+        lock(&self.0).newest_snapshot()
     }
 
     /// Performs an action on the disk of the log. `queue` contains the writes and reads of the driver.
     pub(super) fn use_log(&self, queue: &SimLog, action: &Action) {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         match *action {
             Action::Sync(writes) => state.submit(queue, writes),
             Action::AnswerReads => {
@@ -168,7 +152,7 @@ impl RealStores {
     /// Whether the log has writes that wait for free space on the disk.
     pub(super) fn waits_for_room(&self, queue: &SimLog) -> bool {
         let mut newer = 0;
-        queue.with_submitted_after(self.state().submitted, |_| newer += 1);
+        queue.with_submitted_after(lock(&self.0).submitted, |_| newer += 1);
         queue.pending_writes() > newer
     }
 
@@ -176,7 +160,7 @@ impl RealStores {
     /// or `None` if the node is down. Returns `false` if there is no copy, or if a disk has failed or was
     /// full.
     pub(super) fn damage(&self, queue: Option<&SimLog>, payload: &[u8]) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         if state.is_troubled {
             return false;
         }
@@ -193,7 +177,7 @@ impl RealStores {
     /// Performs a job of the snapshot store. If `fails` is set, one of the next four operations on the disk
     /// fails.
     pub(super) fn carry_out(&self, job: Job, fails: bool) -> SnapshotEvent {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         if fails {
             state.is_troubled = true;
             let at = state.disks.snapshots.operations() + state.dice.below(4);
@@ -209,7 +193,7 @@ impl RealStores {
     /// Simulates a power failure and the recovery of the stores. The power failure can interrupt a write.
     /// Returns the log after the recovery.
     pub(super) fn crash(&self, queue: &SimLog, jobs: &SimSnapshots, loss: Loss) -> LogImage {
-        let mut state = self.state();
+        let mut state = lock(&self.0);
         if loss.log != Survivors::default() {
             state.submit(queue, loss.log.writes.saturating_add(1));
             let at = state.disks.log.operations() + state.dice.below(10);
@@ -253,7 +237,7 @@ impl State {
     /// Runs the log, and reports its events to the driver.
     fn run_log(&mut self, queue: &SimLog) {
         self.with_log(|log| log.run());
-        self.log_events.try_iter().for_each(|event| queue.report(event));
+        self.events.log.try_iter().for_each(|event| queue.report(event));
     }
 
     fn carry_out(&mut self, job: Job) -> SnapshotEvent {
@@ -263,7 +247,7 @@ impl State {
             Job::Publish { info } => stores.snapshots.store().publish(info),
         }
         stores.snapshots.run();
-        self.snapshot_events.try_recv().expect("the store reports the end of each job")
+        self.events.snapshots.try_recv().expect("the store reports the end of each job")
     }
 
     fn newest_snapshot(&mut self) -> EntryId {
@@ -292,7 +276,7 @@ impl State {
 
     fn restart(&mut self, leaves: Leaves) {
         self.disks = self.disks.after(leaves);
-        (self.stores, self.log_events, self.snapshot_events) = opened(self.open, self.id, &self.disks);
+        (self.stores, self.events) = opened(self.open, self.id, &self.disks);
         // The stores must be able to open on a full disk. Afterwards the node starts with free space.
         self.disks.log.set_capacity(None);
         self.disks.snapshots.set_capacity(None);
@@ -320,18 +304,20 @@ impl Disks {
     }
 }
 
-type Opened = (Result<OpenedStores, StoreError>, Receiver<LogEvent>, Receiver<SnapshotEvent>);
+struct Events {
+    log: Receiver<LogEvent>,
+    snapshots: Receiver<SnapshotEvent>,
+}
 
 /// Opens the stores, and creates channels for their events.
-fn opened(open: OpenStores, id: NodeId, disks: &Disks) -> Opened {
-    let ((tell_log, log_events), (tell_snapshots, snapshot_events)) = (mpsc::channel(), mpsc::channel());
-    let stores = open(
-        id,
-        disks,
-        Arc::new(move |event| drop(tell_log.send(event))),
-        Arc::new(move |event| drop(tell_snapshots.send(event))),
-    );
-    (stores, log_events, snapshot_events)
+fn opened(open: OpenStores, id: NodeId, disks: &Disks) -> (Result<OpenedStores, StoreError>, Events) {
+    let ((log_sink, log), (snapshot_sink, snapshots)) = (channel(), channel());
+    (open(id, disks, log_sink, snapshot_sink), Events { log, snapshots })
+}
+
+fn channel<T: Send + 'static>() -> (Sink<T>, Receiver<T>) {
+    let (sender, receiver) = mpsc::channel();
+    (Arc::new(move |event| drop(sender.send(event))), receiver)
 }
 
 /// The snapshot store of a driver. With real stores, `queue` contains only the waiting jobs, and `real`
@@ -345,7 +331,7 @@ pub(super) struct NodeSnapshots {
 impl NodeSnapshots {
     fn serve<T>(&self, ask: impl FnOnce(&mut dyn SnapshotStore) -> T) -> T {
         let Some(real) = &self.real else { return ask(&mut self.queue.clone()) };
-        match &mut real.state().stores {
+        match &mut lock(&real.0).stores {
             Ok(stores) => ask(stores.snapshots.store()),
             Err(_) => unreachable!("a node starts only with open stores"),
         }

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use super::application::{Request, Service, View};
-use super::node::Waiting;
+use super::node::{Call, Waiting};
 use super::{Cluster, Command, Rule, Violation};
 use crate::raft::RoleName;
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
 use crate::testing::rules::name;
 
-/// A service with its requests.
 pub(super) struct Serving {
     service: Box<dyn Service>,
     /// The requests that the node has not received.
@@ -29,7 +28,7 @@ impl Serving {
 
 impl Cluster {
     fn serving(&mut self, node: usize) -> Option<&mut Serving> {
-        self.nodes[node].running_mut()?.serving.as_mut()
+        self.nodes[node].running.as_mut()?.serving.as_mut()
     }
 
     /// Encodes a command for the application, if the node runs one.
@@ -60,21 +59,20 @@ impl Cluster {
         let new = self.serving(node).map(|serving| std::mem::take(&mut serving.new));
         for request in new.unwrap_or_default() {
             let ticket = self.next_ticket();
-            let (number, input) = match request {
-                Request::Propose(number, command) => (number, Waiting::Propose(ticket, command)),
+            let (number, call) = match request {
+                Request::Propose(number, command) => (number, Call::Propose(command)),
                 Request::Read(number) => {
                     self.checker.read_begun(ticket);
-                    (number, Waiting::Read(ticket, ReadProof::Quorum))
+                    (number, Call::Read(ReadProof::Quorum))
                 }
             };
             if let Some(serving) = self.serving(node) {
                 serving.waiting.insert(ticket, number);
             }
-            self.enter(node, input);
+            self.enter(node, Waiting::Request(ticket, call));
         }
     }
 
-    /// Lets the service of a node continue.
     pub(super) fn step_service(&mut self, node: usize) -> Result<(), Violation> {
         let Some(view) = self.view(node) else { return Ok(()) };
         let id = self.nodes[node].id;
@@ -86,7 +84,7 @@ impl Cluster {
 
     /// Whether the service of a member still sends requests by itself.
     pub(in crate::testing) fn has_busy_service(&self) -> bool {
-        let running = |place: usize| self.nodes[place].running()?.serving.as_ref();
+        let running = |place: usize| self.nodes[place].running.as_ref()?.serving.as_ref();
         self.members().into_iter().filter_map(running).any(|serving| !serving.service.is_idle())
     }
 }

@@ -1,15 +1,15 @@
 //! Ends each step: the node flushes its driver, the checker checks the node, and the cluster takes the
 //! messages and answers of the node.
 
-use super::checker::untrue;
 use super::transfers::{Transfer, TransferState};
 use super::{Answer, Cluster, OPERATOR, Outgoing, Rule, Sent, Violation, digest, observe, place_of};
 use crate::driver::{Event, Outcome};
 use crate::error::{Halt, ProposeError, ReadError};
 use crate::raft::input::Ticket;
-use crate::snapshot::{ChunkSink, ChunkSource, SnapshotOffer};
-use crate::testing::rules::name;
-use crate::transport::{TransferId, TransportEvent};
+use crate::snapshot::{ChunkSource, SnapshotOffer};
+use crate::testing::lock;
+use crate::testing::rules::{name, untrue};
+use crate::transport::TransportEvent;
 use crate::types::{EntryId, NodeId};
 
 impl Cluster {
@@ -20,7 +20,7 @@ impl Cluster {
         }
         self.submit_requests(node);
         let now = self.nodes[node].clock.read(self.now);
-        let Some(running) = self.nodes[node].running_mut() else { return Ok(()) };
+        let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
         let events = running.flush(now);
         self.tally.events += events;
         let (raft, applied) = (running.driver.raft(), running.driver.applied().index);
@@ -28,24 +28,26 @@ impl Cluster {
         self.trace.add_all([self.now.as_nanos(), now.as_nanos(), node as u64, events]);
         self.trace.add_all([term.0, last.term.0, last.index.0, raft.commit_index().0, applied.0]);
         self.check(node)?;
-        let Some(running) = self.nodes[node].running() else { return Ok(()) };
+        let Some(running) = &self.nodes[node].running else { return Ok(()) };
         for outgoing in running.transport.take() {
             self.process_outgoing(node, outgoing)?;
         }
-        let Some(running) = self.nodes[node].running_mut() else { return Ok(()) };
+        let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
         if let Some(loss) = running.interrupted() {
             mark!(CrashBetweenEffects);
             self.crash(node, loss);
             return Ok(());
         }
-        for outcome in running.take_outcomes() {
+        let mut outcomes = Vec::new();
+        running.driver.drain_outcomes(&mut outcomes);
+        for outcome in outcomes {
             self.end_request(node, outcome)?;
         }
         self.step_service(node)
     }
 
     fn check(&mut self, node: usize) -> Result<(), Violation> {
-        let Some(running) = self.nodes[node].running() else { return Ok(()) };
+        let Some(running) = &self.nodes[node].running else { return Ok(()) };
         self.checker.observe_writes(node, running)?;
         if let Some(halt) = running.driver.halt() {
             let loss = running.planned_crash.unwrap_or_default();
@@ -73,17 +75,22 @@ impl Cluster {
                 let digest = digest(&message);
                 self.trace.add_all([3, from as u64, to as u64, digest]);
                 if to < self.nodes.len() {
-                    self.sent.push(Sent { from, to, digest, message });
+                    self.output.sent.push(Sent { from, to, digest, message });
                 }
             }
             Outgoing::Snapshot { to, offer, source } => self.begin_transfer(from, to, offer, source),
             Outgoing::Refuse { transfer } => {
                 mark!(SnapshotRefused);
-                if let Some((from, to)) = self.transfers.link_of(transfer) {
-                    self.end_transfer(from, to, false);
+                if let Some(transfer) = self.transfers.by_id(transfer) {
+                    transfer.state = TransferState::Ended { complete: false };
                 }
             }
-            Outgoing::Accept { transfer, sink } => self.accept(transfer, sink),
+            Outgoing::Accept { transfer, sink } => {
+                if let Some(transfer) = self.transfers.by_id(transfer) {
+                    mark!(SnapshotAccepted);
+                    transfer.state = TransferState::Accepted(sink);
+                }
+            }
         }
         Ok(())
     }
@@ -100,8 +107,8 @@ impl Cluster {
             // The link already has a transfer, so the new one fails. The sender learns this with its next
             // event.
             let event = TransportEvent::SnapshotSent { to, info: offer.info, complete: false };
-            if let Some(running) = self.nodes[from].running() {
-                running.post(Event::Transport(event));
+            if let Some(running) = &self.nodes[from].running {
+                lock(&running.events).push_back(Event::Transport(event));
             }
             return;
         }
@@ -109,15 +116,7 @@ impl Cluster {
         let state = TransferState::Offered;
         self.transfers.by_link.insert(link, Transfer { id, offer, source, state, fresh: true, sender });
         mark!(SnapshotOffered);
-        self.offered.push(link);
-    }
-
-    fn accept(&mut self, transfer: TransferId, sink: Box<dyn ChunkSink>) {
-        let Some(link) = self.transfers.link_of(transfer) else { return };
-        if let Some(transfer) = self.transfers.by_link.get_mut(&link) {
-            mark!(SnapshotAccepted);
-            transfer.state = TransferState::Accepted(sink);
-        }
+        self.output.offered.push(link);
     }
 
     fn end_request(&mut self, node: usize, outcome: Outcome<u64>) -> Result<(), Violation> {
@@ -126,8 +125,10 @@ impl Cluster {
         if let Some(raft) = self.nodes[node].raft() {
             observe::request_ended(&outcome, raft.role());
         }
-        let is_open =
-            self.nodes[node].running_mut().is_none_or(|running| running.unanswered.remove(&outcome.ticket()));
+        let is_open = self.nodes[node]
+            .running
+            .as_mut()
+            .is_none_or(|running| running.unanswered.remove(&outcome.ticket()));
         match outcome {
             Outcome::Proposal { ticket, result } if ticket >= OPERATOR => {
                 self.tally.configurations += u64::from(result.is_ok());
@@ -142,7 +143,7 @@ impl Cluster {
                     Err(ProposeError::Unknown) => Answer::NotLeader(None),
                     Err(_) => Answer::Refused,
                 };
-                self.ended.push((ticket, answer));
+                self.output.ended.push((ticket, answer));
                 self.checker.proposal_ended(id, ticket, result)
             }
             Outcome::Transfer { ticket, .. } => self.answer_operator(node, ticket, is_open, None),
@@ -154,8 +155,8 @@ impl Cluster {
                     Err(ReadError::NotLeader { leader }) => Answer::NotLeader(leader),
                     Err(_) => Answer::Refused,
                 };
-                self.ended.push((ticket, answer));
-                let applied = self.nodes[node].running().map(|running| running.driver.applied().index);
+                self.output.ended.push((ticket, answer));
+                let applied = self.nodes[node].running.as_ref().map(|running| running.driver.applied().index);
                 self.checker.read_ended(id, ticket, result, applied.unwrap_or_default())
             }
         }
@@ -171,8 +172,7 @@ impl Cluster {
         is_open: bool,
         done: Option<EntryId>,
     ) -> Result<(), Violation> {
-        let Some(running) = self.nodes[node].running() else { return Ok(()) };
-        let raft = running.driver.raft();
+        let Some(raft) = self.nodes[node].raft() else { return Ok(()) };
         let is_committed = |id: EntryId| {
             let is_here = raft.term_at(id.index).is_none_or(|term| term == id.term);
             is_here && id.index <= raft.commit_index()

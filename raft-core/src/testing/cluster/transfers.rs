@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotOffer};
 use crate::transport::TransferId;
 
-/// A snapshot transfer.
 pub(super) struct Transfer {
     pub(super) id: TransferId,
     pub(super) offer: SnapshotOffer,
@@ -13,7 +12,7 @@ pub(super) struct Transfer {
     pub(super) state: TransferState,
     /// Whether no chunk has arrived yet.
     pub(super) fresh: bool,
-    /// The incarnation of the sender at the start of the transfer.
+    /// The number of times that the sender had started when the transfer began.
     pub(super) sender: u64,
 }
 
@@ -41,8 +40,8 @@ impl Transfers {
         TransferId(self.last_id)
     }
 
-    pub(super) fn link_of(&self, id: TransferId) -> Option<(usize, usize)> {
-        self.by_link.iter().find(|(_, transfer)| transfer.id == id).map(|(link, _)| *link)
+    pub(super) fn by_id(&mut self, id: TransferId) -> Option<&mut Transfer> {
+        self.by_link.values_mut().find(|transfer| transfer.id == id)
     }
 }
 

@@ -1,11 +1,12 @@
 //! The transport of a simulated node.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::membership::configuration::Configuration;
 use crate::raft::message::Message;
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotOffer};
 use crate::testing::fuse::Fuse;
+use crate::testing::lock;
 use crate::transport::{SendError, TransferId, Transport};
 use crate::types::{ClusterId, NodeId};
 
@@ -31,13 +32,13 @@ impl NodeTransport {
 
     fn push(&self, outgoing: Outgoing) {
         if self.fuse.admits() {
-            self.outgoing.lock().unwrap_or_else(PoisonError::into_inner).push(outgoing);
+            lock(&self.outgoing).push(outgoing);
         }
     }
 
     /// The effects of the node since the last call.
     pub(super) fn take(&self) -> Vec<Outgoing> {
-        std::mem::take(&mut self.outgoing.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut lock(&self.outgoing))
     }
 }
 

@@ -1,7 +1,5 @@
 //! The actions that can change a cluster.
 
-use std::fmt;
-
 use crate::types::LogIndex;
 
 /// One action. `place` is the position of a message among the messages in flight. `slot` is the position of a
@@ -40,15 +38,4 @@ pub(super) enum Event {
     Read(LogIndex),
     /// An operator requests the change of the members with this number.
     ChangeMembers(u8),
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Deliver { again: false, .. } => f.write_str("deliver"),
-            Self::Deliver { again: true, .. } => f.write_str("deliver, and keep a copy in flight:"),
-            Self::Lose { .. } => f.write_str("lose"),
-            Self::Node { slot, event } => write!(f, "node {}: {event:?}", slot + 1),
-        }
-    }
 }

@@ -51,11 +51,11 @@ impl History {
     pub(super) fn fingerprint_as(&self, naming: &dyn Naming) -> u128 {
         let Self { permanent, crashes, reads, repeats } = self;
         let mut mixer = Mixer::new(naming);
-        mixer.set(permanent.leaders(), |mixer, (term, leader)| {
+        mixer.set(&permanent.leaders, |mixer, (term, leader)| {
             mixer.term(*term);
             mixer.node(*leader);
         });
-        mixer.list(permanent.committed(), |mixer, (entry, term)| {
+        mixer.list(&permanent.committed, |mixer, (entry, term)| {
             mixer.entry(*entry);
             mixer.term(*term);
         });

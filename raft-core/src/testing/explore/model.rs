@@ -34,13 +34,13 @@ struct Reaction {
 /// Computes the next states, and caches the reaction of each node state to each event.
 pub(super) struct Model {
     bounds: Bounds,
-    nodes: Interned<Node>,
-    messages: Interned<Envelope>,
+    pub(super) nodes: Interned<Node>,
+    pub(super) messages: Interned<Envelope>,
     histories: Interned<History>,
     reactions: Table<(u32, Event), Reaction>,
     renamings: Vec<Renaming>,
     /// The changes of the members that an operator can request.
-    changes: Vec<Vec<MemberChange>>,
+    pub(super) changes: Vec<Vec<MemberChange>>,
 }
 
 impl Model {
@@ -50,9 +50,9 @@ impl Model {
         let renamings = renamings(voters, voters + spare, u64::from(bounds.crashes) + 1);
         let count = renamings.len();
         Self {
-            nodes: Interned::new(count),
-            messages: Interned::new(count),
-            histories: Interned::new(count),
+            nodes: Interned::new(count, Node::fingerprint_as),
+            messages: Interned::new(count, Envelope::fingerprint_as),
+            histories: Interned::new(count, History::fingerprint_as),
             reactions: Table::default(),
             renamings,
             changes: if spare > 0 { changes(usize::from(bounds.nodes)) } else { Vec::new() },
@@ -82,13 +82,13 @@ impl Model {
         let mut nodes = Vec::new();
         for (place, disk) in disks.into_iter().enumerate() {
             let node = Node::start(node_id(place), disk, !self.bounds.slow_disks)?;
-            nodes.push(self.number_node(node));
+            nodes.push(self.nodes.number(node, &self.renamings));
         }
-        let history = self.number_history(History::default());
+        let history = self.histories.number(History::default(), &self.renamings);
         Ok(State::new(&nodes, history))
     }
 
-    /// All possible actions except the loss of a message. A message that is never delivered is as good as
+    /// All possible actions except the loss of a message. A message that is never delivered counts as
     /// lost. The search needs losses only to make room for other messages.
     pub(super) fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         actions.clear();
@@ -103,58 +103,47 @@ impl Model {
             }
         }
         for (slot, &node) in (0u8..).zip(state.nodes()) {
-            self.actions_at(slot, node, history, actions);
+            self.events_at(node, history, |event| actions.push(Action::Node { slot, event }));
         }
     }
 
-    fn actions_at(&self, slot: u8, node: u32, history: &History, actions: &mut Vec<Action>) {
+    /// Calls `add` with each possible event on a node, other than the arrival of a message.
+    fn events_at(&self, node: u32, history: &History, mut add: impl FnMut(Event)) {
         let (bounds, node) = (&self.bounds, self.nodes.get(node));
         if node.raft().is_none() {
-            return actions.push(Action::Node { slot, event: Event::Restart });
+            return add(Event::Restart);
         }
         // If a write takes an election timeout, the node assumes that its disk hangs, and does not campaign.
         // With `late_timers`, the pending write can have started just before the timer fires.
         let may_campaign = node.term() <= Term(u64::from(bounds.terms));
         if node.leads() || (may_campaign && (node.pending() == 0 || bounds.late_timers)) {
-            actions.push(Action::Node { slot, event: Event::Timeout });
+            add(Event::Timeout);
         }
         if bounds.late_timers && may_campaign && !node.leads() && !node.is_overdue() {
-            actions.push(Action::Node { slot, event: Event::Overdue });
+            add(Event::Overdue);
         }
         if node.pending() > 0 {
-            actions.push(Action::Node { slot, event: Event::Sync });
+            add(Event::Sync);
         }
         if history.crashes < bounds.crashes {
-            Self::crashes_at(slot, node, actions);
+            for keeps in 0..=node.pending() {
+                let parts = [false, true].into_iter().filter(|part| !part || node.can_tear(keeps));
+                let keeps = u8::try_from(keeps).expect("few writes wait");
+                parts.for_each(|part| add(Event::Crash { keeps, part }));
+            }
         }
         if history.reads < bounds.reads && node.raft().is_some_and(|raft| raft.leader_id().is_some()) {
-            actions.push(Action::Node { slot, event: Event::Read(history.permanent.commit_index()) });
+            add(Event::Read(history.permanent.commit_index()));
         }
-        if node.leads() {
-            self.actions_of_leader(slot, node, actions);
+        let of_kind = |kind| node.log.iter().filter(|tag| tag.kind == kind).count();
+        if node.leads() && bounds.heartbeats {
+            add(Event::Heartbeat);
         }
-    }
-
-    fn crashes_at(slot: u8, node: &Node, actions: &mut Vec<Action>) {
-        for keeps in 0..=node.pending() {
-            let part = [false, true].into_iter().filter(|part| !part || node.can_tear(keeps));
-            let keeps = u8::try_from(keeps).expect("few writes wait");
-            actions.extend(part.map(|part| Action::Node { slot, event: Event::Crash { keeps, part } }));
+        if node.leads() && of_kind(EntryKind::Normal) < usize::from(bounds.entries) {
+            add(Event::Propose);
         }
-    }
-
-    fn actions_of_leader(&self, slot: u8, leader: &Node, actions: &mut Vec<Action>) {
-        let of_kind = |kind| leader.log.iter().filter(|tag| tag.kind == kind).count();
-        if self.bounds.heartbeats {
-            actions.push(Action::Node { slot, event: Event::Heartbeat });
-        }
-        if of_kind(EntryKind::Normal) < usize::from(self.bounds.entries) {
-            actions.push(Action::Node { slot, event: Event::Propose });
-        }
-        if of_kind(EntryKind::Configuration) <= usize::from(self.bounds.changes) {
-            let changes = (0u8..).zip(&self.changes);
-            let events = changes.map(|(change, _)| Event::ChangeMembers(change));
-            actions.extend(events.map(|event| Action::Node { slot, event }));
+        if node.leads() && of_kind(EntryKind::Configuration) <= usize::from(bounds.changes) {
+            (0..).take(self.changes.len()).map(Event::ChangeMembers).for_each(add);
         }
     }
 
@@ -254,7 +243,7 @@ impl Model {
             // previous one.
             let members = if matches!(event, Event::ChangeMembers(_)) { is } else { was };
             history.observe([was, is], members, others)?;
-            state.history = self.number_history(history);
+            state.history = self.histories.number(history, &self.renamings);
         }
         Ok(reaction.sent)
     }
@@ -262,8 +251,8 @@ impl Model {
     fn react(&mut self, before: u32, event: Event) -> Result<Reaction, Violation> {
         let node = self.nodes.get(before);
         let (node, sent) = guarded(|| node.react(event, &self.messages, &self.changes))?;
-        let node = self.number_node(node);
-        let sent = sent.into_iter().map(|envelope| self.number_message(envelope)).collect();
+        let node = self.nodes.number(node, &self.renamings);
+        let sent = sent.into_iter().map(|envelope| self.messages.number(envelope, &self.renamings)).collect();
         let (was, is) = (self.nodes.get(before), self.nodes.get(node));
         let facts = |node: &Node| (node.leads(), node.term(), node.commit(), node.raft().is_some());
         let is_relevant = facts(was) != facts(is) || was.log != is.log;
@@ -273,22 +262,7 @@ impl Model {
     fn count(&mut self, state: &mut State, change: impl FnOnce(&mut History)) {
         let mut history = self.histories.get(state.history).clone();
         change(&mut history);
-        state.history = self.number_history(history);
-    }
-
-    fn number_node(&mut self, node: Node) -> u32 {
-        let renamings = &self.renamings;
-        self.nodes.number(node, |node, at| node.fingerprint_as(&renamings[at]))
-    }
-
-    fn number_message(&mut self, envelope: Envelope) -> u32 {
-        let renamings = &self.renamings;
-        self.messages.number(envelope, |envelope, at| envelope.fingerprint_as(&renamings[at]))
-    }
-
-    fn number_history(&mut self, history: History) -> u32 {
-        let renamings = &self.renamings;
-        self.histories.number(history, |history, at| history.fingerprint_as(&renamings[at]))
+        state.history = self.histories.number(history, &self.renamings);
     }
 
     /// A fingerprint of the state. States that differ only in the ids of the nodes have equal fingerprints.
@@ -307,25 +281,8 @@ impl Model {
         nodes.chain(messages).fold(history, u128::wrapping_add)
     }
 
-    /// The numbers of different node states and of different messages.
-    pub(super) fn sizes(&self) -> [usize; 2] {
-        [self.nodes.len(), self.messages.len()]
-    }
-
-    pub(super) fn node(&self, node: u32) -> &Node {
-        self.nodes.get(node)
-    }
-
     fn is_up(&self, state: &State, slot: usize) -> bool {
         self.nodes.get(state.nodes()[slot]).raft().is_some()
-    }
-
-    pub(super) fn envelope(&self, message: u32) -> &Envelope {
-        self.messages.get(message)
-    }
-
-    pub(super) fn change(&self, change: u8) -> &[MemberChange] {
-        &self.changes[usize::from(change)]
     }
 }
 

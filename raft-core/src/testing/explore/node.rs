@@ -45,13 +45,9 @@ fn tags(disk: &LogImage) -> Vec<Tag> {
 
 /// Performs a write. Each entry gets a block of its own, so that equal logs have equal fingerprints.
 fn perform(disk: &mut LogImage, write: &Write) {
-    let entries = |block: &Block| {
-        let block = block.clone();
-        (block.first_index().0..=block.last_index().0)
-            .map(LogIndex)
-            .map(move |index| block.slice(index, index))
-    };
-    let append = write.append.iter().flat_map(entries).collect();
+    let blocks = write.append.iter();
+    let entries = blocks.flat_map(|block| block.entries().map(move |entry| (block, entry.id.index)));
+    let append = entries.map(|(block, index)| block.slice(index, index)).collect();
     disk.apply(&Write { append, ..write.clone() });
 }
 

@@ -7,6 +7,8 @@
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasherDefault;
 
+use super::symmetry::Renaming;
+use crate::fingerprint::Naming;
 use crate::testing::hash::TraceHash;
 
 /// A map with a fast hasher.
@@ -23,22 +25,23 @@ pub(super) struct Interned<T> {
     prints: Vec<u128>,
     renamings: usize,
     numbers: Table<u128, u32>,
+    fingerprint: fn(&T, &dyn Naming) -> u128,
 }
 
 impl<T> Interned<T> {
-    pub(super) fn new(renamings: usize) -> Self {
-        Self { values: Vec::new(), prints: Vec::new(), renamings, numbers: Table::default() }
+    pub(super) fn new(renamings: usize, fingerprint: fn(&T, &dyn Naming) -> u128) -> Self {
+        Self { values: Vec::new(), prints: Vec::new(), renamings, numbers: Table::default(), fingerprint }
     }
 
     /// The number of `value`. Values with equal fingerprints have the same number.
-    pub(super) fn number(&mut self, value: T, print: impl Fn(&T, usize) -> u128) -> u32 {
-        let own = print(&value, 0);
+    pub(super) fn number(&mut self, value: T, renamings: &[Renaming]) -> u32 {
+        let own = (self.fingerprint)(&value, &renamings[0]);
         if let Some(&number) = self.numbers.get(&own) {
             return number;
         }
         let number = u32::try_from(self.values.len()).expect("the memory ends before the numbers");
         self.prints.push(own);
-        self.prints.extend((1..self.renamings).map(|renaming| print(&value, renaming)));
+        self.prints.extend(renamings[1..].iter().map(|renaming| (self.fingerprint)(&value, renaming)));
         self.numbers.insert(own, number);
         self.values.push(value);
         number

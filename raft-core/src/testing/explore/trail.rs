@@ -10,19 +10,14 @@ use crate::membership::configuration::MemberChange;
 use crate::testing::cluster::{kind, summary};
 use crate::testing::rules::Violation;
 
-/// For each state, in the order of discovery: the number of the previous state, and the action that led from
-/// there to this state.
+/// For each state after the first, in the order of discovery: the number of the previous state, and the
+/// action that led from there to this state.
 #[derive(Default)]
 pub(super) struct Trail {
     steps: Vec<(u32, Action)>,
 }
 
 impl Trail {
-    /// Adds the first state. No action leads to this state, so the stored action has no meaning.
-    pub(super) fn begin(&mut self) {
-        self.push(0, Action::Lose { place: 0 });
-    }
-
     pub(super) fn push(&mut self, before: u64, action: Action) {
         let before = u32::try_from(before).expect("the memory ends before the numbers");
         self.steps.push((before, action));
@@ -33,7 +28,7 @@ impl Trail {
         let mut actions = Vec::new();
         let mut number = usize::try_from(number).expect("states are counted in memory");
         while number > 0 {
-            let (before, action) = self.steps[number];
+            let (before, action) = self.steps[number - 1];
             actions.push(action);
             number = before as usize;
         }
@@ -60,11 +55,6 @@ impl fmt::Display for Counterexample {
 }
 
 impl Counterexample {
-    /// A counterexample without actions, because the first state breaks a rule.
-    pub(super) fn at_start(violation: Violation) -> Box<Self> {
-        Box::new(Self { violation, steps: Vec::new() })
-    }
-
     /// Describes `actions`, which start in the first state. The last action breaks the rule.
     pub(super) fn new(model: &mut Model, actions: Vec<Action>, violation: Violation) -> Box<Self> {
         let mut steps = Vec::new();
@@ -87,25 +77,30 @@ impl Counterexample {
 fn describe(model: &Model, state: &State, action: Action) -> String {
     match action {
         Action::Deliver { place, .. } | Action::Lose { place } => {
-            let envelope = model.envelope(state.messages()[usize::from(place)]);
+            let envelope = model.messages.get(state.messages()[usize::from(place)]);
             let (from, to, message) = (envelope.from.get(), envelope.to.get(), &envelope.message);
-            format!("{action} {from} to {to}: {} ({})", kind(message), summary(message))
+            let verb = match action {
+                Action::Deliver { again: false, .. } => "deliver",
+                Action::Deliver { again: true, .. } => "deliver, and keep a copy in flight:",
+                _ => "lose",
+            };
+            format!("{verb} {from} to {to}: {} ({})", kind(message), summary(message))
         }
         Action::Node { slot, event: Event::ChangeMembers(change) } => {
-            let changes = model.change(change).iter().map(|change| match change {
+            let changes = model.changes[usize::from(change)].iter().map(|change| match change {
                 MemberChange::Put(member) => format!("add node {}", member.id.get()),
                 MemberChange::Remove(id) => format!("remove node {}", id.get()),
                 MemberChange::Upgrade { id, .. } => format!("upgrade node {}", id.get()),
             });
             format!("node {}: {}", slot + 1, changes.collect::<Vec<_>>().join(" and "))
         }
-        _ => action.to_string(),
+        Action::Node { slot, event } => format!("node {}: {event:?}", slot + 1),
     }
 }
 
 fn changes(model: &Model, before: &State, after: &State) -> String {
     let pairs = before.nodes().iter().zip(after.nodes()).filter(|(before, after)| before != after);
-    pairs.map(|(_, after)| format!("\n       {}", model.node(*after))).collect()
+    pairs.map(|(_, after)| format!("\n       {}", model.nodes.get(*after))).collect()
 }
 
 impl fmt::Display for Node {

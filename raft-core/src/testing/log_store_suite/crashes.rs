@@ -3,11 +3,11 @@
 
 use super::script::{append, block, scripts, with_vote};
 use super::session::Session;
-use super::{Checked, LogFailure, LogHarness, LogSentence};
+use super::{Checked, LogHarness, LogSentence};
 use crate::testing::suite::{Crash, crash_everywhere};
 
 /// Returns the sentences of the contract that the harness cannot test.
-pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<LogSentence>, LogFailure> {
+pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<LogSentence>> {
     for (name, groups) in scripts() {
         let can_crash = crash_everywhere(|crash| {
             let mut session = Session::open(format!("{name}: {crash}"), fresh())?;
@@ -31,8 +31,7 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<
 fn go_on<H: LogHarness>(session: &mut Session<H>) -> Checked {
     let first = session.submitted.last().index.0 + 1;
     let term = session.durable.hard_state.current_term.0 + 1;
-    session.submit(with_vote(term, 3, append([block(term, first, first + 3)])));
-    session.settle()?;
+    session.write(with_vote(term, 3, append([block(term, first, first + 3)])))?;
     session.expect_contents()?;
     session.crash(Crash::POWER_CUT)?;
     session.settle()

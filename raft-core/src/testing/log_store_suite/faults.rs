@@ -2,13 +2,13 @@
 
 use super::script::{append, block, fill, payload, truncate, with_vote};
 use super::session::Session;
-use super::{Checked, LogFailure, LogHarness, LogSentence};
+use super::{Checked, LogHarness, LogSentence};
 use crate::storage::{LogEvent, ReadFailure, Recovered};
 use crate::testing::suite::Crash;
 use crate::types::LogIndex;
 
 /// Returns the sentences of the contract that the harness cannot test.
-pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<LogSentence>, LogFailure> {
+pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<LogSentence>> {
     let mut skipped = Vec::new();
     if !failed_sync(Session::open("a failed sync", fresh())?)? {
         skipped.push(LogSentence::Poisoned);
@@ -23,9 +23,8 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<
     Ok(skipped)
 }
 
-fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Result<bool, LogFailure> {
-    session.submit(with_vote(1, 1, append([block(1, 1, 5)])));
-    session.settle()?;
+fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
+    session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
     if !session.fail_next_sync() {
         return Ok(false);
     }
@@ -39,10 +38,8 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Result<bool, LogFailur
     }
     session.submit(append([block(2, 12, 12)]));
     let events = session.run()?;
-    if !events.is_empty() || session.queued.len() != 3 {
-        let found = format!("after Failed it reports {events:?}, and {} writes not", session.queued.len());
-        return Err(session.failure(LogSentence::Poisoned, found));
-    }
+    let found = format!("after Failed it reports {events:?}, and {} writes not", session.queued.len());
+    session.require(events.is_empty() && session.queued.len() == 3, LogSentence::Poisoned, found)?;
     session.crash(Crash::POWER_CUT)?;
     Ok(true)
 }
@@ -50,20 +47,17 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Result<bool, LogFailur
 /// Damages an entry while the store is closed. The store must report the damage, or return the original bytes
 /// from another copy.
 fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
-    session.submit(with_vote(1, 1, append([block(1, 1, 5)])));
-    session.settle()?;
+    session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
     // The log gets durable writes after the damaged entry. Without them, the store could conclude that a
     // crash has interrupted the write of this entry.
     for first in [6, 11, 16] {
-        session.submit(append([block(1, first, first + 4)]));
-        session.settle()?;
+        session.write(append([block(1, first, first + 4)]))?;
     }
-    let opened =
-        session.try_reopen(|harness| harness.damage(&payload(1, index)).is_some_and(|copies| copies > 0))?;
-    let recovered = opened.map_err(|error| {
-        let found = format!("with damage to entry {index}, opening fails: {error}");
-        session.failure(LogSentence::Damage, found)
-    })?;
+    session.close();
+    let is_damaged = session.harness.damage(&payload(1, index)).is_some_and(|copies| copies > 0);
+    let found = "the medium does not hold the payload of a durable entry";
+    session.require(is_damaged, LogSentence::Verified, found)?;
+    let recovered = session.open_again(LogSentence::Damage)?;
     let rotten = LogIndex(index);
     let damaged = recovered.damaged.iter().filter(|named| **named != rotten).copied().collect();
     session.expect_recovered(&Recovered { damaged, ..recovered })?;
@@ -90,26 +84,18 @@ fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.submit(fill([block(1, index, through)]));
     session.submit(append([block(1, 21, 22)]));
     let events = session.run()?;
-    if !events.is_empty() || !session.queued.is_empty() {
-        let found = format!("a fill of entry {index} ends with {events:?}");
-        return Err(session.failure(LogSentence::Fills, found));
-    }
+    let found = format!("a fill of entry {index} ends with {events:?}");
+    session.require(events.is_empty() && session.queued.is_empty(), LogSentence::Fills, found)?;
     expect_filled(&mut session, index, 22)?;
-    session.submit(truncate(21, [block(1, 21, 25)]));
-    session.settle()?;
-    let Ok(recovered) = session.try_reopen(|_| true)? else {
-        let found = format!("after a fill of entry {index}, the store does not open");
-        return Err(session.failure(LogSentence::Fills, found));
-    };
-    if !recovered.damaged.is_empty() {
-        let found = format!("entry {index} was filled, but opening names {:?}", recovered.damaged);
-        return Err(session.failure(LogSentence::Fills, found));
-    }
+    session.write(truncate(21, [block(1, 21, 25)]))?;
+    session.close();
+    let recovered = session.open_again(LogSentence::Fills)?;
+    let found = format!("entry {index} was filled, but opening names {:?}", recovered.damaged);
+    session.require(recovered.damaged.is_empty(), LogSentence::Fills, found)?;
     session.expect_recovered(&recovered)?;
     expect_filled(&mut session, index, 25)?;
     session.submit(truncate(index, []));
-    session.submit(append([block(1, index, 9)]));
-    session.settle()?;
+    session.write(append([block(1, index, 9)]))?;
     session.reopen()
 }
 

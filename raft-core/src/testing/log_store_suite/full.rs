@@ -2,7 +2,7 @@
 
 use super::script::{append, block, vote, with_vote};
 use super::session::Session;
-use super::{Checked, LogFailure, LogHarness, LogSentence};
+use super::{Checked, LogHarness, LogSentence};
 use crate::storage::LogEvent;
 use crate::testing::suite::Crash;
 
@@ -10,7 +10,7 @@ use crate::testing::suite::Crash;
 const WRITES: u64 = 60;
 
 /// Returns the sentences of the contract that the harness cannot test.
-pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Result<Vec<LogSentence>, LogFailure> {
+pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<LogSentence>> {
     if !fresh().set_full(false) {
         return Ok(vec![LogSentence::Full]);
     }
@@ -33,11 +33,8 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
         if let Some(event) = others.first() {
             return Err(session.failure(LogSentence::Full, format!("on a full disk, it reports {event:?}")));
         }
-        if !session.queued.is_empty() && !session.reports_full {
-            return Err(
-                session.failure(LogSentence::Full, "writes wait, but the store does not report a full disk")
-            );
-        }
+        let found = "writes wait, but the store does not report a full disk";
+        session.require(session.queued.is_empty() || session.reports_full, LogSentence::Full, found)?;
     }
     session.expect_contents()
 }
@@ -46,17 +43,13 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
 fn make_room<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.harness.set_full(false);
     session.settle()?;
-    if session.reports_full {
-        return Err(
-            session.failure(LogSentence::Full, "the disk has room again, but the store does not report it")
-        );
-    }
+    let found = "the disk has room again, but the store does not report it";
+    session.require(!session.reports_full, LogSentence::Full, found)?;
     session.expect_contents()
 }
 
 fn start<H: LogHarness>(session: &mut Session<H>) -> Checked {
-    session.submit(with_vote(1, 1, append([block(1, 1, 10)])));
-    session.settle()
+    session.write(with_vote(1, 1, append([block(1, 1, 10)])))
 }
 
 fn writes_wait<H: LogHarness>(mut session: Session<H>) -> Checked {

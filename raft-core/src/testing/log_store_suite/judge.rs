@@ -1,7 +1,7 @@
 //! Checks whether the contract allows the log that a store has recovered. If not, finds the sentence that the
 //! store breaks.
 
-use super::model::{reset_to, without};
+use super::model::without;
 use super::session::Session;
 use super::{Checked, LogFailure, LogHarness, LogSentence};
 use crate::storage::Recovered;
@@ -11,33 +11,27 @@ impl<H: LogHarness> Session<H> {
     /// Checks the log that a store has recovered after it was closed. The log must contain all durable
     /// writes, and nothing else.
     pub(super) fn expect_recovered(&self, recovered: &Recovered) -> Checked {
-        match self.matching(&self.durable, recovered) {
-            Some(_) => Ok(()),
-            None => {
-                let expected = self.durable.recovered();
-                let found = format!("{}, expected {}", describe(recovered), describe(&expected));
-                Err(self.failure(LogSentence::Recovered, found))
-            }
-        }
+        let found = format!("{}, expected {}", describe(recovered), describe(&self.durable.recovered()));
+        self.require(self.matching(&self.durable, recovered).is_some(), LogSentence::Recovered, found)
     }
 
     /// Checks the log that a store has recovered after a crash, and returns this log.
-    pub(super) fn judge(&self, recovered: &Recovered) -> Result<LogImage, LogFailure> {
+    pub(super) fn judge(&self, recovered: &Recovered) -> Checked<LogImage> {
         let mut allowed = vec![self.durable.clone()];
         for write in &self.queued {
             let log = allowed.last().expect("starts with one");
             allowed.extend(log.stages(write));
         }
-        match allowed.iter().find_map(|log| self.matching(log, recovered)) {
-            Some(log) => Ok(log),
-            None => Err(self.convict(recovered, &allowed)),
-        }
+        let log = allowed.iter().find_map(|log| self.matching(log, recovered));
+        log.ok_or_else(|| self.convict(recovered, &allowed))
     }
 
     /// Returns the log that the store has recovered, if `log` was on the disk before. If `log` lacks the last
     /// entry of the newest snapshot, the store must have replaced it by an empty one.
     fn matching(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
-        self.equal(&reset_to(log, self.floor.last).unwrap_or_else(|| log.clone()), recovered)
+        let mut log = log.clone();
+        log.start_after(self.floor.last);
+        self.equal(&log, recovered)
     }
 
     /// Returns the log that the store has recovered, if it equals `log`. The store can have removed compacted

@@ -15,8 +15,7 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
 fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
     let blocks = [configuration_block(1, 1, 3), block(1, 2, 5), two_term_block(1, 2, 6, 8, 10)];
     session.submit(with_vote(2, 1, append(blocks)));
-    session.submit(append([block(2, 11, 11), block(2, 12, 17)]));
-    session.settle()?;
+    session.write(append([block(2, 11, 11), block(2, 12, 17)]))?;
     for from in 1..=17 {
         for through in from..=17 {
             session.expect_read(from, through, usize::MAX)?;
@@ -33,8 +32,7 @@ fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
 /// The answer to a read that races with a truncation can contain the old entries or the new ones. The term
 /// and the payload of an entry must belong together.
 fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
-    session.submit(with_vote(2, 1, append([block(1, 1, 12)])));
-    session.settle()?;
+    session.write(with_vote(2, 1, append([block(1, 1, 12)])))?;
     let old = session.durable.clone();
     let request = session.ask(1, 12, usize::MAX);
     session.submit(truncate(6, [block(2, 6, 9)]));
@@ -53,15 +51,12 @@ fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
 }
 
 fn behind_a_reset<H: LogHarness>(mut session: Session<H>) -> Checked {
-    session.submit(with_vote(2, 1, append([block(1, 1, 12)])));
-    session.settle()?;
-    session.submit(reset(EntryId::new(Term(2), LogIndex(20)), []));
-    session.settle()?;
+    session.write(with_vote(2, 1, append([block(1, 1, 12)])))?;
+    session.write(reset(EntryId::new(Term(2), LogIndex(20)), []))?;
     for index in [1, 12, 13, 20] {
         session.expect_compacted(index)?;
     }
-    session.submit(append([block(2, 21, 25)]));
-    session.settle()?;
+    session.write(append([block(2, 21, 25)]))?;
     session.expect_read(21, 25, usize::MAX)?;
     session.expect_compacted(20)
 }

@@ -1,12 +1,9 @@
 //! The writes that the suite submits. `Raft` could submit each of them.
 
-use std::sync::Arc;
-
 use crate::block::{Block, BlockBuilder, EntryKind};
-use crate::snapshot::SnapshotMeta;
 use crate::storage::Write;
 use crate::testing::draw::{draw, draw_below};
-use crate::testing::suite::configuration;
+use crate::testing::suite::configuration_payload;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term};
 
 /// A name, and groups of writes. The suite submits the writes of a group together, after all earlier groups
@@ -182,16 +179,8 @@ pub(super) fn payload(term: u64, index: u64) -> Vec<u8> {
     words.take(length as usize).collect()
 }
 
-/// A configuration entry of `term` at `index`.
 pub(super) fn configuration_block(term: u64, index: u64, voters: u64) -> Block {
-    let mut bytes = Vec::new();
-    configuration(voters).encode(&mut bytes);
     let mut builder = BlockBuilder::new();
-    builder.push(EntryKind::Configuration, &[&bytes]);
+    builder.push(EntryKind::Configuration, &[&configuration_payload(voters)]);
     builder.finish(LogIndex(index), Term(term)).expect("one entry")
-}
-
-/// A published snapshot that ends with `last`.
-pub(super) fn snapshot(last: EntryId) -> SnapshotMeta {
-    SnapshotMeta { last, configuration_index: LogIndex(1), configuration: Some(Arc::new(configuration(3))) }
 }

@@ -3,16 +3,14 @@
 use std::collections::VecDeque;
 
 use super::model::{entries_of, without};
-use super::script::snapshot;
 use super::{Checked, LogFailure, LogHarness, LogSentence};
 use crate::block::Block;
 use crate::snapshot::SnapshotMeta;
-use crate::storage::{LogEvent, LogStore, ReadFailure, ReadRequest, Recovered, StoreError, Write};
+use crate::storage::{LogEvent, LogStore, ReadFailure, ReadRequest, Recovered, Write};
 use crate::testing::sim_log::LogImage;
-use crate::testing::suite::Crash;
+use crate::testing::suite::{Crash, snapshot};
 use crate::types::{EntryId, LogIndex, WriteId};
 
-/// The answer to a read.
 pub(super) type Answer = Result<Vec<Block>, ReadFailure>;
 
 pub(super) struct Session<H: LogHarness> {
@@ -40,30 +38,33 @@ pub(super) struct Session<H: LogHarness> {
 
 impl<H: LogHarness> Session<H> {
     /// Opens a store on an empty medium.
-    pub(super) fn open(name: impl Into<String>, mut harness: H) -> Result<Self, LogFailure> {
-        let (name, floor) = (name.into(), SnapshotMeta::NONE);
-        let (store, recovered) = harness.open(&floor).map_err(|error| refused(&name, &error))?;
-        let session = Self {
-            name,
+    pub(super) fn open(name: impl Into<String>, harness: H) -> Checked<Self> {
+        let mut session = Self {
+            name: name.into(),
             harness,
-            store: Some(store),
+            store: None,
             durable: LogImage::default(),
             history: Vec::new(),
             queued: VecDeque::new(),
             submitted: LogImage::default(),
-            floor,
+            floor: SnapshotMeta::NONE,
             may_drop: LogIndex::ZERO,
             reports_full: false,
             last_id: WriteId(0),
             last_durable: WriteId(0),
             last_read: 0,
         };
+        let recovered = session.open_again(LogSentence::Recovered)?;
         session.expect_recovered(&recovered)?;
         Ok(session)
     }
 
     pub(super) fn failure(&self, sentence: LogSentence, found: impl Into<String>) -> LogFailure {
         LogFailure { sentence, check: self.name.clone(), found: found.into() }
+    }
+
+    pub(super) fn require(&self, is_kept: bool, sentence: LogSentence, found: impl Into<String>) -> Checked {
+        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
     }
 
     pub(super) fn store(&mut self) -> &mut H::Store {
@@ -81,6 +82,12 @@ impl<H: LogHarness> Session<H> {
         self.store().submit(write);
     }
 
+    /// Submits a write, which must become durable.
+    pub(super) fn write(&mut self, write: Write) -> Checked {
+        self.submit(write);
+        self.settle()
+    }
+
     /// Publishes a snapshot that ends with `through`. The store may then remove all entries that the snapshot
     /// covers.
     pub(super) fn compact(&mut self, through: EntryId) {
@@ -91,7 +98,7 @@ impl<H: LogHarness> Session<H> {
 
     /// Runs the store, and applies the writes that it reports as durable to the model. Returns all other
     /// events.
-    pub(super) fn run(&mut self) -> Result<Vec<LogEvent>, LogFailure> {
+    pub(super) fn run(&mut self) -> Checked<Vec<LogEvent>> {
         let store = self.store.as_mut().expect("a store is open between two calls of the session");
         let events = self.harness.run(store);
         self.book(events)
@@ -107,46 +114,35 @@ impl<H: LogHarness> Session<H> {
             };
             return Err(self.failure(sentence, format!("the store reports {event:?} without a cause")));
         }
-        match self.queued.front() {
-            None => Ok(()),
-            Some(write) => {
-                let found = format!("the idle store never reports write {:?} durable", write.id);
-                Err(self.failure(LogSentence::Cumulative, found))
-            }
-        }
+        let Some(write) = self.queued.front() else { return Ok(()) };
+        let found = format!("the idle store never reports write {:?} durable", write.id);
+        Err(self.failure(LogSentence::Cumulative, found))
     }
 
-    fn book(&mut self, events: Vec<LogEvent>) -> Result<Vec<LogEvent>, LogFailure> {
+    fn book(&mut self, events: Vec<LogEvent>) -> Checked<Vec<LogEvent>> {
         let mut others = Vec::new();
         for event in events {
-            let id = match event {
-                LogEvent::Durable(id) => id,
-                LogEvent::Full(is_full) if is_full != self.reports_full => {
-                    self.reports_full = is_full;
-                    continue;
+            match event {
+                LogEvent::Durable(id) if id <= self.last_durable || id > self.last_id => {
+                    let (last, durable) = (self.last_id, self.last_durable);
+                    let found =
+                        format!("{id:?} is reported after {durable:?}, with {last:?} the last submitted");
+                    return Err(self.failure(LogSentence::Cumulative, found));
                 }
-                event => {
-                    others.push(event);
-                    continue;
+                LogEvent::Durable(id) => {
+                    self.last_durable = id;
+                    while let Some(write) = self.queued.pop_front_if(|write| write.id <= id) {
+                        self.history.push(self.durable.clone());
+                        self.durable.apply(&write);
+                    }
                 }
-            };
-            if id <= self.last_durable || id > self.last_id {
-                let (last_id, last_durable) = (self.last_id, self.last_durable);
-                let found =
-                    format!("{id:?} is reported after {last_durable:?}, with {last_id:?} the last submitted");
-                return Err(self.failure(LogSentence::Cumulative, found));
-            }
-            self.last_durable = id;
-            while self.queued.front().is_some_and(|write| write.id <= id) {
-                let write = self.queued.pop_front().expect("there is a front");
-                self.history.push(self.durable.clone());
-                self.durable.apply(&write);
+                LogEvent::Full(is_full) if is_full != self.reports_full => self.reports_full = is_full,
+                event => others.push(event),
             }
         }
         Ok(others)
     }
 
-    /// Calls [`LogHarness::fail_next_sync`].
     pub(super) fn fail_next_sync(&mut self) -> bool {
         let store = self.store.as_mut().expect("a store is open between two calls of the session");
         self.harness.fail_next_sync(store)
@@ -162,7 +158,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     /// Runs the store, which must answer `request` and report nothing else.
-    pub(super) fn answer(&mut self, request: &ReadRequest) -> Result<Answer, LogFailure> {
+    pub(super) fn answer(&mut self, request: &ReadRequest) -> Checked<Answer> {
         let mut events = self.run()?;
         match (events.pop(), events.is_empty()) {
             (Some(LogEvent::Read { id, answer }), true) if id == request.id => Ok(answer),
@@ -243,40 +239,30 @@ impl<H: LogHarness> Session<H> {
     pub(super) fn expect_compacted(&mut self, index: u64) -> Checked {
         let first = self.durable.base().index.next();
         let request = self.ask(index, index, usize::MAX);
-        match self.answer(&request)? {
-            Err(ReadFailure::Compacted { first: found }) if found == first => Ok(()),
-            other => {
-                let found =
-                    format!("{other:?} answers a read at {index}, where {first} is the first entry there");
-                Err(self.failure(LogSentence::Compacted, found))
-            }
-        }
+        let answer = self.answer(&request)?;
+        let is_compacted = matches!(answer, Err(ReadFailure::Compacted { first: found }) if found == first);
+        let found = format!("{answer:?} answers a read at {index}, where {first} is the first entry there");
+        self.require(is_compacted, LogSentence::Compacted, found)
     }
 
     /// Closes the idle store and opens it again. The store must still have the same log.
     pub(super) fn reopen(&mut self) -> Checked {
-        let recovered = self.try_reopen(|_| true)?.map_err(|error| refused(&self.name, &error))?;
+        self.close();
+        let recovered = self.open_again(LogSentence::Recovered)?;
         self.expect_recovered(&recovered)?;
         self.expect_contents()
     }
 
-    /// Closes the store, calls `meanwhile`, and opens the store again. `meanwhile` can damage the medium.
-    /// `meanwhile` returns `false` if the medium does not contain the payload that it must damage.
-    pub(super) fn try_reopen(
-        &mut self,
-        meanwhile: impl FnOnce(&mut H) -> bool,
-    ) -> Result<Result<Recovered, StoreError>, LogFailure> {
+    pub(super) fn close(&mut self) {
         let store = self.store.take().expect("a store is open between two calls of the session");
         self.harness.close(store);
-        if !meanwhile(&mut self.harness) {
-            return Err(self
-                .failure(LogSentence::Verified, "the medium does not hold the payload of a durable entry"));
-        }
-        Ok(self.open_again())
     }
 
-    fn open_again(&mut self) -> Result<Recovered, StoreError> {
-        let (store, recovered) = self.harness.open(&self.floor)?;
+    /// Opens the closed store. If this fails, the store breaks `sentence`.
+    pub(super) fn open_again(&mut self, sentence: LogSentence) -> Checked<Recovered> {
+        let opened = self.harness.open(&self.floor);
+        let (store, recovered) =
+            opened.map_err(|error| self.failure(sentence, format!("opening fails: {error}")))?;
         self.store = Some(store);
         (self.last_id, self.last_durable, self.reports_full) = (WriteId(0), WriteId(0), false);
         Ok(recovered)
@@ -285,12 +271,12 @@ impl<H: LogHarness> Session<H> {
     /// Crashes the store and opens it again. The contract must allow the log that the store recovers. Returns
     /// whether the store had reported all writes as durable before the crash, or `None` if the harness does
     /// not support crashes.
-    pub(super) fn crash(&mut self, crash: Crash) -> Result<Option<bool>, LogFailure> {
+    pub(super) fn crash(&mut self, crash: Crash) -> Checked<Option<bool>> {
         let store = self.store.take().expect("a store is open between two calls of the session");
         let Some(events) = self.harness.crash(store, crash) else { return Ok(None) };
         self.book(events)?;
         let all_durable = self.queued.is_empty();
-        let recovered = self.open_again().map_err(|error| refused(&self.name, &error))?;
+        let recovered = self.open_again(LogSentence::Recovered)?;
         self.durable = self.judge(&recovered)?;
         self.history.clear();
         self.queued.clear();
@@ -298,9 +284,4 @@ impl<H: LogHarness> Session<H> {
         self.expect_contents()?;
         Ok(Some(all_durable))
     }
-}
-
-fn refused(name: &str, error: &StoreError) -> LogFailure {
-    let found = format!("opening fails: {error}");
-    LogFailure { sentence: LogSentence::Recovered, check: name.to_owned(), found }
 }

@@ -17,7 +17,6 @@ pub(in crate::testing) enum Needs {
     Log(LogIndex),
 }
 
-/// A node that sends messages.
 pub(in crate::testing) trait Sender {
     fn id(&self) -> NodeId;
     fn disk_hard_state(&self) -> HardState;

@@ -8,28 +8,16 @@ use crate::types::{EntryId, LogIndex, NodeId, Term};
 #[derive(Clone, Debug, Default)]
 pub(in crate::testing) struct History {
     /// The leader of each term, ascending by term.
-    leaders: Vec<(Term, NodeId)>,
+    pub(in crate::testing) leaders: Vec<(Term, NodeId)>,
     /// Every committed entry from index 1 on, and the term of the node that committed it first.
-    committed: Vec<(EntryId, Term)>,
+    pub(in crate::testing) committed: Vec<(EntryId, Term)>,
 }
 
 impl History {
-    /// Each term that had a leader, and this leader.
-    pub(in crate::testing) fn leaders(&self) -> &[(Term, NodeId)] {
-        &self.leaders
-    }
-
-    /// The committed entries, each with the term of the node that committed it first.
-    pub(in crate::testing) fn committed(&self) -> &[(EntryId, Term)] {
-        &self.committed
-    }
-
-    /// The index of the last committed entry.
     pub(in crate::testing) const fn commit_index(&self) -> LogIndex {
         LogIndex(self.committed.len() as u64)
     }
 
-    /// The committed entry at `index`.
     pub(in crate::testing) fn committed_at(&self, index: LogIndex) -> Option<EntryId> {
         let place = usize::try_from(index.0.checked_sub(1)?).ok()?;
         self.committed.get(place).map(|(entry, _)| *entry)
@@ -40,12 +28,11 @@ impl History {
         let (term, id) = (leader.hard_state().current_term, leader.id());
         match self.leaders.binary_search_by_key(&term, |(term, _)| *term) {
             Err(place) => self.leaders.insert(place, (term, id)),
+            Ok(place) if self.leaders[place].1 == id => {}
             Ok(place) => {
                 let first = self.leaders[place].1;
-                if first != id {
-                    let what = format!("{} leads term {term}, which {} already led", name(id), name(first));
-                    return Err(Violation::new(Rule::ElectionSafety, what));
-                }
+                let what = format!("{} leads term {term}, which {} already led", name(id), name(first));
+                return Err(Violation::new(Rule::ElectionSafety, what));
             }
         }
         self.check_complete(leader)

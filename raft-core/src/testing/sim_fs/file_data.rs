@@ -6,17 +6,6 @@ use std::sync::Arc;
 /// The size of a sector. Each sector survives a power failure independently.
 pub(super) const SECTOR_BYTES: usize = 512;
 
-/// The part of an unsynced sector that survives a power failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Survives {
-    /// The sector has its old bytes.
-    Nothing,
-    /// The sector has its new bytes.
-    Whole,
-    /// The sector starts with this many new bytes, and continues with old ones.
-    First(usize),
-}
-
 /// The contents of a file. Clones are cheap, because they share their bytes until one of them changes.
 ///
 /// Invariant (clean): a sector that is not dirty has the same bytes in `cached` and in `durable`, unless a
@@ -111,21 +100,13 @@ impl FileData {
     }
 
     /// The bytes on the medium after a power failure. `keep_length` determines whether an unsynced length
-    /// survives. `survives` determines the surviving part of each unsynced sector.
-    pub(super) fn after_power_cut(
-        &self,
-        keep_length: bool,
-        mut survives: impl FnMut(usize) -> Survives,
-    ) -> Vec<u8> {
+    /// survives. `survives` returns for each unsynced sector how many of its first bytes survive.
+    pub(super) fn after_power_cut(&self, keep_length: bool, mut survives: impl FnMut() -> usize) -> Vec<u8> {
         let (old, new) = (self.durable.len(), self.cached.len());
         let mut image = self.durable.to_vec();
         image.resize(old.max(new), 0);
         for &sector in &self.dirty {
-            match survives(sector) {
-                Survives::Nothing => {}
-                Survives::Whole => copy_sector(sector, &self.cached, &mut image, SECTOR_BYTES),
-                Survives::First(bytes) => copy_sector(sector, &self.cached, &mut image, bytes),
-            }
+            copy_sector(sector, &self.cached, &mut image, survives());
         }
         image.truncate(if keep_length { new } else { old });
         image

@@ -112,12 +112,8 @@ impl Names {
     pub(super) fn after_power_cut(&self, mut survives: impl FnMut() -> bool) -> Self {
         let mut all = self.durable.clone();
         self.pending.iter().filter(|_| survives()).for_each(|change| apply(&mut all, change));
-        let is_reachable = |path: &Path| path.ancestors().all(|above| all.contains_key(above));
-        let durable: Entries = all
-            .iter()
-            .filter(|(path, _)| is_reachable(path))
-            .map(|(path, entry)| (path.clone(), *entry))
-            .collect();
+        let mut durable = all.clone();
+        durable.retain(|path, _| path.ancestors().all(|above| all.contains_key(above)));
         Self { cached: durable.clone(), durable, pending: Vec::new() }
     }
 

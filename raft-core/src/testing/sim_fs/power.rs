@@ -1,6 +1,6 @@
 //! Chooses which unsynced effects survive a power failure.
 
-use super::file_data::{SECTOR_BYTES, Survives};
+use super::file_data::SECTOR_BYTES;
 use crate::testing::draw::{draw, draw_below};
 
 /// The unsynced effects that survive a power failure. The effects are numbered from 0: for each file its
@@ -68,16 +68,16 @@ impl PowerLoss {
         }
     }
 
-    /// The part of a sector that survives. `number` is the number of its effect.
-    pub(super) fn sector(self, seed: u64, number: usize) -> Survives {
+    /// The number of bytes that survive at the start of a sector. `number` is the number of its effect.
+    pub(super) fn sector(self, seed: u64, number: usize) -> usize {
         match (self.keeps(seed, number), self) {
-            (false, _) => Survives::Nothing,
+            (false, _) => 0,
             (true, Self::Torn(choice)) => {
                 // Half of the surviving sectors are complete. The others are cut at a random position.
                 let cut = draw_below(seed, !choice, number as u64, 2 * SECTOR_BYTES as u64) as usize;
-                if cut < SECTOR_BYTES { Survives::First(cut) } else { Survives::Whole }
+                cut.min(SECTOR_BYTES)
             }
-            (true, _) => Survives::Whole,
+            (true, _) => SECTOR_BYTES,
         }
     }
 }

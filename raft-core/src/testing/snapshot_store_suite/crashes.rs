@@ -1,15 +1,13 @@
 //! Crashes the store at every operation while it creates, receives and publishes a snapshot.
 
 use super::session::{Session, Shipment, State, meta, state};
-use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
+use super::{Checked, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::suite::{Crash, crash_everywhere};
 
 /// Returns the sentences of the contract that the harness cannot test.
-pub(super) fn check<H: SnapshotHarness>(
-    fresh: &mut impl FnMut() -> H,
-) -> Result<Vec<SnapshotSentence>, SnapshotFailure> {
+pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<SnapshotSentence>> {
     let mut leader = Session::open("a leader that sends", fresh())?;
     leader.create(30)?;
     let shipment = leader.shipment()?;
@@ -36,7 +34,7 @@ fn crash_and_go_on<H: SnapshotHarness>(
     crash: Crash,
     shipment: &Shipment,
     receives: bool,
-) -> Result<Option<bool>, SnapshotFailure> {
+) -> Checked<Option<bool>> {
     session.create(10)?;
     session.create(20)?;
     let work = |store: &mut H::Store| {

@@ -32,7 +32,7 @@ fn in_turn<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     };
     session.expect_created(first, 3)?;
     session.expect_created(second, 8)?;
-    session.expect_newest()
+    session.expect_serves(SnapshotSentence::Served)
 }
 
 /// Two nodes must create the same bytes from the same state. One of them has created another snapshot before.

@@ -1,13 +1,11 @@
 //! Tests the store with states that cannot be written, failed syncs and damaged files.
 
 use super::session::{Published, Session, state};
-use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
+use super::{Checked, SnapshotHarness, SnapshotSentence};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 
 /// Returns the sentences of the contract that the harness cannot test.
-pub(super) fn check<H: SnapshotHarness>(
-    fresh: &mut impl FnMut() -> H,
-) -> Result<Vec<SnapshotSentence>, SnapshotFailure> {
+pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<SnapshotSentence>> {
     let mut skipped = Vec::new();
     failing_state(Session::open("a state that cannot be written", fresh())?)?;
     if !failed_sync(Session::open("a failed sync", fresh())?)? {
@@ -28,15 +26,11 @@ fn pattern(index: u64) -> Vec<u8> {
 }
 
 fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64) -> Checked {
-    match session.event()? {
-        SnapshotEvent::Failed { last, received: false, .. } if last.index.0 == index => {
-            session.expect_serves(SnapshotSentence::NothingLost)
-        }
-        other => {
-            let found = format!("a snapshot that cannot be made ends with {other:?}");
-            Err(session.failure(SnapshotSentence::NothingLost, found))
-        }
-    }
+    let event = session.event()?;
+    let fails = matches!(event, SnapshotEvent::Failed { last, received: false, .. } if last.index.0 == index);
+    let found = format!("a snapshot that cannot be made ends with {event:?}");
+    session.require(fails, SnapshotSentence::NothingLost, found)?;
+    session.expect_serves(SnapshotSentence::NothingLost)
 }
 
 fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
@@ -50,7 +44,7 @@ fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(8)
 }
 
-fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> Result<bool, SnapshotFailure> {
+fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> Checked<bool> {
     session.create(5)?;
     if !session.fail_next_sync() {
         return Ok(false);

@@ -3,14 +3,12 @@
 use std::io::{self, ErrorKind};
 
 use super::session::{Session, Shipment};
-use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
+use super::{Checked, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::SnapshotStore;
 
 /// Returns the sentences of the contract that the suite has skipped.
-pub(super) fn check<H: SnapshotHarness>(
-    fresh: &mut impl FnMut() -> H,
-) -> Result<Vec<SnapshotSentence>, SnapshotFailure> {
+pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<SnapshotSentence>> {
     let mut leader = Session::open("a leader that sends", fresh())?;
     leader.create(30)?;
     let shipment = leader.shipment()?;
@@ -62,18 +60,15 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment
         && refused(sink.write_chunk(0, &[&shipment.chunks[0][..], &[0]].concat()))
         && refused(sink.write_chunk(shipment.info.chunk_count(), &shipment.chunks[0]))
         && refused(sink.write_chunk(u64::MAX, &[]));
-    if !refused_all {
-        return Err(session.failure(SnapshotSentence::ChunkRefused, "one of them is taken"));
-    }
+    session.require(refused_all, SnapshotSentence::ChunkRefused, "one of them is taken")?;
     for number in 1..shipment.info.chunk_count() {
         sink.write_chunk(number, &shipment.chunks[number as usize]).map_err(|error| {
             let found = format!("after wrong chunks, right ones fail too: {error}");
             session.failure(SnapshotSentence::ChunkRefused, found)
         })?;
     }
-    if !refused(sink.finish()) {
-        return Err(session.failure(SnapshotSentence::FinishRefused, "finish takes a file without chunk 0"));
-    }
+    let found = "finish takes a file without chunk 0";
+    session.require(refused(sink.finish()), SnapshotSentence::FinishRefused, found)?;
     drop(sink);
     session.expect_no_publish(&shipment.info)?;
     session.receive(shipment, 30)

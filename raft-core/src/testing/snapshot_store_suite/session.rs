@@ -1,13 +1,12 @@
 //! A store under test, with the snapshot that the store must serve.
 
 use std::io::{self, Read, Write};
-use std::sync::Arc;
 
 use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::draw::draw;
-use crate::testing::suite::{Crash, configuration};
+use crate::testing::suite::{Crash, snapshot};
 use crate::types::{EntryId, LogIndex, Term};
 
 /// A frozen state. If `fails` is set, writing it fails after half of the bytes.
@@ -32,13 +31,8 @@ pub(super) fn state(index: u64) -> Vec<u8> {
     (0..1250 + index).flat_map(|word| draw(index, 6, word).to_le_bytes()).collect()
 }
 
-/// The description of the snapshot at `index`.
 pub(super) fn meta(index: u64) -> SnapshotMeta {
-    SnapshotMeta {
-        last: EntryId::new(Term(1 + index / 10), LogIndex(index)),
-        configuration_index: LogIndex(1),
-        configuration: Some(Arc::new(configuration(3))),
-    }
+    snapshot(EntryId::new(Term(1 + index / 10), LogIndex(index)))
 }
 
 /// A snapshot file in chunks, as a leader sends it.
@@ -84,10 +78,10 @@ pub(super) struct Session<H: SnapshotHarness> {
 
 impl<H: SnapshotHarness> Session<H> {
     /// Opens a store on an empty medium.
-    pub(super) fn open(name: impl Into<String>, harness: H) -> Result<Self, SnapshotFailure> {
+    pub(super) fn open(name: impl Into<String>, harness: H) -> Checked<Self> {
         let mut session = Self { name: name.into(), harness, store: None, newest: None };
         session.open_again()?;
-        session.expect_newest()?;
+        session.expect_serves(SnapshotSentence::Served)?;
         Ok(session)
     }
 
@@ -95,30 +89,32 @@ impl<H: SnapshotHarness> Session<H> {
         SnapshotFailure { sentence, check: self.name.clone(), found: found.into() }
     }
 
+    pub(super) fn require(
+        &self,
+        is_kept: bool,
+        sentence: SnapshotSentence,
+        found: impl Into<String>,
+    ) -> Checked {
+        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
+    }
+
     pub(super) fn store(&mut self) -> &mut H::Store {
         self.store.as_mut().expect("a store is open between two calls of the session")
     }
 
     fn open_again(&mut self) -> Checked {
-        match self.harness.open() {
-            Ok(store) => {
-                self.store = Some(store);
-                Ok(())
-            }
-            Err(error) => Err(self.failure(SnapshotSentence::NothingLost, format!("opening fails: {error}"))),
-        }
+        let opened = self.harness.open();
+        let refused = |error| self.failure(SnapshotSentence::NothingLost, format!("opening fails: {error}"));
+        self.store = Some(opened.map_err(refused)?);
+        Ok(())
     }
 
     /// Runs the store until it is idle. Returns its only event.
-    pub(super) fn event(&mut self) -> Result<SnapshotEvent, SnapshotFailure> {
+    pub(super) fn event(&mut self) -> Checked<SnapshotEvent> {
         let mut events = self.events();
-        match (events.pop(), events.is_empty()) {
-            (Some(event), true) => Ok(event),
-            (last, _) => {
-                let found = format!("one job is followed by {events:?} and {last:?}");
-                Err(self.failure(SnapshotSentence::Reported, found))
-            }
-        }
+        let found = format!("one job is followed by {events:?}");
+        self.require(events.len() == 1, SnapshotSentence::Reported, found)?;
+        Ok(events.remove(0))
     }
 
     pub(super) fn events(&mut self) -> Vec<SnapshotEvent> {
@@ -140,7 +136,7 @@ impl<H: SnapshotHarness> Session<H> {
         self.begin_create(index, false);
         let event = self.event()?;
         self.expect_created(&event, index)?;
-        self.expect_newest()
+        self.expect_serves(SnapshotSentence::Served)
     }
 
     /// Checks that the event reports the new snapshot at `index`.
@@ -162,16 +158,12 @@ impl<H: SnapshotHarness> Session<H> {
     pub(super) fn receive(&mut self, shipment: &Shipment, index: u64) -> Checked {
         self.send(shipment, None)?;
         self.store().publish(shipment.info.clone());
-        match self.event()? {
-            SnapshotEvent::Published(info) if info == shipment.info => {
-                self.newest = Some((info, state(index)));
-                self.expect_newest()
-            }
-            other => {
-                let found = format!("publishing {:?} ends with {other:?}", shipment.info);
-                Err(self.failure(SnapshotSentence::Reported, found))
-            }
-        }
+        let event = self.event()?;
+        let is_published = matches!(&event, SnapshotEvent::Published(info) if *info == shipment.info);
+        let found = format!("publishing {:?} ends with {event:?}", shipment.info);
+        self.require(is_published, SnapshotSentence::Reported, found)?;
+        self.newest = Some((shipment.info.clone(), state(index)));
+        self.expect_serves(SnapshotSentence::Served)
     }
 
     /// Sends all chunks of a snapshot, or the first `only` missing ones. The store must accept these chunks.
@@ -186,28 +178,17 @@ impl<H: SnapshotHarness> Session<H> {
     /// previous snapshot.
     pub(super) fn expect_no_publish(&mut self, info: &SnapshotInfo) -> Checked {
         self.store().publish(info.clone());
-        match self.event()? {
-            SnapshotEvent::Failed { last, received: true, .. } if last == info.meta.last => {
-                self.expect_serves(SnapshotSentence::NothingLost)
-            }
-            other => {
-                let found = format!("publishing a snapshot that is not here whole ends with {other:?}");
-                Err(self.failure(SnapshotSentence::Ignored, found))
-            }
-        }
+        let event = self.event()?;
+        let fails =
+            matches!(event, SnapshotEvent::Failed { last, received: true, .. } if last == info.meta.last);
+        let found = format!("publishing an incomplete snapshot ends with {event:?}");
+        self.require(fails, SnapshotSentence::Ignored, found)?;
+        self.expect_serves(SnapshotSentence::NothingLost)
     }
 
-    /// Checks that the store serves the newest published snapshot.
-    pub(super) fn expect_newest(&mut self) -> Checked {
-        self.expect_serves(SnapshotSentence::Served)
-    }
-
-    /// The same as [`expect_newest`](Self::expect_newest), but a difference is a violation of `sentence`.
+    /// Checks that the store serves the newest published snapshot. A difference breaks `sentence`.
     pub(super) fn expect_serves(&mut self, sentence: SnapshotSentence) -> Checked {
-        match self.difference() {
-            None => Ok(()),
-            Some(found) => Err(self.failure(sentence, found)),
-        }
+        self.difference().map_or(Ok(()), |found| Err(self.failure(sentence, found)))
     }
 
     fn difference(&mut self) -> Option<String> {
@@ -242,7 +223,7 @@ impl<H: SnapshotHarness> Session<H> {
     }
 
     /// The newest snapshot, read through its source.
-    pub(super) fn shipment(&mut self) -> Result<Shipment, SnapshotFailure> {
+    pub(super) fn shipment(&mut self) -> Checked<Shipment> {
         let shipment = ship(self.store()).ok().flatten();
         let shipment =
             shipment.ok_or_else(|| self.failure(SnapshotSentence::Served, "the source gives nothing"))?;
@@ -253,7 +234,7 @@ impl<H: SnapshotHarness> Session<H> {
     /// Closes the store and opens it again. The store must serve the same snapshot as before.
     pub(super) fn reopen(&mut self) -> Checked {
         self.reopen_damaged(&[])?;
-        self.expect_newest()
+        self.expect_serves(SnapshotSentence::Served)
     }
 
     /// Closes the store, damages every copy of the patterns on the medium, and opens the store again.
@@ -275,7 +256,7 @@ impl<H: SnapshotHarness> Session<H> {
         &mut self,
         crash: Crash,
         mut work: impl FnMut(&mut H::Store),
-    ) -> Result<Option<Vec<SnapshotEvent>>, SnapshotFailure> {
+    ) -> Checked<Option<Vec<SnapshotEvent>>> {
         let store = self.store.take().expect("a store is open between two calls of the session");
         let Some(events) = self.harness.crash(store, crash, &mut work) else { return Ok(None) };
         self.open_again()?;

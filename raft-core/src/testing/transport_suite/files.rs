@@ -1,11 +1,12 @@
 //! The snapshot files that the suite sends, and the sinks that receive them.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
 use crate::snapshot::{ChunkSet, ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer};
+use crate::testing::lock;
 use crate::types::{EntryId, LogIndex, Term};
 
 const CHUNK: u32 = 700;
@@ -105,8 +106,4 @@ impl ChunkSink for Sink {
         lock(&self.received).finished = true;
         Ok(())
     }
-}
-
-pub(super) fn lock(received: &Mutex<Received>) -> MutexGuard<'_, Received> {
-    received.lock().unwrap_or_else(PoisonError::into_inner)
 }

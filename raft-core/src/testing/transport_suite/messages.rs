@@ -28,22 +28,18 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
 /// One message of each kind. `number` makes the messages of each link different.
 fn every_kind(number: u64) -> Vec<Message> {
     let (term, last_entry) = (Term(number), EntryId::new(Term(1), LogIndex(number)));
-    let answer =
-        |outcome, hole| AppendEntriesResponse { term, outcome, hole, read_seq: 1, sent_at: Time::ZERO };
+    let answer = |outcome, hole| {
+        let response = AppendEntriesResponse { term, outcome, hole, read_seq: 1, sent_at: Time::ZERO };
+        Message::AppendEntriesResponse(response)
+    };
     vec![
         Message::RequestVote(RequestVote { term, last_entry, pre: true, forced: false }),
         Message::RequestVote(RequestVote { term, last_entry, pre: false, forced: true }),
         Message::RequestVoteResponse(RequestVoteResponse { term, granted: true, pre: false }),
         append(number, 0),
         append(number, 5_000),
-        Message::AppendEntriesResponse(answer(
-            AppendOutcome::Matched { match_index: LogIndex(number) },
-            None,
-        )),
-        Message::AppendEntriesResponse(answer(
-            AppendOutcome::Conflict { prev_index: LogIndex(number), hint: last_entry },
-            Some(LogIndex(3)),
-        )),
+        answer(AppendOutcome::Matched { match_index: LogIndex(number) }, None),
+        answer(AppendOutcome::Conflict { prev_index: LogIndex(number), hint: last_entry }, Some(LogIndex(3))),
         heartbeat(number),
         Message::Committed(Committed { term, leader_commit: LogIndex(number) }),
         Message::TimeoutNow(TimeoutNow { term, lapses_at: Time::ZERO + Duration::from_millis(number) }),
@@ -133,13 +129,8 @@ fn greeting<H: TransportHarness>(mut session: Session<H>) -> Checked {
         .iter()
         .position(|event| matches!(event, TransportEvent::Greeted { cluster_id } if *cluster_id == CLUSTER));
     let first = told.iter().position(|event| matches!(event, TransportEvent::Message { .. }));
-    match (greeted, first) {
-        (Some(greeted), Some(first)) if greeted < first => {}
-        _ => {
-            let found = format!("it was told {told:?}");
-            return Err(session.failure(Sentence::Greeted, found));
-        }
-    }
+    let is_greeted_first = greeted.is_some() && greeted < first;
+    session.require(is_greeted_first, Sentence::Greeted, format!("it was told {told:?}"))?;
     session.harness.transport(2).set_cluster(CLUSTER);
     session.configure(2, 1..=2);
     session.quiet();
@@ -149,13 +140,8 @@ fn greeting<H: TransportHarness>(mut session: Session<H>) -> Checked {
 fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let expect = |session: &mut Session<H>, to: u64| {
         let found = session.send(1, to, heartbeat(1));
-        match found {
-            Err(SendError::UnknownPeer { to: named }) if named == id(to) => Ok(()),
-            other => {
-                let found = format!("sending to node {to} gives {other:?}");
-                Err(session.failure(Sentence::UnknownPeer, found))
-            }
-        }
+        let is_refused = matches!(found, Err(SendError::UnknownPeer { to: named }) if named == id(to));
+        session.require(is_refused, Sentence::UnknownPeer, format!("sending to node {to} gives {found:?}"))
     };
     expect(&mut session, 9)?;
     // Node 3 must not connect to node 1 either, because node 1 could then send messages over this connection.
@@ -178,22 +164,17 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
         let found = format!("{most} messages of {bytes} bytes and more are queued at a time");
         return Err(session.failure(Sentence::Bounded, found));
     };
-    if !matches!(refused, SendError::Unavailable { to } if to == id(2)) {
-        let found = format!("a full queue is told as {refused:?}");
-        return Err(session.failure(Sentence::Told, found));
-    }
+    let found = format!("a full queue is told as {refused:?}");
+    let is_unavailable = matches!(refused, SendError::Unavailable { to } if to == id(2));
+    session.require(is_unavailable, Sentence::Told, found)?;
     if let Err(error) = session.send(1, 2, heartbeat(1)) {
         let found = format!("behind a full queue of entries a heartbeat is refused: {error}");
         return Err(session.failure(Sentence::Lanes, found));
     }
     let got = messages(&session.told(2));
     let heartbeat_at = got.iter().position(|(_, message)| *message == heartbeat(1));
-    if heartbeat_at.is_none() || got.len() < 2 {
-        let found =
-            format!("of a full queue {} messages arrive, the heartbeat at {heartbeat_at:?}", got.len());
-        return Err(session.failure(Sentence::Arrives, found));
-    }
-    Ok(())
+    let found = format!("of a full queue {} messages arrive, the heartbeat at {heartbeat_at:?}", got.len());
+    session.require(heartbeat_at.is_some() && got.len() >= 2, Sentence::Arrives, found)
 }
 
 /// Sends messages over a broken link. The transport must report that they are lost.
@@ -213,10 +194,8 @@ fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
         let found = format!("the link is cut, but node 2 received {message:?}");
         return Err(session.failure(Sentence::Told, found));
     }
-    if told.is_empty() && !unreachable {
-        let found = "twenty messages to an unreachable peer are lost without a report";
-        return Err(session.failure(Sentence::Told, found));
-    }
+    let found = "twenty messages to an unreachable peer are lost without a report";
+    session.require(!told.is_empty() || unreachable, Sentence::Told, found)?;
     session.harness.set_link(1, 2, true);
     session.quiet();
     session.talks(1, 2, 99)

@@ -2,9 +2,10 @@
 //! once.
 
 use super::TransportSentence as Sentence;
-use super::files::{Failing, Look, Sink, Source, lock, offer};
-use super::{Checked, Session, TransportFailure, TransportHarness, id};
+use super::files::{Failing, Look, Sink, Source, offer};
+use super::{Checked, Session, TransportHarness, id};
 use crate::snapshot::SnapshotOffer;
+use crate::testing::lock;
 use crate::transport::{TransferId, Transport, TransportEvent};
 
 pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
@@ -15,9 +16,9 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
     refused(Session::cluster("a snapshot that is refused", fresh(), 2))?;
     let broken = [Failing::Have, Failing::Write(0), Failing::Write(5), Failing::Finish];
     for fails in broken {
-        sink_fails(Session::cluster("a receiver whose disk fails", fresh(), 2), fails)?;
+        failing(Session::cluster("a receiver whose disk fails", fresh(), 2), None, Some(fails))?;
     }
-    source_fails(Session::cluster("a sender whose file is damaged", fresh(), 2))?;
+    failing(Session::cluster("a sender whose file is damaged", fresh(), 2), Some(6), None)?;
     second(Session::cluster("two snapshots to one peer", fresh(), 2))?;
     unknown_peer(Session::cluster("a snapshot to an unknown peer", fresh(), 2))?;
     cut(Session::cluster("a snapshot over a link that breaks", fresh(), 2))
@@ -29,8 +30,9 @@ impl<H: TransportHarness> Session<H> {
         self.harness.transport(1).send_snapshot(id(to), offer.clone(), Box::new(source));
     }
 
-    /// Checks that node 2 receives this offer and no other.
-    fn offered(&mut self, expected: &SnapshotOffer) -> Result<TransferId, TransportFailure> {
+    /// Offers a snapshot to node 2, which must receive this offer and no other.
+    fn begin(&mut self, expected: &SnapshotOffer, broken: Option<u64>) -> Checked<TransferId> {
+        self.offer(2, expected, broken);
         let told = self.told(2);
         let offered = told.iter().filter_map(|event| match event {
             TransportEvent::SnapshotOffered { from, transfer, offer } => Some((from.get(), *transfer, offer)),
@@ -46,28 +48,19 @@ impl<H: TransportHarness> Session<H> {
     }
 
     /// Checks that both nodes learn the result exactly once. The receiver learns the result only if it has
-    /// accepted the offer. Returns whether the transfer was complete.
-    fn ends(
-        &mut self,
-        offer: &SnapshotOffer,
-        accepted: bool,
-        look: Option<&Look>,
-    ) -> Result<bool, TransportFailure> {
+    /// accepted the offer, with the sink that `look` observes. Returns whether the transfer was complete.
+    fn ends(&mut self, offer: &SnapshotOffer, look: Option<&Look>) -> Checked<bool> {
         let (sent, received) = (ends(&self.told(1), 2, offer), ends(&self.told(2), 1, offer));
-        if sent.len() != 1 || received.len() != usize::from(accepted) {
+        if sent.len() != 1 || received.len() != usize::from(look.is_some()) {
             let found = format!("the sender was told of ends {sent:?}, the receiver of {received:?}");
             return Err(self.failure(Sentence::EndsOnce, found));
         }
         let finished = look.is_some_and(|look| lock(look).finished);
-        let is_untrue = (received.contains(&true) || sent[0]) && !finished;
-        if is_untrue {
-            let found = format!("complete is {sent:?} and {received:?}, but the sink has not finished");
-            return Err(self.failure(Sentence::TruthfulEnd, found));
-        }
+        let claims_complete = received.contains(&true) || sent[0];
+        let found = format!("complete is {sent:?} and {received:?}, but the sink has not finished");
+        self.require(finished || !claims_complete, Sentence::TruthfulEnd, found)?;
         let more = ends(&self.told(1), 2, offer).len() + ends(&self.told(2), 1, offer).len();
-        if more > 0 {
-            return Err(self.failure(Sentence::EndsOnce, format!("{more} more ends are told later")));
-        }
+        self.require(more == 0, Sentence::EndsOnce, format!("{more} more ends are told later"))?;
         Ok(sent[0] && received.iter().all(|complete| *complete))
     }
 }
@@ -91,21 +84,18 @@ fn expect_whole<H: TransportHarness>(
     session: &mut Session<H>,
     offer: &SnapshotOffer,
     have: &[u64],
-) -> Result<Vec<u64>, TransportFailure> {
-    session.offer(2, offer, None);
-    let transfer = session.offered(offer)?;
+) -> Checked<Vec<u64>> {
+    let transfer = session.begin(offer, None)?;
     let (sink, look) = Sink::new(&offer.info, have, None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
-    let complete = session.ends(offer, true, Some(&look))?;
+    let complete = session.ends(offer, Some(&look))?;
     let received = lock(&look).clone();
-    if !complete || !received.finished {
-        let found = format!(
-            "of {} bytes, {} chunks arrive: complete {complete}",
-            offer.info.length,
-            received.written.len()
-        );
-        return Err(session.failure(Sentence::FileArrives, found));
-    }
+    let found = format!(
+        "of {} bytes, {} chunks arrive: complete {complete}",
+        offer.info.length,
+        received.written.len()
+    );
+    session.require(complete && received.finished, Sentence::FileArrives, found)?;
     Ok(received.written)
 }
 
@@ -120,74 +110,51 @@ fn resumed<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offer = offer(20, 9_000);
     let mut written = expect_whole(&mut session, &offer, &[0, 3, 4, 12])?;
     written.sort_unstable();
-    if written != [1, 2, 5, 6, 7, 8, 9, 10, 11] {
-        let found = format!("the sink had chunks 0, 3, 4 and 12 of 13, and got {written:?}");
-        return Err(session.failure(Sentence::FileArrives, found));
-    }
-    Ok(())
+    let found = format!("the sink had chunks 0, 3, 4 and 12 of 13, and got {written:?}");
+    session.require(written == [1, 2, 5, 6, 7, 8, 9, 10, 11], Sentence::FileArrives, found)
 }
 
 fn refused<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offer = offer(20, 9_000);
     for _ in 0..2 {
-        session.offer(2, &offer, None);
-        let transfer = session.offered(&offer)?;
+        let transfer = session.begin(&offer, None)?;
         session.harness.transport(2).refuse_snapshot(transfer);
-        if session.ends(&offer, false, None)? {
-            return Err(session.failure(Sentence::TruthfulEnd, "a refused transfer is reported as complete"));
-        }
+        let complete = session.ends(&offer, None)?;
+        session.require(!complete, Sentence::TruthfulEnd, "a refused transfer is reported as complete")?;
     }
     expect_whole(&mut session, &offer, &[]).map(drop)
 }
 
-fn expect_failure<H: TransportHarness>(
-    session: &mut Session<H>,
+fn failing<H: TransportHarness>(
+    mut session: Session<H>,
     broken: Option<u64>,
     fails: Option<Failing>,
 ) -> Checked {
     let offer = offer(20, 9_000);
-    session.offer(2, &offer, broken);
-    let transfer = session.offered(&offer)?;
+    let transfer = session.begin(&offer, broken)?;
     let (sink, look) = Sink::new(&offer.info, &[], fails);
     session.harness.transport(2).accept_snapshot(transfer, sink);
-    if session.ends(&offer, true, Some(&look))? {
-        return Err(session.failure(Sentence::TruthfulEnd, "a failed transfer is reported as complete"));
-    }
-    Ok(())
-}
-
-fn sink_fails<H: TransportHarness>(mut session: Session<H>, fails: Failing) -> Checked {
-    expect_failure(&mut session, None, Some(fails))?;
-    expect_whole(&mut session, &offer(20, 9_000), &[])?;
-    session.talks(1, 2, 1)
-}
-
-fn source_fails<H: TransportHarness>(mut session: Session<H>) -> Checked {
-    expect_failure(&mut session, Some(6), None)?;
-    expect_whole(&mut session, &offer(20, 9_000), &[])?;
+    let complete = session.ends(&offer, Some(&look))?;
+    session.require(!complete, Sentence::TruthfulEnd, "a failed transfer is reported as complete")?;
+    expect_whole(&mut session, &offer, &[])?;
     session.talks(1, 2, 1)
 }
 
 fn second<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let (first, second) = (offer(20, 9_000), offer(30, 8_000));
-    session.offer(2, &first, None);
-    let transfer = session.offered(&first)?;
+    let transfer = session.begin(&first, None)?;
     session.offer(2, &second, None);
     let told = session.told(1);
     let ended = ends(&told, 2, &second);
     let offered = session.told(2).iter().any(|event| matches!(event, TransportEvent::SnapshotOffered { .. }));
     let other = !ends(&told, 2, &first).is_empty();
-    if ended != [false] || offered || other {
-        let found = format!(
-            "the second ends with {ended:?}, was offered: {offered}, and the first ended by it: {other}"
-        );
-        return Err(session.failure(Sentence::OneAtATime, found));
-    }
+    let found =
+        format!("the second ends with {ended:?}, was offered: {offered}, and the first ended by it: {other}");
+    session.require(ended == [false] && !offered && !other, Sentence::OneAtATime, found)?;
     let (sink, look) = Sink::new(&first.info, &[], None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
-    if !session.ends(&first, true, Some(&look))? {
-        return Err(session.failure(Sentence::OneAtATime, "the second transfer has broken the first one"));
-    }
+    let complete = session.ends(&first, Some(&look))?;
+    session.require(complete, Sentence::OneAtATime, "the second transfer has broken the first one")?;
     expect_whole(&mut session, &second, &[]).map(drop)
 }
 
@@ -206,21 +173,18 @@ fn cut<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.harness.set_link(1, 2, false);
     session.quiet();
     session.offer(2, &offer, None);
-    if session.ends(&offer, false, None)? {
-        return Err(
-            session.failure(Sentence::TruthfulEnd, "a transfer on a broken link is reported as complete")
-        );
-    }
+    let complete = session.ends(&offer, None)?;
+    let found = "a transfer on a broken link is reported as complete";
+    session.require(!complete, Sentence::TruthfulEnd, found)?;
     session.harness.set_link(1, 2, true);
     session.quiet();
-    session.offer(2, &offer, None);
-    let transfer = session.offered(&offer)?;
+    let transfer = session.begin(&offer, None)?;
     session.harness.set_link(1, 2, false);
     let (sink, look) = Sink::new(&offer.info, &[], None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
-    if session.ends(&offer, true, Some(&look))? {
-        return Err(session.failure(Sentence::TruthfulEnd, "an interrupted transfer is reported as complete"));
-    }
+    let complete = session.ends(&offer, Some(&look))?;
+    let found = "an interrupted transfer is reported as complete";
+    session.require(!complete, Sentence::TruthfulEnd, found)?;
     session.harness.set_link(1, 2, true);
     session.quiet();
     expect_whole(&mut session, &offer, &[]).map(drop)

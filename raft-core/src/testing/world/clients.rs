@@ -4,16 +4,10 @@
 use super::plan::ClientsPlan;
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
-use crate::testing::cluster::{Answer, Command, place_of};
+use crate::testing::cluster::{Action, Answer, Command, place_of};
 use crate::testing::draw::Dice;
 
 const STREAM: u64 = 2 << 32;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Request {
-    Propose(Command),
-    Read(ReadProof),
-}
 
 /// A client that has at most one request in flight.
 pub(super) struct Client {
@@ -24,13 +18,12 @@ pub(super) struct Client {
     /// The node that receives the next request.
     pub(super) target: usize,
     /// The request that has no final answer yet.
-    pub(super) request: Option<Request>,
-    ticket: Option<Ticket>,
+    pub(super) request: Option<Action>,
+    pub(super) ticket: Option<Ticket>,
     /// The number of requests that the client has sent, including retries.
     pub(super) attempt: u32,
 }
 
-/// The next step of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Nothing,
@@ -45,34 +38,23 @@ impl Client {
     }
 
     /// Returns the request that has no final answer yet. If there is none, creates a new request.
-    pub(super) fn request(&mut self, plan: &ClientsPlan) -> Request {
-        if let Some(request) = self.request {
-            return request;
+    pub(super) fn request(&mut self, plan: &ClientsPlan) -> Action {
+        if let Some(request) = &self.request {
+            return request.clone();
         }
         let request = if self.dice.chance(plan.read_permille) {
             let by_lease = plan.lease_permille > 0 && self.dice.chance(plan.lease_permille);
-            Request::Read(if by_lease { ReadProof::Lease } else { ReadProof::Quorum })
+            Action::Read(if by_lease { ReadProof::Lease } else { ReadProof::Quorum })
         } else {
             let padding = u16::try_from(self.dice.below(plan.max_padding + 1)).unwrap_or(u16::MAX);
             if plan.burst_permille > 0 && self.dice.chance(plan.burst_permille) {
                 let more = self.dice.pick(&[0, 1, 3, 8]);
-                return Request::Propose(Command { client: 0, seq: 0, padding, more });
+                return Action::Propose(Command { client: 0, seq: 0, padding, more });
             }
             self.seq += 1;
-            Request::Propose(Command { client: self.number, seq: self.seq, padding, more: 0 })
+            Action::Propose(Command { client: self.number, seq: self.seq, padding, more: 0 })
         };
-        self.request = Some(request);
-        request
-    }
-
-    /// Records that the client has sent its request. The answer will have this `ticket`.
-    pub(super) const fn sent(&mut self, ticket: Option<Ticket>) {
-        self.attempt += 1;
-        self.ticket = ticket;
-    }
-
-    pub(super) fn is_waiting_for(&self, ticket: Ticket) -> bool {
-        self.ticket == Some(ticket)
+        self.request.insert(request).clone()
     }
 
     pub(super) fn answered(&mut self, answer: Answer, nodes: &[usize]) -> Next {

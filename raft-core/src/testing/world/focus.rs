@@ -15,13 +15,14 @@ impl Plan {
     /// Adapts the plan to a combination of faults, which `focus` selects. Seven of the 16 values of `focus`
     /// select no combination.
     pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
+        let timeout = self.election_timeout();
         match focus {
-            0 | 1 => self.concentrate_on_leases(dice),
-            2..5 => self.concentrate_on_stragglers(dice),
-            5 => self.concentrate_on_members(dice),
-            6 => self.concentrate_on_damage(dice),
-            7 => self.concentrate_on_slow_disks(dice),
-            8 => self.concentrate_on_snapshots(dice),
+            0 | 1 => self.concentrate_on_leases(dice, timeout),
+            2..5 => self.concentrate_on_stragglers(dice, timeout),
+            5 => self.concentrate_on_members(dice, timeout),
+            6 => self.concentrate_on_damage(dice, timeout),
+            7 => self.concentrate_on_slow_disks(dice, timeout),
+            8 => self.concentrate_on_snapshots(dice, timeout),
             _ => {}
         }
     }
@@ -31,8 +32,7 @@ impl Plan {
     /// Messages and disks are fast, so that a new leader can be elected before the lease of the old one ends.
     /// Writes are rare, because the answer to a write can tell the old leader that a new leader exists. A
     /// client that waits for a write also sends no reads.
-    fn concentrate_on_leases(&mut self, dice: &mut Dice) {
-        let timeout = self.election_timeout();
+    fn concentrate_on_leases(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 3, 3, 5]);
         self.setup.learners = 0;
         self.setup.options.lease = Some(Lease { max_drift_permille: DRIFT_PERMILLE });
@@ -51,15 +51,14 @@ impl Plan {
         self.set_fault(Fault::ClockRate, timeout * 5);
         match dice.below(4) {
             0 => self.set_fault(Fault::Transfer, timeout * 2),
-            1 => self.concentrate_on_forgotten_terms(),
+            1 => self.concentrate_on_forgotten_terms(timeout),
             _ => self.set_fault(Fault::Reboot, timeout),
         }
     }
 
     /// Delays orders to campaign, so that the orders can arrive at voters that have lost a newer term in a
     /// power failure.
-    fn concentrate_on_forgotten_terms(&mut self) {
-        let timeout = self.election_timeout();
+    fn concentrate_on_forgotten_terms(&mut self, timeout: Duration) {
         self.network.ordered = false;
         self.network.late_permille = 200;
         self.disk.sync.max = timeout / 4;
@@ -69,8 +68,7 @@ impl Plan {
 
     /// Delays messages and duplicates for a long time. When the messages arrive, the sender can already lead
     /// again in another term, or can have restarted.
-    fn concentrate_on_stragglers(&mut self, dice: &mut Dice) {
-        let timeout = self.election_timeout();
+    fn concentrate_on_stragglers(&mut self, dice: &mut Dice, timeout: Duration) {
         self.network.ordered = false;
         self.network.delay.max = timeout / 20;
         (self.network.late_permille, self.network.duplicate_permille) = (dice.pick(&[20, 200]), 300);
@@ -90,8 +88,7 @@ impl Plan {
     ///
     /// The number of voters is even. In this case, two different changes of one voter can lead to
     /// configurations whose quorums do not overlap.
-    fn concentrate_on_members(&mut self, dice: &mut Dice) {
-        let timeout = self.election_timeout();
+    fn concentrate_on_members(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[2, 4, 4, 4, 6]);
         self.setup.learners = dice.pick(&[1, 2]);
         self.network.delay.max = timeout / 15;
@@ -102,8 +99,7 @@ impl Plan {
     }
 
     /// Damages disks while nodes restart and leaders change.
-    fn concentrate_on_damage(&mut self, dice: &mut Dice) {
-        let timeout = self.election_timeout();
+    fn concentrate_on_damage(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 3, 5]);
         self.network.delay.max = timeout / 50;
         self.set_fault(Fault::Damage, timeout);
@@ -112,8 +108,7 @@ impl Plan {
     }
 
     /// Makes some syncs so slow that the cluster can elect a new leader before they complete.
-    fn concentrate_on_slow_disks(&mut self, dice: &mut Dice) {
-        let timeout = self.election_timeout();
+    fn concentrate_on_slow_disks(&mut self, dice: &mut Dice, timeout: Duration) {
         self.network.delay.max = timeout / 50;
         self.disk.sync.max = timeout / 20;
         (self.disk.late_permille, self.disk.late) = (dice.pick(&[50, 200]), timeout * 5);
@@ -123,8 +118,7 @@ impl Plan {
     }
 
     /// Keeps the logs short and the network unreliable, so that slow followers need snapshots.
-    fn concentrate_on_snapshots(&mut self, dice: &mut Dice) {
-        let timeout = self.election_timeout();
+    fn concentrate_on_snapshots(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.policy.every_bytes = 400;
         let options = &mut self.setup.options;
         (options.cache_bytes, options.max_applying_bytes) = (0, dice.pick(&[1, 500]));

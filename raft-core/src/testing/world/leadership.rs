@@ -17,7 +17,6 @@ const WATCHED: u32 = 4;
 /// A transfer of leadership ends within this many election timeouts.
 const TRANSFERRED: u32 = 3;
 
-/// A leader and its term.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Leadership {
     leader: usize,
@@ -145,8 +144,7 @@ impl World {
     }
 
     fn is_kept(&self, before: Leadership) -> bool {
-        let node = self.cluster.node(before.leader);
-        node.leads() && node.raft().is_some_and(|raft| raft.hard_state().current_term == before.term)
+        self.cluster.node(before.leader).led_term() == Some(before.term)
     }
 
     fn is_voter_at(&self, leader: usize, node: usize) -> bool {

@@ -216,7 +216,7 @@ impl World {
         }
         let lasts = self.dice.span(min, max);
         let incarnation = self.sites[node].incarnation;
-        self.schedule_in(lasts, Event::Resume { node, incarnation });
+        self.schedule_in(lasts, Event::EndFault { node, incarnation, action: Action::Resume });
         self.act(node, Action::Pause)
     }
 
@@ -224,14 +224,14 @@ impl World {
         let timeout = self.plan.election_timeout();
         let lasts = self.dice.span(timeout / 10, timeout * 10);
         let incarnation = self.sites[node].incarnation;
-        self.schedule_in(lasts, Event::DiskRoom { node, incarnation });
+        self.schedule_in(lasts, Event::EndFault { node, incarnation, action: Action::DiskFull(false) });
         self.act(node, Action::DiskFull(true))
     }
 
     /// Damages a disk, if a quorum of undamaged disks remains. Usually an entry becomes damaged. Sometimes
     /// the end of the log is lost. In rare cases, the log then cannot determine which entry was its last one.
     fn damage(&mut self, node: usize) -> Result<(), Violation> {
-        if !self.can_lose(node) || self.cluster.is_only_voter(node) {
+        if !self.can_lose(node) || self.cluster.checker.is_only_voter(node) {
             return Ok(());
         }
         let most = self.dice.pick(&[2, 8, 40]);

@@ -20,10 +20,8 @@ struct Link {
     last: Time,
 }
 
-/// The links between all nodes.
 pub(super) struct Network {
     links: Vec<Link>,
-    nodes: usize,
 }
 
 /// The result of sending a message. A duplicate arrives at the time `again`.
@@ -34,18 +32,18 @@ pub(super) enum Fate {
 }
 
 impl Network {
-    pub(super) fn new(seed: u64, nodes: usize) -> Self {
-        let links = (0..nodes * nodes).map(|link| Link {
+    pub(super) fn new(seed: u64) -> Self {
+        let links = (0..MAX_NODES * MAX_NODES).map(|link| Link {
             dice: Dice::new(seed, STREAM + link as u64),
             cut: false,
             clogged_until: Time::ZERO,
             last: Time::ZERO,
         });
-        Self { links: links.collect(), nodes }
+        Self { links: links.collect() }
     }
 
     fn link(&mut self, from: usize, to: usize) -> &mut Link {
-        &mut self.links[from * self.nodes + to]
+        &mut self.links[from * MAX_NODES + to]
     }
 
     /// Determines the result of sending a message at `now`.
@@ -66,7 +64,7 @@ impl Network {
     }
 
     pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.links[from * self.nodes + to].cut
+        self.links[from * MAX_NODES + to].cut
     }
 
     pub(super) fn set_cut(&mut self, from: usize, to: usize, cut: bool) {

@@ -48,20 +48,14 @@ impl World {
     fn change_members_at(&mut self, node: usize) -> Result<(), Violation> {
         // A paused node would handle the request later, when the undamaged nodes may not form a quorum any
         // more.
-        if !self.cluster.node(node).is_awake() {
-            return Ok(());
-        }
-        let Some(members) = self.cluster.node(node).raft().and_then(|raft| raft.configuration()).cloned()
-        else {
-            return Ok(());
-        };
-        let mut nodes = Vec::new();
-        let mut changes = Vec::new();
+        let leader = self.cluster.node(node);
+        let raft = leader.raft().filter(|_| leader.is_awake());
+        let Some(members) = raft.and_then(|raft| raft.configuration()).cloned() else { return Ok(()) };
+        let mut changes: Vec<MemberChange> = Vec::new();
         for _ in 0..self.dice.pick(&[1, 1, 2, 3]) {
-            if let Some((node, change)) = self.draw_change(&members)
-                && !nodes.contains(&node)
+            if let Some(change) = self.draw_change(&members)
+                && changes.iter().all(|other| other.id() != change.id())
             {
-                nodes.push(node);
                 changes.push(change);
             }
         }
@@ -71,10 +65,10 @@ impl World {
         self.act(node, Action::ChangeMembers(changes))
     }
 
-    fn draw_change(&mut self, members: &Configuration) -> Option<(usize, MemberChange)> {
+    fn draw_change(&mut self, members: &Configuration) -> Option<MemberChange> {
         let mut places = members.members().iter().map(|member| place_of(member.id));
         if let Some(node) = places.find(|&node| self.cluster.node(node).is_gone) {
-            return Some((node, MemberChange::Remove(node_id(node))));
+            return Some(MemberChange::Remove(node_id(node)));
         }
         let voters = members.quorum().incoming.len();
         let node = self.dice.place(self.cluster.node_count());
@@ -93,7 +87,7 @@ impl World {
             Some(_) => return None,
         };
         let remove = || MemberChange::Remove(node_id(node));
-        Some((node, role.map_or_else(remove, |role| MemberChange::Put(member(node, role)))))
+        Some(role.map_or_else(remove, |role| MemberChange::Put(member(node, role))))
     }
 
     fn is_survivable(&self, members: &Configuration, changes: &[MemberChange]) -> bool {

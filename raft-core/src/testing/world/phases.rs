@@ -38,7 +38,6 @@ impl World {
         Report { tally: self.cluster.tally(), simulated: self.now.saturating_since(Time::ZERO), recovered_in }
     }
 
-    /// Runs the phase of faults.
     pub(super) fn run_faults(&mut self) -> Result<(), Violation> {
         let end = Time::ZERO + self.plan.election_timeout() * LONGEST;
         while self.cluster.tally().events < self.plan.events && self.now < end {
@@ -90,8 +89,7 @@ impl World {
                 Event::Fault { .. }
                     | Event::Reconnect { .. }
                     | Event::Restart { .. }
-                    | Event::Resume { .. }
-                    | Event::DiskRoom { .. }
+                    | Event::EndFault { .. }
                     | Event::Join
                     | Event::ChangeMembers
             )
@@ -227,7 +225,8 @@ impl World {
     /// The first condition that the cluster does not meet yet. `None` if no request and no change is in
     /// progress, and every member has applied all entries that a client can know of.
     fn unsettled(&self) -> Option<&'static str> {
-        let (index, acknowledged) = self.cluster.last_applied();
+        let checker = &self.cluster.checker;
+        let (index, acknowledged) = (checker.last_applied(), checker.acknowledged_through);
         let has_applied_all = |place: usize| {
             let node = self.cluster.node(place);
             node.is_gone || node.applied() == Some(index)

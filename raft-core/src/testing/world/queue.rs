@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::testing::cluster::Sent;
+use crate::testing::cluster::{Action, Sent};
 use crate::time::Time;
 
-/// A future event. An event with an incarnation has no effect if the node has restarted since the event was
-/// scheduled. `writes` is the number of writes that a job of the disk covers.
+/// A future event. `incarnation` counts the starts of the node: the event has no effect after a further
+/// start. `writes` is the number of writes that a job of the disk covers.
 pub(super) enum Event {
     Deliver(Box<Sent>),
     Timer { node: usize, incarnation: u64 },
@@ -19,8 +19,7 @@ pub(super) enum Event {
     ClientTimeout { client: u16, attempt: u32 },
     Fault { fault: usize },
     Restart { node: usize, incarnation: u64 },
-    Resume { node: usize, incarnation: u64 },
-    DiskRoom { node: usize, incarnation: u64 },
+    EndFault { node: usize, incarnation: u64, action: Action },
     Join,
     ChangeMembers,
     Reconnect { partition: u32 },
@@ -52,7 +51,6 @@ impl Queue {
         self.events.pop_first().map(|((at, _), event)| (at, event))
     }
 
-    /// The time of the next event.
     pub(super) fn next_at(&self) -> Option<Time> {
         self.events.first_key_value().map(|((at, _), _)| *at)
     }

@@ -34,11 +34,11 @@ const BYTES_AT_ONCE: usize = 1 << 20;
 /// The maximum length of the value of a candidate for a lock or an election.
 const CANDIDATE_BYTES: usize = 4 << 10;
 
-/// The pause between two checks which leases have ended in etcd.
+/// The pause between two checks for leases that have ended in etcd.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
 
-/// The number of revisions between those of etcd and those of the new cluster. etcd must not make
-/// more changes while this command runs.
+/// The number of revisions that the new cluster skips after the revision of etcd. etcd must not
+/// create more revisions than this number while the command runs.
 const SKIPPED: u64 = 1_000_000_000;
 
 /// The number of attempts to write changes whose lease has ended in the new cluster.
@@ -58,7 +58,7 @@ pub(crate) struct EtcdArgs {
     /// Certificate of a client of etcd, as a PEM file
     #[arg(long, value_name = "FILE", requires = "from_ca")]
     from_cert: Option<PathBuf>,
-    /// Private key of this certificate, as a PEM file
+    /// Private key of the client's certificate, as a PEM file
     #[arg(long, value_name = "FILE", requires = "from_cert")]
     from_key: Option<PathBuf>,
     /// User of etcd. The environment variable KV_ETCD_PASSWORD contains the password
@@ -112,7 +112,7 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
             }
         }
     }
-    // A lease without keys can be the session of a client that takes a lock later.
+    // Leases without keys are copied too, because a client may use such a lease for a lock later.
     for lease in mirror.source.leases().await? {
         mirror.adopt(lease).await?;
     }
@@ -172,10 +172,11 @@ impl Mirror<'_> {
     async fn apply(&mut self, events: Vec<Event>) -> Result<()> {
         let pairs =
             events.iter().filter_map(|event| Some((event.r#type() == EventType::Put, event.kv.as_ref()?)));
-        let (mut changes, mut keys, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+        let (mut changes, mut keys, mut bytes) = (Vec::<(bool, &KeyValue)>::new(), BTreeSet::new(), 0);
         for (is_put, pair) in pairs {
             let is_full = changes.len() == CHANGES_AT_ONCE || bytes > BYTES_AT_ONCE;
-            if is_full || is_candidate(pair) || !keys.insert(&pair.key) {
+            if is_full || changes.iter().any(|(_, other)| are_rivals(pair, other)) || !keys.insert(&pair.key)
+            {
                 self.commit(std::mem::take(&mut changes)).await?;
                 keys = BTreeSet::from([&pair.key]);
                 bytes = 0;
@@ -247,7 +248,8 @@ impl Mirror<'_> {
         if self.leases.contains(id) {
             return Ok(());
         }
-        // If the lease has just ended, etcd reports the deletion of its keys later.
+        // If the lease has just ended in etcd, the copy gets a short time to live. etcd reports the
+        // deletion of the lease's keys later.
         let ttl = self.source.granted_ttl(id).await?.unwrap_or(LEASE_CHECK);
         match self.client.grant_lease(id.cast_unsigned(), ttl).await {
             // An earlier attempt to import has created the lease.
@@ -259,11 +261,18 @@ impl Mirror<'_> {
     }
 }
 
-/// Whether a key may wait for a lock or an election. The oldest candidate wins, so candidates need
-/// different create revisions, in the same order as in etcd. Libraries name candidates in different ways,
-/// but all of them use a lease and a short value.
+/// Whether a key may be a candidate for a lock or an election. The oldest candidate wins, so
+/// candidates need different create revisions, in the same order as in etcd. Libraries name
+/// candidates in different ways, but all of them use a lease and a short value.
 fn is_candidate(pair: &KeyValue) -> bool {
     pair.lease != 0 && pair.value.len() <= CANDIDATE_BYTES
+}
+
+/// Whether two keys may be candidates for the same lock or election.
+fn are_rivals(one: &KeyValue, other: &KeyValue) -> bool {
+    let name =
+        |pair: &KeyValue| pair.key.slice(..pair.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
+    is_candidate(one) && is_candidate(other) && one.lease != other.lease && name(one) == name(other)
 }
 
 /// Returns the operation that repeats a change of etcd.

@@ -1,74 +1,64 @@
 //! A command that does not outlive `kvctl`, because another machine gets the lock after the end of
 //! `kvctl`.
 //!
-//! The command has its own process group, so that signals also reach the programs that it starts. A
-//! command in the foreground of a terminal is an exception: it stays in the group of `kvctl`, because
-//! only this group can read from the terminal.
+//! A variable with a random name marks the command and the programs that it starts. A process group cannot
+//! serve this purpose, because only the group of `kvctl` can use the terminal. A separate process, the
+//! watchdog, sends the signals. So the command also ends if `kvctl` is killed.
 
-use std::fs::File;
-use std::io;
-use std::process::{ExitStatus, Stdio};
+use std::io::{self, Write};
+use std::os::unix::process::CommandExt;
+use std::process::{self, ExitStatus, Stdio};
 
-use rustix::process::{Pid, Signal, getpgrp, kill_process, kill_process_group};
-use rustix::termios::tcgetpgrp;
 use tokio::process::{Child, Command};
 
-/// Reads the id of a process or a group, and kills it when the input ends.
-const WATCHDOG: &str = r#"read -r job && { read -r _; kill -s KILL -- "$job"; }"#;
+/// `$0` is the name of the variable. The first line of the input is the id of the command. The next line
+/// sends SIGTERM, and the end of the input sends SIGKILL.
+const WATCHDOG: &str = r#"
+    others() { grep -ls "$0" /proc/[0-9]*/environ | cut -d/ -f3 | grep -vx "$job"; }
+    read -r job
+    while read -r _; do kill -s TERM $job $(others); done
+    kill -s KILL $job
+    for _ in 1 2 3; do kill -s KILL $(others); done
+"#;
 
 /// A running command. Dropping this value kills the command.
 pub(super) struct Job {
     child: Child,
-    pid: Pid,
-    has_group: bool,
-    is_done: bool,
-    /// Kills the command if `kvctl` is killed, because the kernel then closes the pipe.
-    _watchdog: (Child, io::PipeWriter),
+    watchdog: process::Child,
 }
 
 impl Job {
     pub(super) fn start(command: &mut Command) -> io::Result<Self> {
-        let (input, mut pipe) = io::pipe()?;
-        let mut watchdog = Command::new("/bin/sh");
-        watchdog.args(["-c", WATCHDOG]).stdin(input).stdout(Stdio::null()).stderr(Stdio::null());
-        let watchdog = watchdog.process_group(0).kill_on_drop(true).spawn()?;
-        let has_group = !File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()));
-        if has_group {
-            command.process_group(0);
-        }
-        let child = command.kill_on_drop(true).spawn()?;
-        let id = child.id().expect("a child has an id until it is awaited").cast_signed();
-        io::Write::write_all(&mut pipe, format!("{}\n", if has_group { -id } else { id }).as_bytes())?;
-        let pid = Pid::from_raw(id).expect("the id of a process is not 0");
-        Ok(Self { child, pid, has_group, is_done: false, _watchdog: (watchdog, pipe) })
+        let mark = format!("KV_LOCK_{:016X}", rand::random::<u64>());
+        let mut watchdog = process::Command::new("/bin/sh");
+        watchdog.args(["-c", WATCHDOG, &mark]).process_group(0);
+        let watchdog = watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let mut job = Self { child: command.env(mark, "").kill_on_drop(true).spawn()?, watchdog };
+        job.tell(&job.child.id().expect("a child has an id until it is awaited").to_string())?;
+        Ok(job)
     }
 
     /// Waits until the command ends by itself. Programs that it has left in the background continue.
     pub(super) async fn finish(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await?;
-        self.is_done = true;
+        self.watchdog.kill()?;
         Ok(status)
     }
 
     /// Asks the command to end, and waits for it.
     pub(super) async fn terminate(&mut self) -> io::Result<ExitStatus> {
-        self.signal(Signal::TERM);
+        self.tell("")?;
         self.child.wait().await
     }
 
-    fn signal(&self, signal: Signal) {
-        // The command may have ended at this moment.
-        _ = match self.has_group {
-            true => kill_process_group(self.pid, signal),
-            false => kill_process(self.pid, signal),
-        };
+    fn tell(&mut self, line: &str) -> io::Result<()> {
+        writeln!(self.watchdog.stdin.as_mut().expect("it is piped"), "{line}")
     }
 }
 
 impl Drop for Job {
     fn drop(&mut self) {
-        if self.has_group && !self.is_done {
-            self.signal(Signal::KILL);
-        }
+        // `wait` first closes the input. The caller releases the lock only after the signals were sent.
+        drop(self.watchdog.wait());
     }
 }

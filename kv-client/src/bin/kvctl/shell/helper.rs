@@ -71,8 +71,8 @@ impl Completer for LineHelper {
         let mut candidates: Vec<_> =
             found.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
         if has_more {
-            // The editor inserts the common prefix of all candidates. The keys that are not shown
-            // may have a shorter common prefix, so this candidate prevents the insertion.
+            // The editor inserts the common prefix of all candidates. The keys that are not shown may have a
+            // shorter common prefix, so the additional candidate `…` prevents the insertion.
             candidates
                 .push(Pair { display: "…".to_owned(), replacement: line[start..position].to_owned() });
         }

@@ -4,7 +4,7 @@ use super::Checker;
 use crate::driver::Applied;
 use crate::error::{ProposeError, ReadError};
 use crate::raft::input::Ticket;
-use crate::testing::rules::{Rule, Violation, check_read, name};
+use crate::testing::rules::{Violation, check_read, untrue};
 use crate::types::{LogIndex, NodeId};
 
 impl Checker {
@@ -65,15 +65,4 @@ impl Checker {
         };
         Err(untrue(node, ticket, &answer, &truth))
     }
-}
-
-/// The violation of a node that has given a wrong answer.
-pub(in crate::testing::cluster) fn untrue(
-    node: NodeId,
-    ticket: Ticket,
-    answer: &str,
-    truth: &str,
-) -> Violation {
-    let what = format!("{} answers request {}: {answer}. But {truth}", name(node), ticket.0);
-    Violation::new(Rule::TruthfulAnswers, what)
 }

@@ -107,8 +107,9 @@ impl Checker {
         }
     }
 
-    /// Whether a configuration in the node's log has this node as its only voter.
-    pub(in crate::testing::cluster) fn is_only_voter(&self, place: usize) -> bool {
+    /// Whether a configuration in the node's log has this node as its only voter. No other node could repair
+    /// the log of such a node.
+    pub(in crate::testing) fn is_only_voter(&self, place: usize) -> bool {
         let id = node_id(place);
         self.configurations_of(place).any(|members| members.quorum().voters() == [id])
     }

@@ -3,8 +3,9 @@
 use super::{Checker, place_of};
 use crate::raft::Raft;
 use crate::raft::message::{Message, RequestVote};
+use crate::storage::SnapshotStore as _;
 use crate::testing::cluster::node::SimNode;
-use crate::testing::rules::durability::{Needs, Sender};
+use crate::testing::rules::durability::{Needs, Sender, describe_disk};
 use crate::testing::rules::{Rule, Violation, name};
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
@@ -92,7 +93,7 @@ impl Sender for SimNode {
     }
 
     fn has_on_disk(&self, index: LogIndex) -> bool {
-        let Some(running) = self.running() else { return false };
+        let Some(running) = &self.running else { return false };
         // A node that can know of a damaged entry must not acknowledge this entry or later ones.
         if !self.latent_damage
             && self.first_damaged(self.snapshot_on_disk()).is_some_and(|hole| hole <= index)
@@ -101,11 +102,15 @@ impl Sender for SimNode {
         }
         match running.driver.raft().term_at(index) {
             Some(term) => self.disk_holds(EntryId::new(term, index)),
-            None => running.newest_snapshot().is_some_and(|snapshot| index <= snapshot.meta.last.index),
+            None => running.snapshots.latest().is_some_and(|snapshot| index <= snapshot.meta.last.index),
         }
     }
 
     fn describe_disk(&self) -> String {
-        self.describe_disk()
+        let disk = self.with_disk(|image| describe_disk(image.hard_state, image.last()));
+        match self.snapshot_on_disk() {
+            LogIndex::ZERO => disk,
+            last => format!("{disk}, snapshot to {last}"),
+        }
     }
 }

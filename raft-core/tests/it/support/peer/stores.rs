@@ -73,8 +73,8 @@ impl Peer {
     /// messages that were not delivered.
     pub(crate) fn restarts(&mut self) {
         let floor = self.disk.snapshot.last;
-        // If the log lacks the last entry of the snapshot, a log store replaces it by an empty log when it
-        // opens. The new log starts after that entry.
+        // If the log lacks the last entry of the snapshot, a log store replaces the log by an empty one at
+        // opening. The new log starts after that entry.
         if self.disk.log.base().index < floor.index && self.disk.log.term_at(floor.index) != Some(floor.term)
         {
             self.disk.log.apply(&Write { reset: Some(floor), ..Write::default() });

@@ -37,7 +37,7 @@ async fn main() -> Result<()> {
     let watching: JoinSet<_> = streams.into_iter().map(events).collect();
     let end = Instant::now() + Duration::from_secs(seconds.parse()?);
     let caller =
-        |number| call(clients[number % connections].clone(), operation.clone(), number, callers, end);
+        |number: usize| call(clients[number % connections].clone(), operation.clone(), number, callers, end);
     let done = (0..callers).map(caller).collect::<JoinSet<_>>().join_all().await;
     let mut latencies = done.into_iter().collect::<Result<Vec<_>>>()?.concat();
     latencies.sort_unstable();

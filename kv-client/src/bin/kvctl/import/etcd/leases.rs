@@ -8,7 +8,7 @@ use kv_client::{Client, Error, Rejection};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
-/// The pause between two checks which leases are due.
+/// The pause between two checks for leases that must be renewed.
 const CHECK: Duration = Duration::from_millis(200);
 
 /// The maximum number of leases that are renewed at the same time.
@@ -53,7 +53,7 @@ impl Leases {
         let ended: Vec<_> = lock(&self.known).keys().filter(|id| !existing.contains(id)).copied().collect();
         for id in ended {
             self.forget(id);
-            // The lease may have ended by itself.
+            // Errors are ignored, because the lease may already have expired.
             drop(self.client.revoke_lease(id.cast_unsigned()).await);
         }
     }
@@ -82,7 +82,7 @@ async fn renew(client: Client, known: Known) {
         let mut renewed: JoinSet<_> = renewed.collect();
         while let Some(Ok((id, renewed))) = renewed.join_next().await {
             match renewed {
-                // The next write with this lease creates it again.
+                // The next write with this lease creates the lease again.
                 Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => drop(lock(&known).remove(&id)),
                 // The next check tries again.
                 Err(_) => {}

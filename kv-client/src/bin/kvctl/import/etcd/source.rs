@@ -38,7 +38,7 @@ const ATTEMPTS: usize = 20;
 /// The number of keys that one call reads, if the network is fast enough.
 const PAGE_KEYS: i64 = 1000;
 
-/// The key before all others, and the end of a range without an end.
+/// As the start of a range, this key means the first key. As the end, it means that the range has no end.
 const OPEN: &[u8] = b"\0";
 
 pub(super) struct Source {
@@ -67,7 +67,8 @@ impl Position {
         self.until.is_some_and(|until| self.last >= until)
     }
 
-    /// Asks etcd for its current revision, after all changes before it.
+    /// Requests a progress report: etcd sends its current revision after it has sent all changes
+    /// through that revision.
     pub(super) fn request_progress(&self) {
         let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
         self.watch.send(&WatchRequest { request_union: Some(request) });
@@ -172,7 +173,7 @@ impl Source {
                 }
                 let newest =
                     response.events.last().and_then(|event| event.kv.as_ref()).map(|pair| pair.mod_revision);
-                // A progress report refers to all changes before it.
+                // A progress report means that etcd has sent all changes through the reported revision.
                 let reported = response.header.filter(|_| !response.created).map(|header| header.revision);
                 position.last = position.last.max(newest.or(reported).unwrap_or(0));
                 Ok(response.events)
