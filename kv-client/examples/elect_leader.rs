@@ -19,8 +19,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let leading = client.campaign("example/leader", &name, Duration::from_secs(5)).await?;
         println!("{name} leads");
         while !leading.is_lost() {
-            // If this process was suspended, another leader may have replaced it. The comparison
-            // from `fence()` then fails, which prevents the write.
+            // If this process was suspended, another leader may have taken over meanwhile. The
+            // comparison from `fence()` then fails, which prevents the write.
             let work = Operation::Increment { key: b"example/work", delta: 1 };
             let done = client.transaction(Transaction::of(work).when(leading.fence())).await?;
             if !done.value.succeeded {

@@ -31,7 +31,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
 }
 
-/// Reads all settings, and the revision that they belong to.
+/// Returns all settings, and the revision at which they were read.
 async fn load(client: &Client) -> Result<(BTreeMap<bytes::Bytes, bytes::Bytes>, u64), Error> {
     let revision = client.get(PREFIX).await?.revision;
     let reads = kv_client::ReadOptions { revision, ..Default::default() };

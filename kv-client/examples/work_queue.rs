@@ -14,7 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("KV_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7101".to_owned());
     let client = Client::new(endpoints.split(','), Options::default())?;
     // When the lease of this worker ends, the store deletes the worker's claims, and other workers
-    // can do its jobs.
+    // can claim those jobs.
     let lease = client.lease(Duration::from_secs(5)).await?;
     loop {
         let revision = client.get("jobs/").await?.revision;

@@ -49,9 +49,9 @@ use raft_net::connector::{Connector, TcpConnector};
 ///   [`Options::serializable_anywhere`], the client tries the next endpoint after an error, or
 ///   after 100 ms without an answer. The next endpoint may have an older state. To refuse states
 ///   that are too old, set [`ReadOptions::min_revision`].
-/// * **Writes** belong to a session, which the first write opens. All attempts of a write have the
-///   same tag, so the store applies the write only once. If the cluster has removed the session,
-///   the client repeats the write in a new session. If an earlier attempt may have been applied,
+/// * **Writes** belong to a session, which the first write opens. All attempts of a write have the same tag
+///   (session id and sequence number), so the store applies the write only once. If the cluster has removed
+///   the session, the client repeats the write in a new session. If an earlier attempt may have been applied,
 ///   the write fails with [`Cause::SessionLost`](crate::Cause::SessionLost) instead.
 ///
 /// Call [`close`](Self::close) when the client is no longer needed. The number of sessions in a
@@ -62,7 +62,7 @@ pub struct Client {
     cluster: Arc<Cluster>,
     sessions: Arc<Sessions>,
     lines: Arc<Lines>,
-    /// Has a receiver for each lease that the client is revoking in the background.
+    /// Lets `close` wait for the tasks that revoke leases in the background: each task holds a receiver.
     revoking: watch::Sender<()>,
     deadline: Duration,
     reading: ReadOptions,
@@ -143,15 +143,15 @@ impl Client {
         Ok(members.value)
     }
 
-    /// Waits for the writes in flight and for the end of dropped leases, and closes the session. Later writes
-    /// fail with [`Cause::Closed`](crate::Cause::Closed). A closed client can still read.
+    /// Waits for the writes in flight and for the revocation of dropped leases. Then closes the session.
+    /// Later writes fail with [`Cause::Closed`](crate::Cause::Closed). A closed client can still read.
     ///
     /// # Errors
     /// No node closed the session in time. The session stays open until the cluster removes it.
     pub async fn close(&self) -> Result<(), Error> {
         let trial = self.trial();
-        // The client closes the session even if this wait times out, because a lease that is not
-        // revoked expires.
+        // The client closes the session even if this wait times out, because the remaining leases
+        // expire anyway.
         _ = timeout_at(trial.limit.ends_at, self.revoking.closed()).await;
         self.close_session(trial).await
     }

@@ -36,12 +36,12 @@
 //! All numbers are little-endian. The meaning of a kind, a flag or a tag never changes. New
 //! versions only add kinds, flags and tags.
 //!
-//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure. The
-//! client and the server check the limits of a command before the server proposes it. No node
-//! checks these limits when it applies the entry, because two versions with different limits could
-//! then apply the same entry differently. Some other limits affect how an entry is applied, for
-//! example the session window, the maximum length of an appended value, and the number of sessions.
-//! Such limits change only with the cluster version.
+//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure. The client and the
+//! server check the limits of a command before the server proposes it. No node checks these limits when it
+//! applies the entry, because two versions with different limits could then apply the same entry differently.
+//! Some other limits affect how an entry is applied, for example the session window, the maximum length of an
+//! appended value, and the number of sessions. Such limits change only with the cluster version, which is a
+//! format version that all members support.
 
 mod access;
 mod change;
@@ -115,8 +115,8 @@ pub const KEPT_RESULT_BYTES: usize = 1024;
 /// The maximum total length of the results that the store keeps for one session, in bytes.
 pub const KEPT_SESSION_BYTES: usize = 64 << 10;
 
-/// The greatest revision to which a command can skip. Clients of etcd use signed numbers, and many
-/// changes must be possible after this revision.
+/// The greatest revision to which a command can skip. Clients of etcd store revisions as `i64`, and
+/// this limit leaves room for many more changes below `i64::MAX`.
 const MAX_SKIPPED: u64 = 1 << 62;
 
 /// The shortest and the longest time to live of a lease, in milliseconds.
@@ -155,8 +155,8 @@ pub enum Command<'a> {
         lease: u64,
     },
     /// Removes leases that were not renewed in time, and deletes their keys at one revision. Only a
-    /// leader proposes this command. The command has no effect in a log entry of another term,
-    /// because the leader of that term may have renewed the leases.
+    /// leader proposes this command. The command has no effect in a log entry whose term is not
+    /// `term`, because the leader of that term may have renewed the leases.
     ExpireLeases {
         /// The term in which the leader created the command.
         term: u64,
@@ -166,21 +166,21 @@ pub enum Command<'a> {
     },
     /// Stores the times at which leases end. Without these times, the next leader would give each
     /// lease its full time to live again. Only a leader proposes this command. The command has no
-    /// effect in a log entry of another term.
+    /// effect in a log entry whose term is not `term`.
     SetDeadlines {
         /// The term in which the leader created the command.
         term: u64,
         /// The leases with their new deadlines. A command with an empty list only advances the
-        /// cluster time.
+        /// cluster time (see [`Envelope::cluster_time_micros`]).
         deadlines: Vec<Deadline>,
     },
-    /// Removes the sessions whose last request is older than a cluster time. Only a leader proposes
+    /// Removes the sessions whose last request is older than `idle_since`. Only a leader proposes
     /// this command.
     EndSessions {
-        /// The oldest allowed cluster time of the last request, in microseconds.
+        /// A cluster time in microseconds. Sessions with a request at or after this time stay open.
         idle_since: u64,
     },
-    /// Skips revisions, so that the next change gets a later revision. Removes the history. A
+    /// Skips revisions, so that the next change gets a revision after `to`. Removes the history. A
     /// program that copies another store uses this command, so that clients never see a revision
     /// that the other store has also used.
     SkipRevisions {
@@ -189,8 +189,8 @@ pub enum Command<'a> {
     },
     /// Changes the users and roles. Only a leader proposes this command.
     ChangeAccess {
-        /// Random bytes. The store keeps the bytes of the first change and of each `Enable`. The
-        /// nodes sign their tokens with the bytes that were kept last.
+        /// Random bytes for signing login tokens. The store adopts them as its secret if this is
+        /// the first access change or an `Enable`, and ignores them otherwise.
         secret: Box<[u8; 32]>,
         /// The change.
         change: Box<AccessChange<PasswordHash>>,

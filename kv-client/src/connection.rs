@@ -3,8 +3,8 @@
 //!
 //! A [`Connection`] is only a handle. A separate task, the [driver](driver::Driver), owns the
 //! stream. Callers pass their requests to the driver and wait for the results. The driver combines
-//! all requests that arrive during a write into the next write. The driver also ends requests that
-//! have reached their time limit.
+//! all requests that arrive during one write to the stream into the next such write. The driver
+//! also ends requests that have reached their time limit.
 //!
 //! Invariant (sent is known): Only the driver sends requests and ends them. For each failed
 //! request, the driver therefore knows whether the request may have been sent. A request that ended
@@ -30,8 +30,8 @@ use crate::limit::Limit;
 use crate::protocol::{Body, ClientHello, Reply, Welcome};
 use raft_net::connector::BoxStream;
 
-/// The maximum size of frames in both directions. The head of a frame can contain three keys, or
-/// the list of members. The longest tail is a command.
+/// The maximum size of frames in both directions. The head (the encoded message) must have room for three
+/// keys, or the list of members. The tail (the raw payload) must have room for the longest command.
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 

@@ -25,9 +25,8 @@ pub enum Error {
     /// The store has refused the command. Nothing has changed.
     #[error("{0}")]
     Rejected(Rejection),
-    /// The transaction was applied, but its results are lost. The results were too long for a
-    /// reply, or the first reply was lost. The store does not keep long results for repeated
-    /// requests.
+    /// The transaction was applied, but its results are lost. Either the results were too long for
+    /// a reply, or the first reply was lost and the results were too long to keep for a retry.
     #[error("applied at revision {revision}, but the results are lost: read the keys")]
     ResultsLost {
         /// The revision after the transaction.
@@ -105,7 +104,7 @@ pub enum Rejection {
         /// The current `mod_revision` of the key, or 0 if the key does not exist.
         mod_revision: u64,
     },
-    /// The command keeps the value or the lease of a key, but the key does not exist.
+    /// The command asks to keep the value or the lease of a key, but the key does not exist.
     #[error("the key does not exist, so its value or lease cannot be kept")]
     KeyMissing,
     /// The revision was already compacted.
@@ -194,7 +193,7 @@ pub enum Problem {
     /// The node has closed the connection.
     #[error("the node closed the connection")]
     Closed,
-    /// A reply is missing, and the node has sent nothing for this time. The node hangs, or the
+    /// A reply is outstanding, and the node has sent nothing for this time. The node hangs, or the
     /// network does not deliver its messages.
     #[error("the node has sent nothing for {0:?}")]
     Silent(Duration),
@@ -255,8 +254,7 @@ impl Problem {
         )
     }
 
-    /// Whether the client treats the node as unusable, so that a watch fails if it finds only such
-    /// nodes.
+    /// Whether retrying at this node cannot help. A watch fails if all nodes have such a problem.
     pub(crate) const fn is_permanent(&self) -> bool {
         matches!(
             self,
@@ -273,7 +271,8 @@ impl Problem {
         Self::Broken(Arc::new(error))
     }
 
-    /// Converts the error of a read that needs a fixed number of bytes.
+    /// Converts an error of `read_exact`. An early end of the stream means that the node closed the
+    /// connection.
     pub(crate) fn ended(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Closed,

@@ -17,7 +17,7 @@ use prost::Message;
 use raft_net::connector::Connector;
 use tokio::sync::mpsc;
 
-/// The length of the fields before a message: whether it is compressed, and its length.
+/// The length of the prefix of a gRPC message: a compression flag (1 byte) and the message length (4 bytes).
 const PREFIX_BYTES: usize = 5;
 
 /// The maximum number of bytes that the server can send for one call before the client reads them.
@@ -157,7 +157,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
         }
     }
 
-    /// Ends the requests of this call.
+    /// Closes the request stream of this call. Answers can still arrive.
     pub fn end(&mut self) {
         self.requests = None;
     }
@@ -179,7 +179,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
     }
 
     /// Waits for the next answer. Returns `None` after the last answer of a successful call. If the
-    /// caller drops the future, the next use of this method returns the same answer.
+    /// caller drops the future, no answer is lost.
     ///
     /// # Errors
     /// [`GrpcError`]: the call has failed.

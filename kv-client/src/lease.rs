@@ -99,13 +99,14 @@ impl Lease {
         self.end.has_changed().is_err() || Instant::now() >= *self.end.borrow()
     }
 
-    /// Returns when the lease has ended, or may have ended.
+    /// Waits until the lease has ended, or may have ended.
     pub async fn lost(&self) {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Returns when the lease can end within `margin`, because its renewals fail. The caller has the time
-    /// `margin` to stop its work. `margin` must be well below two thirds of the time to live.
+    /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller
+    /// then has `margin` to stop its work. `margin` must be well below two thirds of the time to
+    /// live, or the wait can end between two successful renewals.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {

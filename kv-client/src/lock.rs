@@ -1,8 +1,8 @@
 //! Locks and elections.
 //!
-//! Each candidate creates a key below the name of the lock, with a lease. The candidate whose key
-//! has the lowest create revision holds the lock. Each other candidate waits for the deletion of
-//! the key just before its own, so a release notifies only one candidate.
+//! Each candidate creates a key that starts with the name of the lock and has a lease. The candidate whose
+//! key has the lowest create revision holds the lock. Each other candidate waits for the deletion of the key
+//! that was created just before its own, so a release notifies only one candidate.
 //!
 //! The key of a candidate is `NAME/ID`, where `ID` is its lease in hexadecimal digits. The clients
 //! of etcd use the same keys, so a lock also excludes the candidates of etcd clients.
@@ -95,11 +95,11 @@ fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }
 
-/// Returns when the key that was created at the revision `created` is deleted, for example by an operator.
+/// Waits until the key with the create revision `created` is deleted, for example by an operator.
 async fn deletion(client: Client, key: Vec<u8>, created: u64) {
     let mut seen = created;
     loop {
-        // A watch can need a new connection, and many locks are released before the end of this pause.
+        // The pause saves briefly held locks the cost of a watch, which can need a new connection.
         tokio::time::sleep(Duration::from_millis(100)).await;
         if client.watch(&key).since(seen + 1).only_deletes().next().await.is_ok() {
             return;
@@ -123,8 +123,8 @@ enum Search {
     Before(u64),
 }
 
-/// Returns the first `count` candidates, and a revision at which they existed. Ignores the other keys
-/// below the name of the lock.
+/// Returns the first `count` candidates, and a revision at which they existed. Ignores keys that
+/// start with the name of the lock but are not candidates.
 async fn candidates(
     client: &Client,
     name: &[u8],
@@ -170,7 +170,7 @@ impl Lock {
             let Some(before) = before else { return Ok(()) };
             match client.watch(&before.key).since(revision + 1).only_deletes().next().await {
                 Ok(_) => {}
-                // The loop reads the keys again, at a later revision.
+                // The revision to watch was compacted, so the loop reads the candidates again.
                 Err(Error::NotApplied(Cause::Refused(failure))) if failure.problem.is_compacted() => {}
                 Err(error) => return Err(error),
             }
@@ -203,13 +203,13 @@ impl Lock {
         self.lease.is_lost() || self.exists.has_changed().is_err()
     }
 
-    /// Returns when the lock is lost, or may be lost. The caller must then stop the work that the
+    /// Waits until the lock is lost, or may be lost. The caller must then stop the work that the
     /// lock protects.
     pub async fn lost(&self) {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Returns when the lock is lost, or can be lost within `margin`. See [`Lease::lost_within`].
+    /// Waits until the lock is lost, or can be lost within `margin`. See [`Lease::lost_within`].
     pub async fn lost_within(&self, margin: Duration) {
         let mut exists = self.exists.clone();
         tokio::select! {

@@ -105,7 +105,7 @@ impl Model {
     /// Applies a command that was proposed at this cluster time, in microseconds.
     ///
     /// # Panics
-    /// If the command changes the users and roles. The model does not know them.
+    /// If the command changes the users and roles. The model does not implement access control.
     pub fn apply(&mut self, tag: Option<SessionTag>, time: u64, command: &Command<'_>) -> Reply {
         self.applied += 1;
         self.time = self.time.max(time);

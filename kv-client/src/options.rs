@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::command::SESSION_WINDOW;
 use crate::protocol::Credentials;
 
-/// The options of a [`Client`](crate::Client). New versions may add fields, so end the list with
-/// `..Options::default()`.
+/// The options of a [`Client`](crate::Client). New versions may add fields, so end a struct literal
+/// with `..Options::default()`.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The time limit of a call, including all attempts.
@@ -29,9 +29,9 @@ pub struct Options {
     pub endpoints_only: bool,
     /// The maximum number of writes in flight, from 1 to [`SESSION_WINDOW`]. Further writes wait.
     pub writes_in_flight: u64,
-    /// Whether serializable reads may use the next endpoint if an endpoint is down or hangs.
-    /// Without this option, only the first endpoint answers serializable reads. The caller then
-    /// sees the state of one node, which never becomes older while that node runs.
+    /// Whether serializable reads may use the next endpoint if an endpoint is down or hangs. Without this
+    /// option, only the first endpoint answers serializable reads. The caller then sees the state of one
+    /// node, and never gets an older revision than before while that node runs.
     pub serializable_anywhere: bool,
     /// The credentials of the client, if the cluster requires them.
     pub credentials: Option<Credentials>,

@@ -1,4 +1,5 @@
-//! The client protocol: the messages between a client and a node.
+//! The client protocol: the messages between a client and a node. Each message is sent in one frame. The
+//! *head* of the frame is the encoded message. The *tail* is a raw payload, such as a command or a value.
 
 mod durations;
 mod hello;
@@ -32,8 +33,8 @@ pub use watch::WatchQuery;
 /// protocols on its port. A client uses these bytes to recognise other programs at an address.
 pub const PREAMBLE: [u8; PREAMBLE_BYTES] = Preamble::Client.bytes();
 
-/// The maximum time between two frames of a node that has not answered all requests yet. If no
-/// reply is ready, the node sends an empty frame.
+/// The keepalive interval: while requests are outstanding, a node sends a frame at least this
+/// often. If no reply is ready, the node sends an empty frame.
 pub const SIGN_OF_LIFE: Duration = Duration::from_millis(150);
 
 /// The head of a frame is invalid. The connection must be closed.

@@ -33,9 +33,9 @@ pub struct Change {
 
 /// Receives the changes of one key or a range. [`Client::watch`] creates a watch.
 ///
-/// A watch returns each revision that changes a watched key once, complete and in order. A watch
-/// continues after lost connections and leader changes. While the caller is busy, a watch needs no
-/// memory on the nodes, because a node reads missed changes from its history.
+/// A watch returns exactly one complete [`Update`] for each revision that changes a watched key, in
+/// order. A watch continues after lost connections and leader changes. While the caller is busy, a
+/// watch needs no memory on the nodes, because a node reads missed changes from its history.
 ///
 /// A watch sends nothing before the first call of [`next`](Self::next). To receive the changes
 /// before that first call, use [`start`](Self::start) or [`since`](Self::since).
@@ -92,7 +92,7 @@ impl Watch {
         self
     }
 
-    /// Starts the watch now. It then returns all changes after this call.
+    /// Starts the watch now, instead of at the first call of `next`. The watch returns all later changes.
     ///
     /// # Errors
     /// See [`next`](Self::next).

@@ -25,7 +25,7 @@ impl Application for Counter {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    // Replicas on different machines use fixed addresses.
+    // This example asks the system for free ports. A real deployment would use fixed addresses.
     let free = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("there is a free port"));
     let addresses = free.map(|port| port.local_addr().expect("it is bound").to_string());
     let mut replicas = Vec::new();

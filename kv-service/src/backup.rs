@@ -68,7 +68,7 @@ pub enum BackupError {
     /// The data folder cannot be written.
     #[error("data folder {}: cannot {doing}: {source}; empty the folder, and run the command again", path.display())]
     Write {
-        /// The failed step.
+        /// The step that failed, for example "sync the folder".
         doing: &'static str,
         /// The folder.
         path: PathBuf,
@@ -80,7 +80,7 @@ pub enum BackupError {
     Store {
         /// The folder.
         path: PathBuf,
-        /// The error of the store.
+        /// The error of the log or of the snapshot store.
         reason: StoreError,
     },
 }

@@ -4,7 +4,7 @@
 //!
 //! The module [`decision`] decides whether the node creates a cluster, and performs no I/O. This
 //! module keeps a connection to each listed node, and evaluates the decision again after each
-//! change. A listed node closes this connection when its own description has changed. This module
+//! change. A listed node closes this connection when its [`Introduction`] has changed. This module
 //! also logs the reason why the node waits.
 //!
 //! The task ends when the node belongs to a cluster. Either the node has created the cluster, or a
@@ -33,7 +33,7 @@ use decision::{Contact, Decision, Introduction, Reason, decide};
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before the next attempt to contact a listed node.
 const GREETING_PAUSE: Duration = Duration::from_millis(250);
-/// The interval at which a node logs again that it waits.
+/// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);
 
 /// The reason why this node does not serve requests, for its status. The value is `None` while the
@@ -89,8 +89,8 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
     let mut observed = node.observe();
     tokio::select! {
         founded = node.initialize(configuration) => match founded {
-            // A member of another cluster has contacted this node in the meantime. The node then
-            // belongs to that cluster.
+            // A member of another cluster has contacted this node before `initialize` ran. The node
+            // then belongs to that cluster.
             Ok(_) | Err(ProposeError::AlreadyInitialized { .. }) => {}
             Err(error) => tracing::warn!(%error, "cannot create a cluster"),
         },
@@ -123,7 +123,7 @@ impl Herald<'_> {
     fn remind(&self) {
         match &self.last {
             None | Some(Reason::Stranger { .. }) => {}
-            // The operator may have forgotten to start this node.
+            // The operator may have forgotten to start the listed node that does not answer.
             Some(reason @ Reason::Silent { .. }) => tracing::warn!("still waiting: {reason}"),
             Some(reason) => tracing::info!("still waiting: {reason}"),
         }

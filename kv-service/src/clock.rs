@@ -3,10 +3,10 @@
 //!
 //! When a new leader has applied the first entry of its term, it reads the cluster time from the
 //! store. The cluster time from this read is the anchor of the term. Each later entry contains the
-//! anchor, plus the time for which the leader has run since it read the anchor. Entries of the term
-//! before the anchor contain the time 0. The store keeps the greatest time of all entries, so the
-//! cluster time never decreases. The cluster time does not advance while there is no leader. The
-//! clocks of different machines are never compared.
+//! anchor, plus the time for which the leader has run since it read the anchor. Entries that the
+//! leader proposes before it has the anchor contain the time 0. The store keeps the greatest time
+//! of all entries, so the cluster time never decreases. The cluster time does not advance while
+//! there is no leader. The clocks of different machines are never compared.
 //!
 //! If the leader's process is suspended, the cluster time advances by at most one election timeout
 //! during the suspension. So clients can still renew their leases after all nodes were suspended.
@@ -43,7 +43,7 @@ pub struct ClusterTime {
     patience: Duration,
 }
 
-/// The cluster time and the run time at the same moment of a term.
+/// The cluster time that the leader of `term` has read from the store, and the run time at that moment.
 #[derive(Clone, Copy, Debug)]
 struct Anchor {
     term: Term,
@@ -91,8 +91,8 @@ impl ClusterTime {
     }
 }
 
-/// A shared [`ClusterTime`]. The function [`keep`] sets its anchors, and the service uses it for
-/// each entry.
+/// A shared [`ClusterTime`]. The function [`keep`] sets its anchors, and the service reads from it
+/// the time for each new entry.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,

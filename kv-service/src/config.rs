@@ -159,9 +159,9 @@ pub enum ConfigError {
     Unreachable {
         /// The kind of address: "the client address" or "the peer address".
         advertised: &'static str,
-        /// The part of the missing option's name: "client" or "peer".
+        /// The suffix of the `--advertise-` flag that the operator must add: "client" or "peer".
         port: &'static str,
-        /// The address.
+        /// The advertised address.
         address: Address,
     },
     /// There is no `--join` list, but other machines can reach this node.
@@ -197,7 +197,7 @@ pub enum ConfigError {
     /// The `--join` list contains an address twice.
     #[error("--join lists {address} twice (expected each address once)")]
     JoinedTwice {
-        /// The address.
+        /// The duplicate address.
         address: Address,
     },
     /// The options of the consensus algorithm are invalid.

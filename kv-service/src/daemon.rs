@@ -1,8 +1,8 @@
 //! Runs a node: starts its stores, its network, the consensus module and the client server, and
 //! stops them.
 //!
-//! A start first binds the ports. The node then locks the data folder, and checks that the listed
-//! nodes belong to the same cluster. After that, the node opens the folder, and compares its
+//! A start first binds the ports. The node then locks the data folder, and checks that the nodes in
+//! `--join` belong to the folder's cluster. After that, the node opens the folder, and compares its
 //! contents with the options. Threads and tasks start last. So a start that fails can create or
 //! repair the folder, but changes nothing else in it.
 //!
@@ -148,7 +148,7 @@ pub(crate) struct Daemon {
     _folder: DataFolder,
 }
 
-/// The data for the other tasks of the node, which [`attend`] runs.
+/// The data for the background tasks of the node, which [`attend`] runs.
 struct Duties {
     local: Local,
     connector: Arc<dyn Connector>,
@@ -258,8 +258,8 @@ impl Daemon {
     }
 }
 
-/// Runs the other tasks of the node, for example those that join a cluster, end leases, and check
-/// the disk.
+/// Runs the background tasks of the node, for example those that join a cluster, end leases, and
+/// check the disk.
 fn attend(node: NodeHandle<Store>, duties: Duties) -> impl Future<Output = Infallible> {
     let Duties { local, connector, note, election_timeout, dir, limits, log_reserve, shared, service } =
         duties;

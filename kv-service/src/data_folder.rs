@@ -98,8 +98,8 @@ impl DataFolder {
         }
         let file = path.join(LOCK);
         let lock = StdFs.lock(&file).or_else(|error| match error.kind() {
-            // The method `is_in_use` holds the lock for a moment in another process, and must not
-            // prevent the start of the node.
+            // Another process may hold the lock briefly in `is_in_use`. The node retries once, so
+            // that such a check does not prevent its start.
             io::ErrorKind::WouldBlock => {
                 thread::sleep(LOCK_PAUSE);
                 StdFs.lock(&file)

@@ -31,7 +31,7 @@ use crate::config::{Address, Config};
 use crate::daemon::{self, Daemon, Ports, RunError, StartError};
 use crate::network::Network;
 
-/// The name of a node without ports. No other node uses it.
+/// The name of a node that [`Node::alone`] starts.
 const ALONE: &str = "embedded";
 
 /// The size of the buffer between a client and the node, in bytes for each direction.
@@ -40,7 +40,7 @@ const STREAM_BYTES: usize = 64 << 10;
 /// A running node. If the program drops this value, the node stops in the background, and no
 /// acknowledged write is lost.
 pub struct Node {
-    /// The address of the node. Clients in this program connect to it through memory.
+    /// The address of the node. Clients in this program reach the node through an in-memory stream.
     address: Address,
     clients: mpsc::Sender<DuplexStream>,
     /// Connects to the other members.
@@ -110,7 +110,8 @@ impl Node {
         Ok(Self { address, clients, connector, stop, ended })
     }
 
-    /// Creates a client that reaches this node through memory, and other members over the network.
+    /// Creates a client that reaches this node through an in-memory stream, and other members over the
+    /// network.
     #[must_use]
     pub fn client(&self) -> Client {
         let dialer = Dialer {
@@ -138,8 +139,8 @@ impl fmt::Debug for Node {
     }
 }
 
-/// Connects the clients of this program to the node through memory, and to other members over the
-/// network.
+/// Connects the clients of this program to the node through in-memory streams, and to other members
+/// over the network.
 struct Dialer {
     address: Address,
     clients: mpsc::Sender<DuplexStream>,

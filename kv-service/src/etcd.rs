@@ -50,7 +50,7 @@ pub(crate) const OPEN_BYTES: usize = 256 << 20;
 /// The etcd version that the node reports. Clients derive the available calls from this version.
 const ETCD_VERSION: &str = "3.6.0";
 
-/// The maximum number of long requests that one client sends at the same time.
+/// The maximum number of long requests that one client may send at the same time.
 const LONG_REQUESTS: usize = 8;
 
 /// Which requests a connection may send.
@@ -80,13 +80,13 @@ impl Scope {
 #[derive(Clone)]
 pub(crate) struct Api {
     service: Arc<Service>,
-    /// The user of the call.
+    /// The user whose permissions apply to the call.
     user: UserId,
     scope: Scope,
     /// The memory for the requests of all clients.
     budget: Budget,
-    /// Limits the long requests that the client sends at the same time. A client that sends them
-    /// slowly cannot use all memory for requests.
+    /// Limits the long requests that the client sends at the same time. So a client that sends long
+    /// requests slowly cannot use all memory for requests.
     arriving: Arc<Semaphore>,
     /// The memory for the open streams and watches of all clients.
     open: Budget,
@@ -95,7 +95,7 @@ pub(crate) struct Api {
     /// Counts the bytes of changes that the client has not read. Watches have their own counter, so
     /// that unread changes do not delay other calls.
     unsent_changes: Unsent,
-    /// Reports a change when the node stops.
+    /// Becomes `true` when the node begins to stop.
     stopping: changing::Receiver<bool>,
 }
 

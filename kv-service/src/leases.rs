@@ -15,14 +15,14 @@ use crate::clock::ClusterClock;
 use crate::store::Store;
 pub(crate) use times::{Renewal, Times};
 
-/// The time between two checks for leases that must end. Without a change of the leader, the delay
-/// of the end of a lease is at most this time plus the time for two commits.
+/// The time between two checks for leases that must end. Without a change of the leader, a lease
+/// ends late by at most this time plus the time for two commits.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The times at which the leases end. All clones share the same data.
 ///
-/// Invariant (no old state): the node's task compares these times with the current state of its
-/// store. So an older state of the store cannot replace a newer state.
+/// Invariant (no old state): only the node's task updates these times from the store, and that task
+/// always sees the current state. So an outdated list of leases never replaces a newer one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseTimes(Arc<Mutex<Times>>);
 

@@ -1,7 +1,8 @@
 //! Measures the requests of clients, and creates the page `/metrics` for Prometheus.
 //!
-//! The numbers of the log, the network and the consensus module come from their crates. Metrics that etcd
-//! also has are on the page twice, once with etcd's name, so that dashboards for etcd work without changes.
+//! The measurements of the log, the network and the consensus module come from their crates. Metrics that
+//! etcd also has are on the page twice, once with etcd's name, so that dashboards for etcd work without
+//! changes.
 
 mod page;
 mod process;
@@ -27,7 +28,7 @@ pub(crate) enum Kind {
     RenewLease,
     /// Requests about leases, members and the status.
     Admin,
-    /// A request for changes, which can wait for a long time. Its duration is not measured.
+    /// A request of a watch, which can wait for changes for a long time. Its duration is not measured.
     Watch,
 }
 

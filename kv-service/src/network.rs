@@ -39,7 +39,7 @@ impl Network {
         Arc::clone(&self.connector)
     }
 
-    /// Listens for clients, and for other nodes.
+    /// Listens on the client port, to which other nodes also connect.
     pub(crate) async fn listen_for_clients(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
         self.protect(TcpListener::bind(address.as_str()).await?, |clients| clients)
     }

@@ -1,11 +1,11 @@
 //! The command `kvd recover` creates a new cluster from one surviving node after a majority is
 //! permanently lost. The module [`raft_core::lone_survivor`] explains the consequences.
 //!
-//! The node must not be running, and its folder is locked. Opening the folder repairs the effects
-//! of a crash, as at a normal start. The command writes nothing else before the operator has read
-//! the report and confirmed the recovery. After the confirmation, one durable write makes the node
-//! the only member of a new cluster. After a crash during this write, no other node votes for this
-//! node, and the operator can repeat the recovery.
+//! The node must not be running, and the command locks its folder. Opening the folder repairs the
+//! effects of a crash, as at a normal start. The command writes nothing else before the operator
+//! has read the report and confirmed the recovery. After the confirmation, one durable write makes
+//! the node the only member of a new cluster. After a crash during this write, no other node votes
+//! for this node, and the operator can repeat the recovery.
 
 mod others;
 

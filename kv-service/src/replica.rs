@@ -127,7 +127,7 @@ impl<A: Application> Replica<Simple<A>> {
     }
 
     /// Calls `look` with the state, and returns its result. A linearizable read sees all commands
-    /// that any replica has executed before the read.
+    /// that completed on any replica before the read began.
     ///
     /// # Errors
     /// [`ReadError`] if the replica could not confirm the read. The caller can repeat the read

@@ -28,8 +28,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two recorded measurements.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
-/// The time for which deleted values can exceed the size limit of the history. Without this time, one large
-/// deletion would end all watches and scans. Deleted values need no more memory than before their deletion.
+/// For this time after a deletion, the deleted values do not count towards the size limit of the history.
+/// Otherwise, one large deletion would cause a compaction that ends all watches and scans. The values were
+/// already in memory before their deletion.
 const DELETED_STAY: Duration = Duration::from_secs(30);
 
 /// The time without a request after which a session ends. This time is longer than the time limit
@@ -74,7 +75,7 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
         let stats = match node.read(Consistency::Serializable, Store::stats).await {
             Ok(stats) => stats,
             Err(ReadError::Stopped) => return,
-            // The store is being restored.
+            // The store is being restored from a snapshot.
             Err(_) => {
                 sleep(PAUSE).await;
                 continue;
@@ -141,7 +142,7 @@ struct History {
     marks: VecDeque<Mark>,
     /// The number of bytes that were added to the history until the last measurement.
     written: u64,
-    /// The [`live_bytes`] of the measurements within [`DELETED_STAY`].
+    /// The [`live_bytes`] of the measurements during the last [`DELETED_STAY`].
     live: VecDeque<(Instant, u64)>,
 }
 

@@ -1,12 +1,12 @@
 //! Checks whether the disk has enough free space for the next snapshot.
 //!
-//! The log becomes shorter only after a snapshot. So the node reports that it is low on room while
-//! the next snapshot still fits. A leader that is low on room transfers leadership to a voter with
-//! more room. If too few voters have room, the cluster refuses writes that can make the store
-//! larger, and accepts deletes. Snapshots then shorten the log until there is room again.
+//! The log becomes shorter only after a snapshot. So the node reports that it is low on room (disk
+//! space) early, while the next snapshot still fits. A leader that is low on room transfers leadership
+//! to a voter with more room. If too few voters have room, the cluster refuses writes that can make the
+//! store larger, and accepts deletes. Snapshots then shorten the log until there is room again.
 //!
-//! The log creates files in advance, but leaves room for the next snapshot. Without this room, a
-//! small disk could stay full.
+//! The log preallocates files, but leaves room for the next snapshot. Without this room, a small
+//! disk could stay full.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -62,8 +62,8 @@ struct Space {
 /// Measures on another thread, because a slow disk must not delay heartbeats.
 async fn measure(dir: PathBuf) -> io::Result<Space> {
     let measure = move || {
-        // A file can grow or disappear during the measurement. Its bytes must count at least once,
-        // so the free space is measured twice.
+        // A file can grow or disappear during the measurement. So the free space is measured twice,
+        // and the file's bytes count at least once: as free or as reusable.
         let before = StdFs.available(&dir)?;
         let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &StdFs);
         Ok(Space { free: before.max(StdFs.available(&dir)?), reusable })

@@ -40,8 +40,8 @@ use limits::MAX_TURNED_AWAY;
 use crate::etcd::{self, Api, Scope};
 use crate::service::{Budget, Service};
 
-/// The pause after the operating system could not accept a connection, for example because of too
-/// many open files.
+/// The pause before the next `accept` after one has failed, for example because of too many open
+/// files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The maximum duration of a connection that can only check the health of the node. Such

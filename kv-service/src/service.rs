@@ -76,11 +76,11 @@ const LONG_READS_AT_ONCE: usize = 2;
 /// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
 const DOWNLOADS_AT_ONCE: usize = 2;
 
-/// The maximum number of proposed writes that copy values. The quota does not count a copy before its
-/// entry is applied, and one short request can copy several MiB.
+/// The maximum number of proposed writes that copy existing values, such as appends. The quota does
+/// not count a copy before its entry is applied, and one short request can copy several MiB.
 const COPIES_AT_ONCE: usize = 128;
 
-/// The maximum number of watches that search the history in one turn of the node's loop.
+/// The maximum number of watches that search the history in one iteration of the node's loop.
 const SEARCHES_AT_ONCE: usize = 16;
 
 /// Executes the requests of all clients of a node.
@@ -202,8 +202,8 @@ impl Service {
         Instant::now() + wait.min(usual.max(LONGEST_WAIT))
     }
 
-    /// Executes one request. The result completes when the node has accepted the request. The
-    /// service sends the answer through `reply`.
+    /// Executes one request. The returned future completes when the node has accepted the request.
+    /// The service sends the answer through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let reply = reply.measured(&self.requests, Kind::of(&request.body));
         let user = request.terms.caller.user;

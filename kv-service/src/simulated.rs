@@ -1,9 +1,9 @@
 //! Tests the store in simulated clusters, under all faults of the simulator. The simulated nodes
 //! also run the parts of the service that depend on time: the cluster clock and the end of leases.
 //!
-//! Clients run transactions on several keys, through any node (`commands`). Owners renew their leases through
-//! the leader (`server`), and compete for a `lock`. Watches read the changes from all nodes. A simple model
-//! of the store executes the same log, and the module `witness` compares the nodes with this model.
+//! Clients run transactions on several keys, through any node (`commands`). Lease owners renew their leases
+//! through the leader (`server`), and compete for a `lock`. Watches read the changes from all nodes. A simple
+//! model of the store executes the same log, and the module `witness` compares the nodes with this model.
 //!
 //! The environment variable `KV_SEEDS` sets the number of simulated clusters (default 500), or the
 //! range of seeds to repeat, for example `42..43`.

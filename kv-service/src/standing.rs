@@ -10,9 +10,9 @@
 //! such a recovery, this node belongs to the old cluster.
 //!
 //! The result of this check can change, because a removed node can be added again. A message from a leader
-//! does not prove that the node was added again. A new leader also contacts removed members, until it knows
-//! that their removal is committed. So a node is a member again if a leader contacts it and its newest
-//! configuration lists it. The node is also a member again if the status of another node lists it.
+//! does not prove that the node was added again. A new leader also contacts removed members, until the leader
+//! knows that their removal is committed. So a node is a member again if a leader contacts it and the node is
+//! in its own newest configuration. The node is also a member again if the status of another node lists it.
 
 use std::fmt;
 use std::sync::Arc;

@@ -144,7 +144,7 @@ pub enum StoreError {
 pub struct Store {
     state: State,
     checkpoints: VecDeque<Checkpoint>,
-    /// Where the store publishes the users and roles.
+    /// The store publishes its users and roles here, so that the service can check clients without a read.
     shared: SharedAccess,
 }
 
@@ -245,8 +245,8 @@ impl Store {
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
     }
 
-    /// Replaces the key that signs tokens. The tokens of the original store are not valid for this
-    /// copy, and this copy cannot create tokens for the original store.
+    /// Replaces the key that signs tokens. The caller uses this method on a copy of a store, so
+    /// that neither store accepts the tokens of the other.
     pub(crate) fn replace_secret(&mut self) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);

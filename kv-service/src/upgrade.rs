@@ -2,7 +2,7 @@
 //!
 //! The cluster version is a part of the configuration. The cluster version determines which
 //! commands the log may contain. The configuration also contains the newest version that each
-//! member supports. When all members support a newer version, the same configuration entry
+//! member supports. The configuration entry that records the upgrade of the last member also
 //! increases the cluster version. The cluster version never decreases, and the cluster refuses
 //! members with older programs.
 //!
@@ -25,8 +25,8 @@ use crate::service::{Caller, Request, Service, Share, Terms, Unsent};
 /// members is in progress.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Writes `newest_version` to this node's entry in the configuration, unless the entry already
-/// contains it. Returns when the entry is correct, or when the node has stopped.
+/// Records `newest_version` for this node in the configuration. Returns when the configuration
+/// contains this version, or when the node has stopped.
 pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u32) {
     let mut observed = service.observe();
     let reported = |seen: &Observation| Some(seen.configuration.as_ref()?.member(id)?.newest_version);

@@ -73,7 +73,7 @@ struct Limits {
 /// The lines that the program prints.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Show {
-    /// A line for each level, and a summary.
+    /// A line for each depth of the breadth-first search, and a summary.
     All,
     /// The summary.
     Last,

@@ -129,7 +129,7 @@ pub enum BlockError {
         /// The number of runs in the header.
         runs: u32,
     },
-    /// A term run is in the wrong order, or outside the block.
+    /// A term run is out of order, or starts outside the block.
     #[error("block at index {first}: run of term {term} at index {run} is out of order or outside the block")]
     Runs {
         /// The index of the first entry of the block.
@@ -139,7 +139,7 @@ pub enum BlockError {
         /// The term of the run.
         term: Term,
     },
-    /// The table or the payload does not have the length in the header.
+    /// The table or the payload does not have the length that the header states.
     #[error("block at index {first}: {part} is {found} bytes (expected {expected})")]
     Length {
         /// The index of the first entry of the block.

@@ -3,7 +3,7 @@
 //!
 //! The module `node` and the simulator pass events and proposals to a driver. Both call [`Driver::flush`]
 //! once for each batch, and then collect the [`Outcome`]s. Safety needs only two things from the driver: it
-//! passes writes to the log in order, and it does not change the reports of the stores.
+//! passes writes to the log in order, and it passes the events of the stores to `Raft` unchanged.
 //!
 //! Invariant (no-waiting): no method blocks. Long work runs in the stores, or in a [`StateJob`].
 
@@ -45,14 +45,14 @@ use unreadable::Unreadable;
 /// The limit is `every_bytes`, or half the size of the newest snapshot if that is larger. A snapshot is due
 /// when the entries that were applied since the newest snapshot reach this limit. So the cost of snapshots
 /// depends on the amount of new data, not on the size of the state. A snapshot is also due when the log store
-/// has written twice as many bytes as this limit. This second rule matters for small writes, because each
-/// write takes a whole page of the disk.
+/// has written twice the limit to disk since the last snapshot. This second rule matters for small writes,
+/// because each write takes a whole page of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
     /// The minimum number of bytes in the entries between two snapshots.
     pub every_bytes: usize,
-    /// The index of a snapshot's last entry is a multiple of this number, unless the snapshot was requested.
-    /// At least 1.
+    /// The index of a snapshot's last entry is a multiple of this number, unless the snapshot is taken on
+    /// request or to repair damage. At least 1.
     pub alignment: u64,
 }
 
@@ -150,7 +150,7 @@ impl<R> Outcome<R> {
     }
 }
 
-/// The maximum number of confirmed reads that wait until their index is applied.
+/// The maximum number of confirmed reads that wait until the entry at their read index is applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
 /// The minimum time between two snapshots that the node takes because of damage.
@@ -173,7 +173,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     gathering: BlockBuilder,
     /// The tickets of the current batch.
     tickets: Vec<Ticket>,
-    /// Confirmed reads that wait until their index is applied, in the order of the index.
+    /// Confirmed reads that wait until the entry at their read index is applied, sorted by that index.
     reads: VecDeque<(LogIndex, Ticket)>,
     outcomes: Vec<Outcome<M::Reply>>,
     effects: Vec<Effect>,
@@ -183,10 +183,10 @@ pub struct Driver<L, T, S, M: StateMachine> {
     told_cluster: Option<ClusterId>,
     /// The last entries of the newest snapshot and of the one before it.
     newest_snapshots: [LogIndex; 2],
-    /// Whether a transfer could not read the newest snapshot.
+    /// Whether reading the newest snapshot failed while the transport was sending it to a peer.
     unreadable: Unreadable,
     turns: Turns,
-    /// The last entry that `Raft` no longer needs.
+    /// `Raft` allows the log to be compacted through this index.
     unneeded: LogIndex,
     /// Whether the log store has reported a full disk.
     log_is_full: bool,
@@ -196,7 +196,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     log_damage: Option<StoreError>,
     /// Before this time, the driver takes no further snapshot because of damage.
     heals_from: Time,
-    /// Whether an effect has failed immediately. The failure is a new input for `Raft`.
+    /// Whether `Raft` has just been told of a failed send, so that `flush` must collect effects again.
     has_new_input: bool,
     halt: Option<Halt>,
 }
@@ -320,8 +320,8 @@ where
     }
 
     /// Takes a snapshot if an applied entry is damaged in the log. The log can then remove the entry, and
-    /// peers that lack it receive the snapshot. The driver also replaces a snapshot that a transfer cannot
-    /// read. If the new snapshot fails, the driver takes another one after a pause.
+    /// peers that lack it receive the snapshot. The driver also replaces a snapshot that the transport failed
+    /// to read. If the new snapshot fails, the driver takes another one after a pause.
     fn heal_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
         let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
@@ -418,8 +418,8 @@ where
         outcomes.append(&mut self.outcomes);
     }
 
-    /// Returns work for a background thread, if there is any. The caller runs this job, and passes the result
-    /// to the driver as [`Event::StateJobDone`].
+    /// Returns a job for a background thread, if there is one. The caller runs this job, and passes the
+    /// result to the driver as [`Event::StateJobDone`].
     pub fn take_state_job(&mut self) -> Option<StateJob<M>> {
         self.applier.take_job()
     }
@@ -433,7 +433,7 @@ where
         self.proposals_lapse_at().map_or(deadline, |at| at.min(deadline))
     }
 
-    /// The state machine, or `None` while a [`StateJob`] has it.
+    /// The state machine, or `None` while a [`StateJob`] owns it.
     pub const fn state(&self) -> Option<&M> {
         self.applier.state()
     }

@@ -14,8 +14,8 @@ pub enum StartError {
     /// The options are invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// The log does not contain the last entry of the newest snapshot, and does not start directly after it.
-    /// Entries are lost, or the log and the snapshots do not belong together.
+    /// The log does not contain the last entry of the newest snapshot, and does not start directly after that
+    /// entry. Entries are lost, or the log and the snapshots do not belong together.
     #[error(
         "start: the newest snapshot ends at entry {snapshot}, the log holds {base} (exclusive) to {last} and has \
          {} there (expected the snapshot's last entry inside the log; are both from the same folder and moment?)",
@@ -115,8 +115,8 @@ pub enum ProposeError {
     /// The proposal was not applied, because this node is stopping. Retry on another node.
     #[error("propose: the node is stopping")]
     Stopped,
-    /// The proposal was not applied, because the command or the first configuration is too long. Shorten it,
-    /// or divide the command into several. Alternatively, increase
+    /// The proposal was not applied, because the command or the first configuration is too long. Shorten the
+    /// entry, or divide the command into several. Alternatively, increase
     /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) on every node, and the transport's limit
     /// for messages as well.
     #[error("propose: an entry of {found} bytes (expected at most {limit})")]
@@ -230,13 +230,13 @@ pub(crate) fn leader_text(leader: Option<NodeId>) -> String {
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Halt {
-    /// The log of a leader has another entry at an index where this node has committed one. One of the two
-    /// logs has lost entries or was changed.
+    /// A leader's log conflicts with an entry that this node has committed. One of the two logs has lost
+    /// entries or was changed.
     #[error(
         "leader {leader} of term {term} has another entry of term {found} in place of the committed entry {committed}"
     )]
     CommittedEntryContradicted {
-        /// The leader with the other entry.
+        /// The leader with the conflicting entry.
         leader: NodeId,
         /// The term of that leader.
         term: Term,
@@ -259,7 +259,7 @@ pub enum Halt {
     LogUnreadable {
         /// The first entry that the node has requested from the log store.
         from: LogIndex,
-        /// The answer of the log store.
+        /// The error that the log store returned.
         reason: ReadFailureText,
     },
     /// The log store has failed. It is unknown which of the last writes are durable.
@@ -276,7 +276,7 @@ pub enum Halt {
         /// The number of entries in the batch.
         expected: usize,
     },
-    /// The state machine has returned an error, so its state can no longer follow the log.
+    /// The state machine has returned an error, so the node cannot apply any further entry.
     #[error("state machine failed at entry {id}: {reason}")]
     StateMachineFailed {
         /// The last entry of the batch.

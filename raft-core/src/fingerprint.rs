@@ -6,8 +6,8 @@
 //! part by name. After a field is added, the code does not compile until it states whether the field belongs
 //! to the hash.
 //!
-//! Invariant (no-clock): the hash contains no times. The hash contains only what a time means at the moment,
-//! for example whether a deadline has passed.
+//! Invariant (no-clock): the hash contains no times. The hash contains only how each time compares with the
+//! current time, for example whether a deadline has passed.
 //!
 //! Invariant (no-counter): the hash contains no ids of writes and log reads, because equal states can have
 //! different ids. The hash contains the distance of each id from the newest one.
@@ -25,7 +25,7 @@ pub(crate) trait Naming {
         id.get()
     }
 
-    /// Returns the number that represents a follower's request for reads.
+    /// Returns the number that represents the id of a follower's request for a read index.
     fn request(&self, request: u64) -> u64 {
         request
     }
@@ -36,7 +36,7 @@ pub(crate) struct AsNamed;
 
 impl Naming for AsNamed {}
 
-/// The current time and the durations that determine what other times mean.
+/// The current time and the timeouts. They reduce each stored time to a flag, such as "has expired".
 #[derive(Clone, Copy)]
 pub(crate) struct Moment {
     pub(crate) now: Time,

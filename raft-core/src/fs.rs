@@ -1,11 +1,11 @@
 //! Defines the file system interface of raft-log and raft-snapshot. `StdFs` is the real file system.
-//! `testing::SimFs` is a simulated file system, which can lose unsynced bytes and names. The stores work on
-//! both file systems.
+//! `testing::SimFs` is a simulated file system, which can lose unsynced bytes and file names. The stores work
+//! on both file systems.
 //!
 //! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. A
 //! created, renamed or removed name is durable after [`Fs::sync_dir`] of its folder. These two methods are
 //! `#[track_caller]`, so that tests can show that each sync is necessary. Such a test skips the syncs of one
-//! call site, and must then find a fault.
+//! call site, and expects a simulated crash to expose the omission.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -56,7 +56,7 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// [`io::ErrorKind::NotFound`], or another error of the operating system.
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File>;
 
-    /// Renames a file. Replaces an existing file with the new name.
+    /// Renames a file. If a file named `to` exists, it is replaced.
     ///
     /// # Errors
     /// An error of the operating system.
@@ -78,7 +78,7 @@ pub trait Fs: Clone + Send + Sync + 'static {
         Ok(u64::MAX)
     }
 
-    /// Makes the names in a folder durable.
+    /// Makes the creation, renaming and removal of files in a folder durable.
     ///
     /// # Errors
     /// An error of the operating system. See the contract of this trait.

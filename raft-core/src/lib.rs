@@ -10,7 +10,7 @@
 //!
 //! | layer | what it does |
 //! |---|---|
-//! | `node` (feature) | Runs a node as a tokio task. Handles propose commands and read the state. |
+//! | `node` (feature) | Runs a node as a tokio task. A `NodeHandle` proposes and reads. |
 //! | [`Driver`] | Carries out the effects of `Raft`. It needs no async runtime and reads no clock. |
 //! | [`Raft`] | Implements the protocol without I/O. It takes inputs and the time, and returns effects. |
 //!
@@ -32,7 +32,7 @@
 //!    methods take requests, which `Raft` can refuse.
 //! 2. Call [`Raft::drain`] after each batch of inputs, and carry out the [`Effect`]s that it returns, in
 //!    order. No effect has to wait for the disk: `Raft` returns an effect that depends on a write only after
-//!    [`Input::Durable`] has reported the write.
+//!    [`Input::Durable`] has reported that the write is durable.
 //! 3. Pass [`Input::Tick`] when the time of [`Raft::next_deadline`] has come.
 //!
 //! In this example, a node creates a cluster in which it is the only voter, and elects itself:

@@ -46,8 +46,8 @@ pub struct Report {
     /// The last entry of the newest snapshot. Only the entries through this one are certainly committed,
     /// because the log does not store the commit index.
     pub known_committed: EntryId,
-    /// The survivor's last entry. The entries after `known_committed` through this one become committed. Some
-    /// of them may not have been committed before, and clients may have received errors for them.
+    /// The survivor's last entry. The recovery commits all entries after `known_committed`, including this
+    /// one. Some of them may not have been committed before, and clients may have received errors for them.
     pub last: EntryId,
     /// The entry with the new configuration.
     pub configuration: EntryId,

@@ -5,7 +5,7 @@
 //! `testing`, the macro does nothing. The simulated cluster counts most states. The consensus code counts
 //! only the states that the cluster cannot observe.
 
-/// Counts that the simulation has reached this state.
+/// Increments the counter of the named state.
 #[cfg(feature = "testing")]
 macro_rules! mark {
     ($name:ident) => {

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A number that usually only increases.
+/// A count of events, which several threads can increase.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -20,7 +20,7 @@ impl Counter {
     }
 }
 
-/// The number of buckets of a [`Histogram`] that have a bound.
+/// The number of buckets of a [`Histogram`] that have an upper bound.
 const BOUNDED: usize = 21;
 
 /// The bound of the first bucket in microseconds. The bound of each bucket is twice the previous one, so the

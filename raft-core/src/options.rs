@@ -37,17 +37,16 @@ pub struct Options {
     pub cache_bytes: usize,
     /// The approximate maximum number of bytes in committed entries that wait for the state machine.
     pub max_applying_bytes: usize,
-    /// The number of entries that the log keeps although the newest snapshot already covers them. These are
-    /// the last entries before the end of the snapshot. A peer that lacks only these entries needs no
-    /// snapshot.
+    /// The number of entries that the log keeps although the newest snapshot already covers them. The log
+    /// keeps the newest of the covered entries. A peer that lacks only these entries needs no snapshot.
     pub retained_entries: u64,
-    /// A leader's log keeps the entries that a reachable peer lacks, if they have at most this many bytes. A
-    /// peer that has installed a snapshot can then continue from the log. With 0, the log may already have
-    /// removed the entries after the snapshot, and the peer then needs another snapshot.
+    /// A leader's log keeps the entries that a reachable peer lacks, up to a lag of this many bytes. A peer
+    /// that has installed a snapshot can then continue from the log. With 0, the log may already have removed
+    /// the entries after the snapshot, and the peer then needs another snapshot.
     pub max_lag_bytes: u64,
 }
 
-/// The conditions under which a leader can serve reads by a lease.
+/// The conditions under which a leader can serve lease reads.
 ///
 /// Lease reads are linearizable only if all clocks run at nearly the same rate, and if all members have the
 /// same [`Options::election_timeout`]. Members with a shorter timeout can elect another leader while the

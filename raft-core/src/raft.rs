@@ -2,8 +2,8 @@
 //! deterministic, and uses no I/O, no clock and no threads.
 //!
 //! [`Raft`] consists of a [`Server`] and a [`Role`]. The server holds the state that all roles share. The
-//! role holds the state that only this role needs. The rules of a role are methods of its state, so a call in
-//! the wrong role does not compile.
+//! role holds the state that only this role needs. The rules of a role are methods of that role's type, so a
+//! call in the wrong role does not compile.
 
 pub(crate) mod effect;
 pub(crate) mod election;
@@ -193,8 +193,8 @@ impl Raft {
     pub fn next_deadline(&self) -> Time {
         let campaign_at = self.server.election_timer.expires_at();
         match &self.role {
-            // Some reads wait for a new read round. The leader begins this round at the end of the next
-            // batch, so the next batch is due now.
+            // Some reads wait for a new read round. The leader sends the heartbeats of this round at the end
+            // of the next batch, so the next batch is due now.
             Role::Leader(leader) if leader.reads.wants_round() => self.server.now,
             Role::Leader(leader) => {
                 leader.announce_at.map_or(leader.heartbeat_at, |at| at.min(leader.heartbeat_at))
@@ -363,8 +363,8 @@ impl Raft {
         self.server.configurations.to_reach(self.server.commit_index)
     }
 
-    /// Describes a snapshot of the state after `applied`. `applied` must not be before the last entry of the
-    /// newest snapshot.
+    /// Returns the metadata for a snapshot whose last entry is `applied`. That entry must not be before the
+    /// last entry of the newest snapshot.
     #[must_use]
     pub fn snapshot_meta(&self, applied: EntryId) -> SnapshotMeta {
         let (configuration_index, configuration) = self.server.configurations.at(applied.index);
@@ -382,7 +382,7 @@ impl Raft {
         self.server.first_hole()
     }
 
-    /// Whether more entries are ready to be applied. Returns false while the node reads entries from the log.
+    /// Whether more entries are ready to be applied. False while the log store is still reading them.
     pub(crate) fn has_more_to_apply(&self) -> bool {
         self.server.has_more_to_apply()
     }

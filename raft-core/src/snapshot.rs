@@ -29,9 +29,9 @@ impl SnapshotMeta {
     pub const NONE: Self =
         Self { last: EntryId::ZERO, configuration_index: LogIndex::ZERO, configuration: None };
 
-    /// Whether a leader of `term` can have this snapshot. The snapshot must not contain entries of a later
-    /// term. The snapshot must also have a configuration, whose entry is not after the last entry of the
-    /// snapshot. A node that installed an invalid snapshot could not start again.
+    /// Whether a correct leader of `term` can have sent this snapshot. The snapshot must not contain entries
+    /// of a later term. The snapshot must also have a configuration, whose entry is not after the last entry
+    /// of the snapshot. A node that installed an invalid snapshot could not start again.
     pub(crate) fn is_sound(&self, term: Term) -> bool {
         self.last.term <= term && self.configuration.is_some() && self.configuration_index <= self.last.index
     }
@@ -44,13 +44,13 @@ pub struct TransferId(pub u64);
 /// Describes a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotInfo {
-    /// The contents of the snapshot.
+    /// The last entry and the configuration of the snapshot.
     pub meta: SnapshotMeta,
     /// The length of the file in bytes.
     pub length: u64,
     /// The length of a chunk in bytes, which is not 0. The last chunk can be shorter.
     pub chunk_bytes: u32,
-    /// The BLAKE3 hash of the whole file, which identifies the file. Snapshots of the same entry are
+    /// The BLAKE3 hash of the whole file, which identifies the file. Snapshots with the same last entry are
     /// identical on all nodes.
     pub digest: [u8; 32],
 }
@@ -155,7 +155,7 @@ pub trait ChunkSink: Send {
     fn finish(&mut self) -> io::Result<()>;
 }
 
-/// A frozen copy of the state. A background thread writes this copy to a file and then drops the copy.
+/// An immutable copy of the state. A background thread writes this copy to a file and then drops the copy.
 pub trait SnapshotView: Send {
     /// Writes the state. Equal states must result in the same bytes on every node. For example, do not write
     /// the elements of a hash map in its iteration order.

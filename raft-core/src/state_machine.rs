@@ -9,7 +9,7 @@ use crate::snapshot::SnapshotView;
 /// The reason why a state machine cannot continue.
 pub type ApplyError = Box<dyn Error + Send + Sync>;
 
-/// The lowest [`cost`](StateMachine::cost) of an entry that the node applies on a background thread.
+/// The node applies an entry on a background thread if its [`cost`](StateMachine::cost) is at least this.
 pub const LONG_COST: u64 = 1000;
 
 /// The replicated state of an application. A state machine is deterministic and synchronous.
@@ -24,7 +24,7 @@ pub const LONG_COST: u64 = 1000;
 ///   the refusal as a *reply*. An error of the state machine stops the node, because the state can no longer
 ///   follow the log.
 pub trait StateMachine: Send + 'static {
-    /// The result of one entry. The caller that proposed the entry receives it.
+    /// The result of one entry. The caller that proposed the entry receives this result.
     type Reply: Send + 'static;
 
     /// Applies contiguous blocks, and adds exactly one reply for each entry to `replies`.
@@ -35,8 +35,8 @@ pub trait StateMachine: Send + 'static {
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError>;
 
     /// Estimates how long it takes to apply this entry. The unit is the time for a simple entry, about a
-    /// microsecond. The node limits the total cost between two reads of its sockets, so that heartbeats do
-    /// not wait. The node may call this method before it has applied the entries directly before this entry.
+    /// microsecond. The node limits the total cost that it applies before it polls the network again, so that
+    /// heartbeats do not wait. The node may call this method while earlier entries are not applied yet.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
     /// the node still sends heartbeats and replicates entries, but reads and later entries wait.

@@ -86,8 +86,8 @@ pub struct Write {
     pub truncate_from: Option<LogIndex>,
     /// New entries, which are contiguous and start after the last entry of the log.
     pub append: Blocks,
-    /// Copies of damaged entries, with the same index and term. These copies replace the damaged bytes and
-    /// change nothing else.
+    /// Intact copies of entries that are damaged in this log, with the same index and term. These copies
+    /// replace the damaged bytes and change nothing else.
     pub fill: Blocks,
 }
 
@@ -180,14 +180,14 @@ pub struct Recovered {
 /// candidates whose last entry is at least as up-to-date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum VoteFloor {
-    /// The last entry of the log. This is the value for every log that has not lost its end.
+    /// The last entry of the log. This is the normal case: no entries are missing at the end of the log.
     #[default]
     LastEntry,
-    /// This entry was the last one of the log, and is lost. The store reports this value at each opening,
+    /// The log once ended with this entry, but has lost its tail. The store reports this value at each start,
     /// until the log ends with this entry or a later one.
     Entry(EntryId),
     /// The store does not know which entries the log has lost, so the node must never vote again. The store
-    /// reports this value at each opening.
+    /// reports this value each time it is opened.
     Unknown,
 }
 
@@ -276,7 +276,8 @@ pub trait SnapshotStore {
 
     /// Writes, verifies and publishes `view` in the background. The store then reports
     /// [`SnapshotEvent::Created`] or [`SnapshotEvent::Failed`]. The store writes one snapshot after the
-    /// other. If the newest snapshot has the same last entry, the new one replaces it. This repairs damage.
+    /// other. If the newest snapshot has the same last entry, the new one replaces it. The driver repairs a
+    /// damaged snapshot in this way.
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
     /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is
@@ -284,7 +285,7 @@ pub trait SnapshotStore {
     fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)>;
 
     /// Returns a sink for a snapshot from a leader. The sink creates the file when it is first used. A second
-    /// sink for the same digest continues the file of the first sink.
+    /// sink for the same digest resumes writing the partial file of the first sink.
     fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink>;
 
     /// Publishes the snapshot of a finished sink in the background. The store then reports

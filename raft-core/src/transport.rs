@@ -51,8 +51,8 @@ pub enum TransportEvent {
         /// The peer whose process has probably ended.
         peer: NodeId,
     },
-    /// A member of a cluster has connected to this node and knows the id of this node. This node belongs to
-    /// no cluster yet, so it joins that cluster.
+    /// A member of a cluster has connected, and has addressed this node by its id. This node belongs to no
+    /// cluster yet, so it joins that cluster.
     Greeted {
         /// The cluster of the member.
         cluster_id: ClusterId,

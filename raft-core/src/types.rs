@@ -90,12 +90,11 @@ impl Term {
     pub const LIMIT: Self = Self(1 << 62);
 
     /// A node ignores a message whose term exceeds the node's own term by more than this number. Otherwise
-    /// one wrong number could raise the term of a whole cluster to just below [`LIMIT`](Self::LIMIT), and
-    /// soon no election would be possible.
+    /// one corrupt term in a message could raise the term of a whole cluster to just below
+    /// [`LIMIT`](Self::LIMIT), and soon no election would be possible.
     ///
     /// If a cluster holds an election each 100 ms, a disconnected node lags by this number of terms after 13
-    /// years. Replace such a node by a new one. A new node is in term 0 and accepts every term below the
-    /// limit.
+    /// years. Replace such a node by a new one. A new node is in term 0 and accepts every term below `LIMIT`.
     pub const MAX_LEAP: u64 = 1 << 32;
 
     /// The term after this one.
@@ -168,7 +167,7 @@ pub struct EntryId {
 }
 
 impl EntryId {
-    /// The id before the first entry of every log.
+    /// The position before the first entry of every log: term 0, index 0.
     pub const ZERO: Self = Self { term: Term(0), index: LogIndex(0) };
 
     /// Creates the id of the entry of `term` at `index`.

@@ -1,6 +1,6 @@
-//! Measures appends per second, and compares them with the limit of the disk. To find this limit, a loop
-//! overwrites a file of zeros, with one write and one fdatasync at a time. Each write has as many pages as a
-//! batch of the log. The measurements of the log and of the disk alternate within one run.
+//! Measures appends per second, and compares them with the maximum rate of the disk. To find this rate, a
+//! loop overwrites a file of zeros, with one write and one fdatasync at a time. Each write has as many pages
+//! as a batch of the log. The measurements of the log and of the disk alternate within one run.
 //!
 //! `cargo bench -p raft-log [-- FOLDER]`: FOLDER is on the disk to measure. The default is the folder for
 //! temporary files.
@@ -97,7 +97,7 @@ impl Arm {
     }
 }
 
-/// Measures the limit of the disk, without the log.
+/// Measures the maximum write rate of the disk, without the log.
 fn floor(folder: &Path, bytes: usize) -> Arm {
     let dir = tempfile::tempdir_in(folder).expect("a folder to write to");
     let file = File::create_new(dir.path().join("floor")).expect("a fresh file");
@@ -187,7 +187,7 @@ fn main() {
         let entries = entries as u64;
         let mut arms = [floor(&folder, bytes), stepped(&folder, entries), pipelined(&folder, entries)];
         for round in 0..ROUNDS {
-            // The order changes in each round, so that a temporarily busy disk affects all measurements.
+            // Rotate the order of the measurements, so that a temporarily busy disk affects all of them.
             for at in 0..arms.len() {
                 let arm = &mut arms[(at + round) % 3];
                 let rate = (arm.round)();

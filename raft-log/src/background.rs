@@ -1,13 +1,13 @@
 //! Creates the file for the next segment (the *spare file*) in advance, and removes old segments. No write
 //! waits for this work.
 //!
-//! The files of removed segments become the next spare files, because writing zeros to a new file doubles the
-//! writes of the log. The log keeps fewer of these files when the disk has little room.
+//! The files of removed segments become the next spare files, because a new file must first be filled with
+//! zeros, which doubles the bytes written. The log keeps fewer of these files when free space is low.
 //!
 //! The log always keeps a spare file, see [`spare`](crate::spare). If the disk has no space for this file,
 //! the log reports [`LogEvent::Full`] and continues to write to the current segment. The log tries again to
 //! create the file after a pause, and after each removal of a segment. If the current segment becomes full as
-//! well, writes wait in their order. Writes also wait if the disk has no space to overwrite an existing file.
+//! well, writes wait in the queue. Writes also wait if the disk has no space to overwrite an existing file.
 //!
 //! Invariant (no gap): the log removes a segment only after the removal of the previous segment is durable.
 //! So after any crash, the segments are contiguous, and a gap always means that a file was lost.
@@ -35,10 +35,10 @@ use crate::stats::LogStats;
 /// The pause between two attempts to write to a full disk.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// The maximum number of removed files that the log keeps for later segments.
+/// The maximum number of compacted segment files that the log keeps for reuse.
 const MOST_RECYCLED: usize = 8;
 
-/// The log keeps removed files only while the free disk space is at least this multiple of the [`Reserve`].
+/// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`].
 const AMPLE: u64 = 2;
 
 /// Creates and removes segment files. The writer and the background thread each have a clone, and all clones
@@ -67,7 +67,7 @@ struct Shared<F: Fs> {
 /// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
 /// for the next snapshot. If less space is free, the log removes the segment that it has created in advance,
 /// and reports a full disk. When the current segment is full, the log still uses the reserved space for the
-/// next one.
+/// next segment.
 #[derive(Clone)]
 pub struct Reserve(Arc<dyn Fn(u64) + Send + Sync>);
 
@@ -84,8 +84,8 @@ impl fmt::Debug for Reserve {
     }
 }
 
-/// The work that the background thread still has to do. No thread locks these orders during a disk operation,
-/// so the writer can always add to them without a wait for the disk.
+/// The work that the background thread still has to do. No thread holds the lock of this struct during disk
+/// I/O, so the writer can always add work without waiting for the disk.
 struct Orders<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
@@ -103,7 +103,7 @@ enum Need {
     Now,
     /// The disk is full, so the next attempt comes after a pause.
     AfterPause,
-    /// The spare file exists, or an attempt to create it has failed.
+    /// The spare file is complete, or its creation has failed with an error other than a full disk.
     Nothing,
 }
 
@@ -213,7 +213,7 @@ impl<F: Fs> Background<F> {
         is_removed
     }
 
-    /// Removes a segment from the folder durably. If `file` is given, keeps this file for a later segment.
+    /// Removes a segment durably. If `file` is given, renames the file for reuse instead of deleting it.
     fn remove_file(
         &self,
         files: &mut Files<F>,
@@ -254,7 +254,7 @@ impl<F: Fs> Background<F> {
     /// `reserve` bytes are still free, empties the spare file too.
     fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
-        // The log keeps these files only if the free space is also at least the size of all but one of them.
+        // Keeping n files for reuse also requires free space for n - 1 segments.
         while let Some(others) = files.recycled.len().checked_sub(1)
             && folder.available()? < reserve.saturating_mul(AMPLE).max(others as u64 * files.wanted)
         {
@@ -327,7 +327,7 @@ impl<F: Fs> Background<F> {
         Ok(written)
     }
 
-    /// Applies `change`, and reports if the disk has become full or has free space again.
+    /// Applies `change` to [`Lacks`]. Sends an event if the disk has become full or has free space again.
     fn report(&self, change: impl FnOnce(&mut Lacks)) {
         let lacks = &mut *lock(&self.0.lacks);
         let was_full = lacks.is_any();

@@ -19,10 +19,11 @@
 //!
 //! The *place* of a batch consists of node id, segment and offset. The header checksum covers the place, but
 //! the batch does not store it. So the log never accepts a batch that was written for another node, file or
-//! offset. Such a batch can come from a misdirected write, a copied file, or a value that a client stored.
+//! offset. Such a batch can come from a misdirected write, a copied file, or a payload that looks like a
+//! batch.
 //!
-//! Invariant (chain): a batch contains the header checksum of the batch before it. So after opening has
-//! removed a torn tail, recovery never accepts an old batch of this tail as the next batch of the log.
+//! Invariant (chain): a batch contains the header checksum of the batch before it. The bytes of a discarded
+//! torn tail can stay in the file, but recovery never accepts them as the successor of a different batch.
 //!
 //! Invariant (identity): header and table have their own checksums, so that the index and term of an entry
 //! stay readable when its payload is damaged.
@@ -92,10 +93,10 @@ pub enum BatchFault {
         /// The first four bytes of every batch.
         expected: u32,
     },
-    /// The header is torn or damaged, or it was written for another place.
+    /// The header is torn or damaged, or it was written for another node, segment or offset.
     #[error("batch header checksum is {found:#010x} (expected {expected:#010x})")]
     HeaderChecksum {
-        /// CRC-32 of the place and the header bytes.
+        /// CRC-32 computed from node id, segment number, offset and the header bytes.
         found: u32,
         /// CRC-32 stored in the header.
         expected: u32,
@@ -108,8 +109,8 @@ pub enum BatchFault {
         /// CRC-32 stored in the header.
         expected: u32,
     },
-    /// The batch is intact but has the wrong sequence number. Either it is left from a torn tail that was
-    /// removed, or a batch before it is missing.
+    /// The batch is intact but has the wrong sequence number. Either an earlier recovery discarded the batch
+    /// as part of a torn tail, or a batch before it is missing.
     #[error("batch sequence number is {found} (expected {expected})")]
     Sequence {
         /// Sequence number of the batch.
@@ -117,13 +118,13 @@ pub enum BatchFault {
         /// The sequence number that this batch must have.
         expected: u64,
     },
-    /// The batch is intact, but the batch before it has been replaced. The intact batch is left from a torn
-    /// tail that was removed.
+    /// Recovery discarded this batch as part of a torn tail, but its bytes are still in the file. The log has
+    /// since overwritten the batch before it.
     #[error("checksum of the previous batch header is {found:#010x} (expected {expected:#010x})")]
     Previous {
-        /// Checksum stored in this batch.
+        /// The checksum that this batch stores for the previous header.
         found: u32,
-        /// Checksum of the header of the previous batch.
+        /// Header checksum of the batch that now precedes this one.
         expected: u32,
     },
     /// The batch would reach past the end of its segment.
@@ -304,15 +305,15 @@ pub(crate) struct BatchHeader {
     pub(crate) sealed: bool,
 }
 
-/// The numbers of terms and entries from one entry to a later one, if they fit into a header.
+/// The differences in term and in index between two entries, or `None` if they do not fit into a header.
 fn distance(from: EntryId, to: EntryId) -> Option<(u16, u32)> {
     let (terms, entries) = (to.term.0.checked_sub(from.term.0)?, to.index.0.checked_sub(from.index.0)?);
     Some((terms.try_into().ok()?, entries.try_into().ok()?))
 }
 
 impl BatchHeader {
-    /// Whether the log contained `entry` when it wrote this batch, and all entries from there to the base
-    /// have the term of the base. Recovery uses this method to find the terms of damaged entries.
+    /// Whether the log contained `entry` when it wrote this batch, and all later entries up to the base have
+    /// the term of the base. Recovery uses this method to find the terms of damaged entries.
     pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
         entry.index < self.base.index
             && (entry.term == self.base.term || distance(entry, self.base) == Some(self.before_term))

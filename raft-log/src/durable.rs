@@ -9,8 +9,8 @@ use raft_core::fs::Fs;
 use crate::index::{Change, Index, Position};
 use crate::segment::{FIRST_BATCH, Segment};
 
-/// The index and the segments, which the writer and the readers share. The writer changes them after each
-/// sync. A reader holds the lock only for a lookup.
+/// The index and the segments, which the writer and the readers share. The writer updates the index after
+/// each sync. A reader holds the lock only for a lookup.
 pub(crate) struct Durable<F: Fs>(RwLock<State<F>>);
 
 struct State<F: Fs> {
@@ -74,8 +74,8 @@ impl<F: Fs> Durable<F> {
         state.index.forget_oldest(oldest.sequence)
     }
 
-    /// Ignores poisoning: only a broken invariant of the index can cause a panic under the lock. Readers also
-    /// verify the checksums of every batch that the index returns.
+    /// Ignores lock poisoning: only a broken invariant of the index can cause a panic under the lock. Readers
+    /// also verify the checksums of every batch that the index returns.
     fn state(&self) -> RwLockReadGuard<'_, State<F>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -104,8 +104,8 @@ pub struct Damage {
 /// Why a log cannot be opened or created.
 ///
 /// On an error, the folder is unchanged, except that it may have a new, empty lock file. Only
-/// [`Io`](Self::Io) and [`NoRoom`](Self::NoRoom) can also occur after opening has begun to repair what a
-/// crash left. In this case, open the log again.
+/// [`Io`](Self::Io) and [`NoRoom`](Self::NoRoom) can also occur after opening has begun to repair the files.
+/// After these two errors, open the log again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -130,7 +130,7 @@ pub enum OpenError {
         /// Length of the segment.
         needed: u64,
     },
-    /// The folder already has a log, which keeps its node id permanently. Open it.
+    /// The folder already has a log, whose node id can never change. Open that log instead of creating one.
     #[error("{}: found a log (expected none); open it, or choose another folder", dir.display())]
     AlreadyInitialised {
         /// The folder.
@@ -153,7 +153,7 @@ pub enum OpenError {
         /// Number of segment files in it.
         segments: usize,
     },
-    /// Both copies of a metadata generation are unreadable. No crash causes that. The copies may have
+    /// Both copies of one version of the metadata are unreadable. No crash causes that. The copies may have
     /// contained the newest term and vote.
     #[error(
         "{}: both copies in slots {} and {} are damaged (first copy: {first}; second copy: {second}), so the newest term \
@@ -289,11 +289,11 @@ pub enum OpenError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// The operating system reported an error. The write may be on disk or not. The next opening finds out
-    /// whether the write is on disk.
+    /// The operating system reported an error. Whether the write has reached the disk is unknown until the
+    /// log is opened again.
     #[error(transparent)]
     Io(#[from] IoFailure),
-    /// The new entries do not follow the last one. The caller violated the contract of `LogStore`.
+    /// The new entries do not follow the log's last entry. The caller violated the contract of `LogStore`.
     #[error(
         "append to the log: block starts with entry {found} (expected an entry that follows {last}); report this bug"
     )]
@@ -313,8 +313,8 @@ pub enum WriteError {
         /// The entry before the first one in the log.
         base: EntryId,
     },
-    /// A fill contains an entry whose index and term are not in the log. The caller violated the contract of
-    /// `LogStore`.
+    /// A fill (a write that repairs damaged entries) contains an entry whose index and term are not in the
+    /// log. The caller violated the contract of `LogStore`.
     #[error(
         "repair of the log: found entry {found} (expected an entry of the log, {expected:?}); report this bug"
     )]

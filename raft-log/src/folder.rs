@@ -102,8 +102,8 @@ impl<F: Fs> Folder<F> {
         })
     }
 
-    /// Opens a file for reading and writing. If the file is read-only, this call fails, so that the error
-    /// does not first appear at a write.
+    /// Opens a file for reading and writing. If the file is read-only, this call fails, instead of a later
+    /// write.
     pub(crate) fn open(&self, path: &Path) -> Result<F::File, IoFailure> {
         self.fs.open(path, true).map_err(IoFailure::on(Action::Open, path))
     }
@@ -160,7 +160,7 @@ impl<F: Fs> Folder<F> {
     }
 }
 
-/// The sequence number in the name of a segment file, which is 16 lower-case hex digits.
+/// Parses the sequence number (16 lower-case hex digits) from the name of a segment file.
 fn segment_sequence(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SEGMENT_SUFFIX)?;
     let sequence = u64::from_str_radix(digits, 16).ok()?;

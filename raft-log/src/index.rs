@@ -46,9 +46,9 @@ impl Change {
 /// Invariant (index): the positions cover the entries after `base` without a gap. Segment and offset never
 /// decrease.
 ///
-/// Invariant (original place): a fill does not change the positions. The position of an entry is the batch
-/// that first contained the entry, even after a fill has replaced it. So compaction removes the segments in
-/// their order, and never too early.
+/// Invariant (original place): a fill (a batch that repairs entries) does not change the positions. The
+/// position of an entry is the batch that first contained the entry, even after a fill has replaced the
+/// entry. So compaction removes the segments oldest first, and never too early.
 #[derive(Debug)]
 pub(crate) struct Index {
     base: LogIndex,

@@ -1,9 +1,9 @@
 //! Reads the files of a log without opening the log. This works if the log is damaged, and if another process
 //! uses it.
 //!
-//! Recovery decides which contents are valid, as at opening. Opening refuses a log if recovery cannot
-//! determine all of its entries. An inspection reports the reason, and starts another recovery after the
-//! damage. The entries that one recovery finds are a *part* of the log.
+//! An inspection runs the same recovery code as opening. Opening refuses a log if recovery cannot determine
+//! all of its entries. An inspection reports the reason, and starts another recovery after the damage. The
+//! entries that one recovery finds are a *part* of the log.
 //!
 //! Invariant (look only): an inspection changes no file, and takes no lock. It does not map files into
 //! memory, because another process may change them.
@@ -33,7 +33,7 @@ use crate::report::TornTail;
 use crate::scan::Window;
 use crate::segment::{FIRST_BATCH, Segment};
 
-/// The size of the answers of [`Inspection::entries`], in bytes.
+/// The size limit of each item that [`Inspection::entries`] yields, in bytes.
 const ANSWER_BYTES: usize = 1 << 20;
 
 /// What the segments of a log contain.
@@ -115,7 +115,7 @@ pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, Op
 
 /// Reads all segments of the log in `dir`, without changing or locking anything. Verifies every entry.
 ///
-/// If another process writes to the log, the result can lack its newest entries. If that process reuses the
+/// If another process writes to the log, the result can lack the newest entries. If that process reuses the
 /// file of an old segment during the inspection, the result reports damage that does not exist. A second
 /// inspection then succeeds.
 ///
@@ -132,7 +132,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
         }
         match Segment::open(&folder, node_id, sequence, false) {
             Ok((segment, owner)) => {
-                // No process writes through this segment, so all of its bytes can be read.
+                // An inspection never writes, so mark the whole file as readable.
                 segment.publish(segment.capacity);
                 node_id = Some(owner);
                 segments.push(Arc::new(segment));
@@ -171,7 +171,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
 }
 
 impl<F: Fs> Inspection<F> {
-    /// Reads contiguous segments. `is_end` tells whether the log ends with them.
+    /// Reads contiguous segments. `is_end` tells whether they are the last segments of the log.
     fn read(
         &mut self,
         folder: &Folder<ReadOnly<F>>,
@@ -220,8 +220,8 @@ impl<F: Fs> Inspection<F> {
         self.parts.push(part);
     }
 
-    /// Reads all entries, in the order of the segments. An answer contains contiguous blocks, or names a
-    /// damaged entry. The next answer continues after these blocks or after the damaged entry.
+    /// Reads all entries, in the order of the segments. Each item contains contiguous blocks, or names a
+    /// damaged entry. The next item continues after these blocks or after the damaged entry.
     pub fn entries(&self) -> impl Iterator<Item = Result<Vec<Block>, ReadFailure>> {
         self.parts.iter().flat_map(|part| {
             let mut next = part.first;

@@ -23,13 +23,13 @@
 //! mark at the end of a full segment. A *torn tail* is an incomplete write that a crash left at the end of
 //! the log. The *watermark* of a batch is the number of the last batch that was durable when this batch was
 //! encoded. The *base* of a batch is the entry before its first one. *The core* is the consensus code of the
-//! crate raft-core.
+//! crate raft-core. *Opening* is the work of [`open`], which includes crash recovery.
 //!
 //! # Guarantees
-//! * Every write that the log has reported as durable survives any crash. Of the writes that it has not
-//!   reported yet, the oldest ones may survive as well. After a crash, the log never returns an older term or
-//!   vote than the last one that it reported durable.
-//! * Damage to durable data is never mistaken for a torn tail once a later batch or a mark is on disk.
+//! * Every write that the log has reported as durable survives any crash. A prefix of the writes that are not
+//!   reported yet may survive as well. After a crash, the log never returns an older term or vote than the
+//!   last one that it reported durable.
+//! * Once a later batch or a mark is on disk, damage to a durable batch is never mistaken for a torn tail.
 //!   Opening reports the damaged entries that it finds. A read of a damaged entry fails, and the error names
 //!   segment, offset, index, the value found and the value expected. Damaged data is never returned.
 //! * A damaged entry keeps its index and term. The core gets the entry from another node and writes it again
@@ -39,8 +39,9 @@
 //!   creates this segment in advance. If there is no space for this segment, the log reports
 //!   [`LogEvent::Full`](raft_core::storage::LogEvent::Full) and continues to write to the segments that it
 //!   has. When these segments are full, writes wait until the disk has space again.
-//! * File systems like Btrfs and ZFS need new space even to overwrite a file, and so does a sparse copy of a
-//!   log. If the disk has no space for such a write, the log repeats the whole write until it succeeds.
+//! * File systems like Btrfs and ZFS need new space even to overwrite a file, and so does any file system if
+//!   the file is sparse. If the disk has no space for such a write, the log repeats the whole write until it
+//!   succeeds.
 //! * The log writes a mark after it has been idle for [`LogOptions::idle_mark`]. If a crash comes before this
 //!   mark, opening cannot distinguish damage to the newest batches from a torn tail.
 //! * If opening refuses a log, the files of the log are unchanged.

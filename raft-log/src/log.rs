@@ -40,8 +40,8 @@ impl<F: Fs> SegmentedLog<F> {
         Self { writer, reader, writes, reads, compact_through, poisoned: false, sink }
     }
 
-    /// Does the queued work: compacts the log, commits one group of writes, and then answers all reads.
-    /// Returns `true` if writes are left. The caller then calls `step` again.
+    /// Does the queued work: compacts the log, syncs one group of writes, and then answers all reads. Returns
+    /// `true` if writes are left. The caller then calls `step` again.
     ///
     /// If the disk is full, writes wait, and `step` returns `false`. The caller then calls `step` again after
     /// a pause.

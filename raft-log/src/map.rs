@@ -1,10 +1,10 @@
 //! Read-only memory maps of segment files. This file contains all `unsafe` code of the workspace.
 //!
-//! Invariant (immutable prefix): the bytes of a segment before its durable end never change. Other processes
-//! do not change them either, because this process holds the lock of the folder.
+//! Invariant (immutable prefix): the durable bytes at the start of a segment never change. Other processes do
+//! not change them either, because this process holds the lock of the folder.
 //! [`Segment`](crate::segment::Segment) is the only caller of [`Map::view`] and the only writer of the file,
-//! and asserts the range in both places. The file of a removed segment is used again only if no view of it is
-//! left.
+//! and asserts that views cover only durable bytes and writes cover none. The file of a removed segment is
+//! used again only if no view of it is left.
 //!
 //! Two risks remain. Another program may ignore the lock and change or truncate the file. And the kernel may
 //! drop a mapped page that was already loaded, and fail to read it again. In this case, SIGBUS ends the

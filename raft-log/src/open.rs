@@ -34,8 +34,8 @@ use crate::writer::{Group, Writer};
 /// Creates a folder with an empty log for a new node. `node_id` must be new: no other folder may ever have
 /// had this id.
 ///
-/// Creates `dir` if it does not exist. The parent folder must be durable. After a crash during creation, call
-/// this again.
+/// Creates `dir` if it does not exist. The parent of `dir` must already be synced to disk. After a crash
+/// during creation, call this again.
 ///
 /// # Errors
 /// * [`OpenError::AlreadyInitialised`]: the folder has a log.
@@ -92,8 +92,8 @@ pub fn identify<F: Fs>(dir: &Path, fs: F) -> Result<Option<(NodeId, HardState)>,
 }
 
 /// Opens a log. `floor` is the newest verified snapshot, or [`SnapshotMeta::NONE`]. If the log contains the
-/// last entry of this snapshot, it keeps its entries. Otherwise, opening removes all entries, and the log
-/// starts after the snapshot.
+/// last entry of this snapshot, all entries stay. Otherwise, opening removes all entries, and the log starts
+/// after the snapshot.
 ///
 /// Opening reads all headers, and all of the last segment. With [`Verify::All`](crate::Verify::All), it reads
 /// every file completely.
@@ -161,7 +161,7 @@ fn refuse_orphans<F: Fs>(folder: &Folder<F>, listing: &Listing) -> Result<(), Op
 }
 
 /// Checks that log, metadata and snapshot are consistent. Returns the last entry of the snapshot if the log
-/// does not contain it. The log must then start again after this entry.
+/// does not contain that entry. The caller must then reset the log, so that it starts after the snapshot.
 fn judge<F: Fs>(
     folder: &Folder<F>,
     recovery: &Recovery<F>,
@@ -228,9 +228,9 @@ impl<F: Fs> Changes<'_, F> {
         Ok((writer, report))
     }
 
-    /// Removes unfinished files. If the last segment was never used, its file gets the name of the spare file
-    /// again. The log does not use this segment directly, because its name may not be durable after a failed
-    /// sync of the folder.
+    /// Removes unfinished files. If the last segment was never used, turns it back into the spare file. The
+    /// log does not use this segment directly, because its name may not be durable after a failed sync of the
+    /// folder.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
         if let Some(unused) = &recovery.unused {
             let unused = self.folder.open_or_create(unused.path.clone())?;
@@ -269,7 +269,7 @@ impl<F: Fs> Changes<'_, F> {
     }
 }
 
-/// Overwrites the batches after the end of the log with zeros. The caller must write a mark first. One of
+/// Zeroes the first page of each batch in the discarded torn tail. The caller must write a mark first. One of
 /// these batches may contain the only record that an earlier, damaged batch was durable, and the mark
 /// replaces this record.
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {

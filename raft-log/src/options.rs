@@ -30,13 +30,13 @@ pub struct LogOptions {
     /// there are fewer files.
     pub segment_bytes: u64,
     /// The size of a group commit, in bytes of entries. Default 4 MiB. A group commit takes queued writes
-    /// until they reach this size. The last of these writes is always included as a whole, so the group can
-    /// be larger. While the log writes a group, it needs about as much memory as the group has bytes.
+    /// until they reach this size. The log never splits a write between groups, so the group can be larger.
+    /// While the log writes a group, it needs a buffer of about the group's size.
     pub group_bytes: usize,
     /// How much of the log is verified at opening. Default [`Verify::Tail`].
     pub verify: Verify,
     /// A [`LogThread`](crate::LogThread) that has been idle for this long writes a
-    /// [mark](crate::SegmentedLog::mark). Default 20 ms. It writes only one mark after the last write. With
+    /// [mark](crate::SegmentedLog::mark). Default 20 ms. The thread writes one mark per idle period. With
     /// [`Duration::MAX`], it writes a mark only when the log closes.
     ///
     /// Until the mark is written, damage to the newest batches looks like a torn tail after a crash. If

@@ -36,7 +36,7 @@ struct Answer {
 }
 
 impl Answer {
-    /// Adds `block`. If not even the first block fits, adds the entries of this block that fit. Returns
+    /// Adds `block` if it fits. Otherwise, if the answer is still empty, adds a prefix of the block. Returns
     /// `false` if the answer is full.
     fn push(&mut self, block: Block) -> bool {
         let bytes = block.encoded_bytes();
@@ -69,10 +69,10 @@ impl<F: Fs> LogReader<F> {
         Self { node_id, durable, stats }
     }
 
-    /// Reads the requested entries, as far as they are durable. The answer is empty if the first one is not
+    /// Reads the requested entries, up to the last durable one. The answer is empty if the first entry is not
     /// durable yet.
     ///
-    /// A read costs one lookup for each batch, and the checksums of the returned entries. The bytes of mapped
+    /// A read costs one lookup for each batch, and one checksum for each returned entry. The bytes of mapped
     /// files are not copied.
     ///
     /// # Errors
@@ -154,7 +154,7 @@ fn read_header(head: &Bytes, place: Place, room: u64) -> Result<BatchHeader, Bat
     BatchHeader::read(head.first_chunk().expect("the view starts with a header"), place, room)
 }
 
-/// Combines a block from its rows in the table section and its payload.
+/// Builds a block from its rows in the table section and its payload.
 pub(crate) fn assemble(block: &BatchBlock, table: &Bytes, payload: Bytes) -> Result<Block, BlockError> {
     Block::from_parts(block.header.clone(), table.slice(block.table.clone()), payload)
 }

@@ -14,10 +14,10 @@
 //!
 //! Damaged entries keep their indexes and terms, and the core gets them again from other nodes. If the header
 //! or table of a batch is damaged, the next intact header shows which entries the batch had, see
-//! [`Recovery::bridge`]. If that header leaves several possibilities, recovery refuses the log.
+//! [`Recovery::bridge`]. If that header does not determine their terms, recovery refuses the log.
 //!
-//! Recovery checks all payloads in the last segment that has batches. It checks older payloads only on
-//! request, or if their block contains a configuration.
+//! Recovery checks all payloads in the last segment that has batches. It checks older payloads only with
+//! `Verify::All`, or if their block contains a configuration.
 //!
 //! Two kinds of damage look exactly like a torn tail:
 //!
@@ -71,8 +71,8 @@ pub(crate) struct Recovery<F: Fs> {
     /// Offset of the next batch in the segment that recovery is reading. After recovery, the offset is in the
     /// last segment.
     pub(crate) offset: u64,
-    /// Offsets of batches after the end of the log. Opening overwrites these batches, so that no later
-    /// recovery accepts them.
+    /// Offsets of the intact batch headers in the torn tail. Opening overwrites these headers, so that no
+    /// later recovery accepts them.
     pub(crate) dirty_pages: Vec<u64>,
     /// The last segment file, if the log has created it but has never written a batch to it.
     pub(crate) unused: Option<Arc<Segment<F>>>,
@@ -176,8 +176,8 @@ impl<F: Fs> Recovery<F> {
         self.configurations.iter().map(decode).collect()
     }
 
-    /// Reads the segments up to the end of the log. After an error, this value contains the entries before
-    /// the damage.
+    /// Reads the segments up to the end of the log. After an error, `self` contains the entries before the
+    /// damage.
     pub(crate) fn walk(&mut self, folder: &Folder<F>) -> Result<(), OpenError> {
         self.set_aside_unused()?;
         let last = self.segments.len() - 1;
@@ -307,16 +307,16 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Determines the entries of damaged batches. `next` is the first readable header after them. The base of
-    /// `next` is the last entry of the log before the batch of `next`.
+    /// Infers index and term of the entries in damaged batches. `next` is the first readable header after
+    /// these batches. Its *base* is the entry that directly precedes the entries of `next`.
     ///
     /// * If the log contains the base, no entry is missing, because two logs with the same entry are equal up
     ///   to that entry. `[Raft §5.3, Log Matching]` In this case, the damaged batches have truncated all
     ///   entries after the base.
     /// * If the base is after the end of the log, the entries up to the base are missing. Their terms are
-    ///   known if they all have the term of the base. `next` records the last entry before this term. Unless
-    ///   the recovered log already ends in this term, it must end with the recorded entry. Otherwise a
-    ///   damaged batch may have replaced the last recovered entry.
+    ///   known if they all have the term of the base. So the recovered log must end either in that term, or
+    ///   with the last entry before that term, which `next` records. Otherwise a damaged batch may have
+    ///   replaced the last recovered entry.
     /// * Otherwise, the damaged batches may have truncated entries as well, and recovery refuses the log.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };

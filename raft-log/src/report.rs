@@ -37,7 +37,7 @@ pub struct RecoveryReport {
     /// Set if the log did not contain the last entry of the newest snapshot. The log now starts after this
     /// entry.
     pub reset_to: Option<EntryId>,
-    /// Unfinished files that a crash left and opening removed.
+    /// The temporary files of an earlier run, which opening has removed.
     pub removed: Vec<PathBuf>,
 }
 
@@ -53,7 +53,7 @@ pub struct TornTail {
     pub path: PathBuf,
     /// Where the log ends now, in bytes from the start of the file.
     pub offset: u64,
-    /// Number of batches that were found after `offset`. Opening has overwritten them with zeros.
+    /// Number of intact batch headers in the torn tail. Opening has overwritten their pages.
     pub pages: usize,
     /// The last entry that is left in the log.
     pub after: EntryId,

@@ -21,12 +21,12 @@ pub(crate) struct Scanned {
     pub(crate) blocks: Vec<BatchBlock>,
 }
 
-/// What the intact batch headers of a segment contain, whether the batches belong to the log or not.
+/// A summary of all intact batch headers in a segment, including those of a torn tail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Remains {
     /// The highest watermark in any intact batch header.
     pub(crate) watermark: u64,
-    /// Whether there is an intact seal.
+    /// Whether there is an intact seal, the batch that ends a full segment.
     pub(crate) is_sealed: bool,
     /// Offsets of the intact batch headers.
     pub(crate) headers: Vec<u64>,

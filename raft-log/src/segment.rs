@@ -5,7 +5,7 @@
 //! page 1…  batches, each on whole pages (see `batch`)
 //!          unused pages to the end of the file: zeros, or old bytes without meaning
 //! ```
-//! The log writes the whole file before the file gets its name (see `spare`). Later writes only overwrite
+//! The log writes the whole file before giving it a segment name (see `spare`). Later writes only overwrite
 //! bytes, so the length never changes. If the length has changed, another program has changed the file.
 //!
 //! The file of a removed segment can become a new segment. The old batches in it are invalid, because the
@@ -65,7 +65,7 @@ impl<F: Fs> Segment<F> {
     /// error.
     ///
     /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the
-    /// page cache. The page cache may contain bytes of another process that are not durable yet. After a
+    /// page cache. The page cache may contain bytes that an earlier process wrote but never synced. After a
     /// failed sync, it may also contain bytes that never reach the disk.
     pub(crate) fn open(
         folder: &Folder<F>,
@@ -116,7 +116,7 @@ impl<F: Fs> Segment<F> {
         map.into_inner().flatten().is_none_or(Map::release).then_some(file)
     }
 
-    /// Writes whole pages after the durable end.
+    /// Writes whole pages after the last durable batch.
     ///
     /// # Panics
     /// If the range starts before the durable end: see [`crate::map`].

@@ -5,10 +5,10 @@
 //! a write to a segment needs no new disk space, and a full disk normally affects only the creation of a
 //! spare file.
 //!
-//! Invariant (any length is valid): every byte of a spare file has its space on the disk, and the contents
+//! Invariant (any length is valid): every byte of a spare file is allocated on the disk, and the contents
 //! have no meaning. So if a crash or a full disk interrupts the creation, the log can extend the shorter file
-//! later. The file gets a header and the name of a segment only when the log needs the segment. Because the
-//! contents have no meaning, the file of a removed segment can also become a spare file.
+//! later. The file gets a header and a segment name only when the log needs the segment. Because the contents
+//! have no meaning, the file of a removed segment can also become a spare file.
 
 use std::path::PathBuf;
 

@@ -25,14 +25,14 @@ pub struct LogStats {
     pub marks: Counter,
     /// Segment files that the log has started to use.
     pub segments_created: Counter,
-    /// How often a write had to wait because the next segment was not complete.
+    /// How often a write had to wait because the file for the next segment was not ready.
     pub unprepared_segments: Counter,
     /// Failed attempts to create a segment in advance, except on a full disk. If this is not 0, check the
     /// disk. If the segment still cannot be created when the log needs it, the log stops.
     pub failed_preparations: Counter,
     /// Segment files removed by compaction.
     pub segments_removed: Counter,
-    /// Removed segment files that the log has kept for later segments.
+    /// Compacted segment files that the log has kept for reuse instead of deleting them.
     pub segments_recycled: Counter,
     /// Reads answered.
     pub reads: Counter,

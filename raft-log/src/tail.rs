@@ -119,7 +119,7 @@ impl<F: Fs> Tail<F> {
     }
 
     /// Encodes a mark into the buffer. A mark records that all earlier batches are durable. Does nothing if
-    /// the segment has no page left for the mark. The page is missing only directly after another mark or
+    /// the segment has no page left for the mark. The page can be used up only directly after another mark or
     /// after a reset. In both cases, the log has no entry that needs the mark.
     pub(crate) fn frame_mark(&mut self) {
         if self.end() + 2 * PAGE as u64 <= self.segment.capacity {
@@ -140,7 +140,7 @@ impl<F: Fs> Tail<F> {
         self.segment.publish(self.offset);
         self.durable.publish(self.changes.drain(..));
         self.buffer.clear();
-        // Free the memory of a single oversized write.
+        // Shrink the buffer if an unusually large write has enlarged it.
         self.buffer.shrink_to(2 * self.options.group_bytes);
         Ok(true)
     }

@@ -41,7 +41,7 @@ enum Command {
 /// end.
 #[derive(Debug)]
 pub struct LogThread {
-    /// `None` only while the `LogThread` is dropped.
+    /// `None` only while the `LogThread` is being dropped.
     commands: Option<Sender<Command>>,
     reads: Option<Sender<ReadRequest>>,
     threads: Vec<JoinHandle<()>>,
@@ -152,9 +152,9 @@ fn write_all<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
     log.mark();
 }
 
-/// Waits for the next command. If the disk is full, waits only until the next attempt to write. Returns
-/// `false` once the channel is closed. If no command arrives within
-/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark), writes a mark and continues to wait.
+/// Waits for the next command. If the disk is full, waits at most [`RETRY_PAUSE`]. Returns `false` once the
+/// channel is closed. If no command arrives within [`LogOptions::idle_mark`](crate::LogOptions::idle_mark),
+/// writes a mark and continues to wait.
 fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
     if log.is_waiting() {
         let command = queue.recv_timeout(RETRY_PAUSE);

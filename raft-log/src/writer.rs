@@ -1,14 +1,14 @@
 //! Group commit: decides which writes share a sync, and in which order their parts become durable.
 //!
-//! Invariant (hard state first): the hard state of a write is durable before its entries, or any later write,
-//! are written. So if an entry survives a crash, its term survives as well.
+//! Invariant (hard state first): the log syncs the hard state (term and vote) of a write before it writes
+//! that write's entries or any later write. So if an entry survives a crash, its term survives as well.
 //!
 //! Invariant (queue order): the log stores a hard state only after all entries of earlier writes are durable.
-//! So after a crash, the durable writes are always a prefix of the queue. Of consecutive hard states without
+//! So after a crash, the durable writes are always a prefix of the queue. If several hard states have no
 //! entries between them, the log stores only the last one.
 //!
-//! If the disk is full, the rest of a group waits. Later writes wait as well, because writes must stay in
-//! their order.
+//! If the disk is full, the unwritten part of a group waits. Later writes wait as well, because writes must
+//! stay in their order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

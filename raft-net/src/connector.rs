@@ -54,25 +54,25 @@ pub struct Accepted {
 }
 
 impl Accepted {
-    /// Creates the result of a listener that accepts every caller.
+    /// Wraps an accepted stream, and grants access to its caller.
     pub fn new(stream: impl ByteStream, remote: String) -> Self {
         Self { stream: Box::new(stream), remote, access: Access::default() }
     }
 }
 
-/// Whether a caller may use the node. With TLS, the caller needs a certificate, and the result is known when
-/// the first bytes of the stream have arrived.
+/// Whether the remote end (the *caller*) may use the node. If a TLS certificate is required, access is
+/// decided during the handshake. So check access only after the first bytes have been read from the stream.
 #[derive(Clone, Debug, Default)]
 pub struct Access(Option<Arc<AtomicBool>>);
 
 impl Access {
-    /// Refuses the caller until [`grant`](Self::grant) is called.
+    /// Creates an `Access` that refuses the caller until [`grant`](Self::grant) is called.
     #[must_use]
     pub fn refused() -> Self {
         Self(Some(Arc::default()))
     }
 
-    /// Accepts the caller, on all clones.
+    /// Grants access to the caller. All clones of this value see the change.
     pub fn grant(&self) {
         if let Some(granted) = &self.0 {
             granted.store(true, Ordering::Relaxed);

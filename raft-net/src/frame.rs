@@ -4,9 +4,9 @@
 //! ```text
 //! head length u32 | tail length u32 | CRC-32 u32 | head | tail
 //! ```
-//! All numbers are little-endian. The CRC (IEEE) covers both lengths and the head. The head contains headers
-//! and block tables. The tail contains payload bytes. Payloads have their own checksums, which are computed
-//! where the payload is created.
+//! All numbers are little-endian. The CRC (IEEE) covers both lengths and the head. The head contains the
+//! message header and the metadata of any entries. The tail contains payload bytes. Payloads have their own
+//! checksums, which are computed where the payload is created.
 //!
 //! [`WriteBuffer`] collects frames for vectored writes. [`FrameDecoder`] splits a read buffer into [`Frame`]s
 //! that share its memory.
@@ -125,7 +125,7 @@ pub enum FrameError {
     Truncated {
         /// Offset of the frame, in bytes from the start of the stream, preamble included.
         offset: u64,
-        /// Number of bytes that arrived of the incomplete frame.
+        /// Number of bytes received from the incomplete frame.
         found: usize,
     },
 }

@@ -1,7 +1,7 @@
 //! A framed TCP transport for raft-core.
 //!
 //! A stream starts with four bytes that identify its protocol ([`preamble`]). The rest of the stream consists
-//! of [frames](frame). The modules `preamble` and `frame` do no I/O and need no feature.
+//! of [frames](frame). The modules `preamble` and `frame` do no I/O and need no Cargo feature.
 //!
 //! Feature `connector` adds byte streams, with TCP as the default. Feature `tls` encrypts them.
 //!
@@ -10,9 +10,9 @@
 //!
 //! * Peers identify themselves in a versioned handshake. If a node refuses a connection, the error names both
 //!   nodes and says what to do.
-//! * A node opens one connection for each peer and lane (control, append, snapshot), so that bulk data never
-//!   delays a heartbeat. Only the node that opened a connection sends Raft messages on it. A newer connection
-//!   from the same node for the same lane replaces the older one.
+//! * A node opens one connection per peer and *lane* (kind of traffic: control, append or snapshot), so that
+//!   bulk data never delays a heartbeat. Only the node that opened a connection sends Raft messages on it. A
+//!   newer connection from the same node for the same lane replaces the older one.
 //! * Queues have limits in messages and bytes. A message that does not fit is rejected at once. After a
 //!   connection breaks, the node reconnects after a random pause, and resolves the peer's name again.
 //! * Messages are verified before delivery: block invariants, payload checksums, chunk checksums.

@@ -1,7 +1,7 @@
 //! The first four bytes of every stream. They identify the protocol and the version of its frame layout.
 //!
 //! The side that opens the connection sends these bytes first. In the peer protocol, the other side replies
-//! with the same bytes. In the client protocol, the other side replies with frames at once.
+//! with the same bytes. In the client protocol, the other side replies with frames, without a preamble.
 //!
 //! With these bytes, a server can distinguish peers, clients and HTTP requests. Each side can also report
 //! that a connection has reached the wrong port.
@@ -28,7 +28,7 @@ impl Preamble {
     pub const fn bytes(self) -> [u8; PREAMBLE_BYTES] {
         match self {
             Self::Peer => *b"RFT\x01",
-            // No HTTP request, RESP command or TLS handshake starts with a zero byte. So the same port could
+            // No HTTP request, Redis command or TLS handshake starts with a zero byte. So the same port could
             // also serve these protocols later.
             Self::Client => *b"\0kv\x01",
         }

@@ -1,11 +1,11 @@
 //! Encrypts connections with TLS, and checks the certificates of both ends.
 //!
-//! All certificates come from one authority. The certificate of a node also contains the name
-//! [`NODE_NAME`], which certificates of clients must not contain. So a client cannot pretend to be a node. A
-//! connection to a node requires this name instead of the node's address, which can then change without a new
-//! certificate.
+//! All certificates come from one certificate authority (CA). The certificate of a node also contains the
+//! name [`NODE_NAME`], which certificates of clients must not contain. So a client cannot pretend to be a
+//! node. The connecting side verifies this name instead of the node's host name. So a node can change its
+//! address without a new certificate.
 //!
-//! The files are read again when they change. Existing connections keep their certificates.
+//! The certificate files are reloaded when they change. Existing connections keep their certificates.
 
 mod accepting;
 mod files;
@@ -35,7 +35,7 @@ pub struct TlsConnector<C> {
 }
 
 impl<C: Connector> TlsConnector<C> {
-    /// Uses `inner` for the connections.
+    /// Creates a connector that runs TLS over the streams that `inner` opens.
     pub const fn new(inner: C, tls: Arc<Tls>) -> Self {
         Self { inner, tls, is_http2: false }
     }
@@ -67,7 +67,7 @@ impl<C: Connector> Connector for TlsConnector<C> {
 pub enum Callers {
     /// Only nodes.
     Nodes,
-    /// All callers. [`Access`] shows whether the caller has a certificate of the authority.
+    /// All callers. [`Access`] shows whether the caller has a certificate that the CA has signed.
     Certified,
     /// All callers, with or without a certificate.
     All,

@@ -49,7 +49,7 @@ pub struct FsError {
 )]
 pub struct SyncFailedBefore;
 
-/// The store is closing while a file is written or verified.
+/// Writing or verifying a file was aborted, because the store is closing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the store is closing")]
 pub(crate) struct Closing;
@@ -158,7 +158,7 @@ impl JobError {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The offer has an impossible value. The sender has a bug, or is another program.
+    /// The offer has an impossible value. The sender has a bug, or is an incompatible program.
     #[error(
         "snapshot offer of entry {last}: {field} is {found} (expected {least} to {greatest}); check the program of the sender"
     )]
@@ -202,7 +202,7 @@ pub enum TransferError {
         /// Name of the call.
         called: &'static str,
     },
-    /// The file has no chunk of this number, or the chunk has another length.
+    /// The file has no chunk of this number, or the chunk has the wrong length.
     #[error(
         "snapshot chunk {number}: {found} bytes (expected {expected}; the file has {chunks} chunks); report this bug"
     )]
@@ -216,7 +216,7 @@ pub enum TransferError {
         /// Number of chunks in the file.
         chunks: u64,
     },
-    /// The transfer was finished before all chunks had arrived.
+    /// The caller called `finish` before all chunks had arrived.
     #[error(
         "snapshot transfer of entry {last}: chunk {number} of {chunks} is missing; send it, then finish again"
     )]

@@ -52,7 +52,7 @@ pub enum Flaw {
         offset: u64,
         /// The bytes in the file.
         found: [u8; 8],
-        /// The bytes in every snapshot file.
+        /// The magic number that every snapshot file has at this position.
         expected: [u8; 8],
     },
     /// The bytes have changed since they were written.
@@ -92,7 +92,7 @@ pub enum Flaw {
         /// BLAKE3 that is stored in the file or was offered.
         expected: [u8; 32],
     },
-    /// The file is intact, but its name or offer belongs to another snapshot.
+    /// The file is intact, but its metadata does not match its file name or the leader's offer.
     #[error(
         "found a snapshot of {} (expected {}); check whether the file was renamed",
         Stands(found),
@@ -118,7 +118,7 @@ pub enum Flaw {
     /// A newer program wrote the file. The file is intact.
     #[error("{field} is {found} (expected at most {supported}); start the newer program that wrote the file")]
     Unsupported {
-        /// Name of the newer value.
+        /// Name of the field whose value this program does not support.
         field: &'static str,
         /// The value in the file.
         found: u32,

@@ -120,7 +120,7 @@ pub(crate) fn decode_header(bytes: &[u8], last: EntryId) -> Result<SnapshotMeta,
 /// The last bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trailer {
-    /// Bytes of the body, which the view wrote.
+    /// Length in bytes of the body, which is the serialised state machine.
     pub(crate) body_bytes: u64,
     /// Number of pages.
     pub(crate) pages: u64,

@@ -1,11 +1,11 @@
-//! The state of received snapshots, which the sinks and the worker share.
+//! The state of received snapshots, shared by the worker and the sinks. A *sink* writes one incoming file.
 //!
-//! Invariant (one-writer): at most one sink writes. When a newer sink calls `have`, it replaces the older
-//! sink, whose next call then returns an error. No sink writes to a finished file, so a verified file never
+//! Invariant (one-writer): at most one sink writes. A call of `have` on a newer sink replaces the older sink,
+//! whose next call then returns an error. No sink writes to a finished file, so a verified file never
 //! changes.
 //!
-//! Each call of a sink locks the inbox, and so does the publication of a received file. Only these operations
-//! wait for each other.
+//! Each call of a sink locks the inbox, and so does the publication of a received file. No other operation of
+//! the store waits for this lock.
 
 use std::path::PathBuf;
 

@@ -22,7 +22,7 @@ use crate::scan::Verified;
 pub struct Inspected {
     /// The file.
     pub path: PathBuf,
-    /// The description of the snapshot and its state, or what is wrong with the file.
+    /// The snapshot's metadata and a reader for its state, or what is wrong with the file.
     pub contents: Result<(SnapshotInfo, Box<dyn Read + Send>), FileError>,
 }
 

@@ -3,8 +3,8 @@
 //!
 //! [`SnapshotFiles`] implements [`SnapshotStore`](raft_core::storage::SnapshotStore) on any
 //! [`Fs`](raft_core::fs::Fs). It does its work inside [`SnapshotFiles::step`], so that a simulator can run it
-//! without threads. [`SnapshotThread`] runs it on a thread. [`inspect`] reads the files without opening the
-//! store.
+//! without threads. [`SnapshotThread`] runs the store on a thread. [`inspect`] reads the files without
+//! opening the store.
 //!
 //! # Files
 //!

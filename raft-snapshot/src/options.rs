@@ -18,8 +18,9 @@ pub struct Options {
     /// Bytes of each chunk that this node offers. 1 byte to 16 MiB. Use a multiple of `page_bytes`. Otherwise
     /// the sender reads some pages twice, and a resumed transfer repeats some chunks.
     pub chunk_bytes: u32,
-    /// Version of the data format that the application's views write. Each file contains this version. A node
-    /// refuses files with a newer version, so raise it only after all members support the new version.
+    /// Version of the data format that the state machine writes. Each file contains this version. A node
+    /// refuses files with a newer version, so raise this option only after all members support the new
+    /// version.
     pub state_version: u32,
 }
 

@@ -48,8 +48,8 @@ pub struct OpenReport {
 /// A published snapshot that is damaged now.
 #[derive(Debug)]
 pub struct Damaged {
-    /// The last entry of the snapshot, according to its name. The damage explains a gap between the newest
-    /// intact snapshot and the log, unless the log starts after this entry.
+    /// The last entry of the snapshot, according to its name. If entries are missing between the newest
+    /// intact snapshot and the log, the damaged snapshot contained those up to this entry.
     pub last: EntryId,
     /// The file, and what is wrong with it.
     pub reason: FileError,
@@ -179,8 +179,8 @@ fn examine<F: Fs>(
 }
 
 impl OpenReport {
-    /// Renames damaged snapshots. The new names are durable only after the next publication. After a crash,
-    /// opening may find the damaged snapshots again.
+    /// Renames damaged snapshots. The new names are durable only after the store publishes its next snapshot.
+    /// After a crash, opening may find the damaged snapshots again.
     fn set_aside<F: Fs>(&mut self, folder: &Folder<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {
             let mut aside = found.reason.path.clone().into_os_string();

@@ -68,7 +68,7 @@ impl<F: File> Scan<F> {
         Ok(&self.page[self.unread.clone()])
     }
 
-    /// Removes `count` bytes from the part that [`fill`](Self::fill) returned.
+    /// Marks the first `count` bytes that [`fill`](Self::fill) returned as read.
     pub(crate) const fn consume(&mut self, count: usize) {
         self.unread.start += count;
     }
@@ -125,7 +125,7 @@ impl<F: File> Verified<F> {
         Ok(Self { info, pages, file })
     }
 
-    /// Checks that the file has the name of a snapshot that ends at `last`.
+    /// Checks that the snapshot ends at `last`, the entry that its file name states.
     pub(crate) fn check_name(self, last: EntryId) -> Result<Self, Flaw> {
         let meta = &self.info.meta;
         if meta.last == last {

@@ -1,8 +1,8 @@
 //! Receives a snapshot.
 //!
 //! The name of the partial file contains the digest of the offer. A later sink for the same digest continues
-//! the file, even after a restart. The sink verifies the pages of the file to find the chunks that it already
-//! has.
+//! the file, even after a restart. The sink verifies the pages of the file to find the chunks that have
+//! already arrived.
 //!
 //! If an operation on the file fails, the sink removes the file. The removal frees space on a full disk. It
 //! also discards pages that a failed sync left in the page cache.
@@ -37,7 +37,7 @@ const MAX_CHUNKS: u64 = 1 << 24;
 pub(crate) struct FileSink<F: Fs> {
     shared: Arc<Shared<F>>,
     info: SnapshotInfo,
-    /// The number of this sink in the store. A newer sink has a higher number.
+    /// Decides which sink may write: a newer sink has a higher ticket and replaces older sinks.
     ticket: u64,
     stage: Stage<F::File>,
 }

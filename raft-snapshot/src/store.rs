@@ -31,8 +31,8 @@ pub struct SnapshotFiles<F: Fs> {
 }
 
 impl<F: Fs> SnapshotFiles<F> {
-    /// Opens the snapshots in `dir`. Creates the folder if it does not exist. The parent folder should be
-    /// durable. The store reports the result of each job to `events`.
+    /// Opens the snapshots in `dir`. Creates the folder if it does not exist. The parent of `dir` should
+    /// already be synced to disk. The store reports the result of each job to `events`.
     ///
     /// Opening reads and verifies the whole newest snapshot. If this snapshot is damaged, the store renames
     /// it, names it in the report, and uses the next older one. To open a log as well, call

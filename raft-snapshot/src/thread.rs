@@ -23,7 +23,7 @@ pub struct SnapshotThread<F: Fs> {
     shared: Arc<Shared<F>>,
     events: Sink<SnapshotEvent>,
     closing: Arc<AtomicBool>,
-    /// `None` only while the `SnapshotThread` is dropped.
+    /// `None` only while the `SnapshotThread` is being dropped.
     jobs: Option<SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
 }

@@ -117,8 +117,8 @@ impl<F: Fs> Worker<F> {
         self.retire();
         let mut written = self.write(&part, meta, view);
         if written.as_ref().is_err_and(JobError::is_full) && self.published.len() > 1 {
-            // The new snapshot does not fit next to the two published ones, so remove the older of them. File
-            // systems with a journal reuse the space of a removed file only after the removal is durable.
+            // The disk has no space for a third snapshot, so remove the older published one. File systems
+            // with a journal reuse the space of a removed file only after the removal is durable.
             self.shared.folder.remove(&part)?;
             self.keep(1);
             self.shared.folder.sync()?;
@@ -172,8 +172,8 @@ impl<F: Fs> Worker<F> {
     }
 
     /// Removes old snapshots. Keeps the newest two, or only the newest one if the disk has no space for two
-    /// more of its size. Without this exception, a server that refuses writes because of a nearly full disk
-    /// might never accept writes again. Also removes partial files that no transfer can continue.
+    /// more snapshots of that size. Without this exception, a server that refuses writes because of a nearly
+    /// full disk might never accept writes again. Also removes partial files that no transfer can continue.
     fn retire(&mut self) {
         let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);

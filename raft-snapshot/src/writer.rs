@@ -5,7 +5,7 @@
 //! writes.
 //!
 //! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece of
-//! [`PIECE_BYTES`]. Then it pauses for as long as the piece took, but at most for [`LONGEST_PAUSE`].
+//! [`PIECE_BYTES`]. Then it pauses for as long as writing the piece took, but at most for [`LONGEST_PAUSE`].
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -46,14 +46,14 @@ pub(crate) struct FileWriter<'a, F> {
     failed: bool,
 }
 
-/// The view has continued after a failed write.
+/// The state machine's view has ignored a write error.
 #[derive(Debug, thiserror::Error)]
 #[error("an earlier write failed, but the view ignored the error")]
 struct Ignored;
 
 impl<'a, F: File> FileWriter<'a, F> {
-    /// Starts the file of the snapshot that ends at entry `last`. The caller writes header and body in the
-    /// same way. The first `header_bytes` are the header.
+    /// Starts the file of the snapshot that ends at entry `last`. The caller passes both header and body to
+    /// [`Write`]. The first `header_bytes` are the header.
     pub(crate) fn new(
         file: &'a F,
         last: EntryId,
@@ -150,7 +150,7 @@ impl<F: File> Write for FileWriter<'_, F> {
         Ok(taken)
     }
 
-    /// Does nothing: full pages are written at once.
+    /// Does nothing, because only the last page may be partial, and `finish` writes that page.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

@@ -26,7 +26,7 @@ use crate::workspace;
 
 /// Time limit of one status request to the cluster.
 pub(crate) const LOOK_LIMIT: Duration = Duration::from_secs(1);
-/// A node that has not stopped after this time is killed.
+/// The time that a node gets to stop after SIGTERM, before xtask kills it.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The folder option that all cluster commands share.
@@ -47,7 +47,7 @@ impl Location {
         std::path::absolute(&dir).with_context(|| format!("folder {}", dir.display()))
     }
 
-    /// The option to add to a suggested xtask command, so that it uses the same cluster.
+    /// The `--dir` option for the xtask commands that messages suggest, so that they use the same cluster.
     pub(crate) fn flag(&self) -> String {
         self.dir.as_ref().map_or_else(String::new, |dir| format!(" --dir {}", quoted(&dir.to_string_lossy())))
     }
@@ -75,7 +75,7 @@ impl Location {
         Ok((lock, self.cluster()?))
     }
 
-    /// Locks the folder for a change. Creates it if necessary.
+    /// Locks the cluster's folder, so that no other xtask changes the cluster. Creates a missing folder.
     ///
     /// # Errors
     /// Another xtask holds the lock, or the folder is not writable.

@@ -83,8 +83,8 @@ pub(crate) fn status(command: &mut Command) -> Result<ExitCode> {
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Returns the environment (without the target folder), the program and the arguments, quoted for a
-/// shell.
+/// Formats a command as a shell line: its environment variables (except the one for cargo's target folder),
+/// the program and the arguments.
 fn typed(command: &Command) -> String {
     let mut words = Vec::new();
     for (name, value) in command.get_envs() {

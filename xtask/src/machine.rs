@@ -1,4 +1,4 @@
-//! Describes the machine of a measurement.
+//! Describes the machine on which a benchmark runs.
 
 use std::fmt;
 use std::fs;
@@ -16,7 +16,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Reads the values. Unknown values are `unknown` or 0.
+    /// Describes this machine. A value that cannot be read becomes `unknown` or 0.
     pub(crate) fn here() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let unknown = || "unknown".to_owned();

@@ -18,14 +18,14 @@ impl fmt::Display for Holder {
     }
 }
 
-/// Whether a process listens on a port, and which one, if this user may see it.
+/// Whether a process listens on a port. Names the process if the current user may inspect it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Listener {
     /// No process listens.
     None,
     /// A process listens, but this user may not read its open files.
     Hidden,
-    /// This process listens.
+    /// The given process listens.
     Known(Holder),
 }
 

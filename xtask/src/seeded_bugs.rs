@@ -21,7 +21,7 @@ pub(crate) fn catalogue(name: &str) -> String {
 /// One seeded bug.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Bug {
-    /// The line of its name in the catalogue, counted from 1.
+    /// The line of the bug's name in the catalogue, counted from 1.
     pub(crate) line: usize,
     pub(crate) name: String,
     /// The description of the rule that the bug breaks.
@@ -31,7 +31,7 @@ pub(crate) struct Bug {
     pub(crate) edits: Vec<Edit>,
 }
 
-/// A change of one place in the source. All texts may differ from the source in white space.
+/// A change of one place in the source. The search for this place ignores white space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edit {
     /// The line of the edit in the catalogue, counted from 1.

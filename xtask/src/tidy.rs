@@ -1,7 +1,7 @@
 //! The repository's rules. Each rule is a function that takes the source tree and returns the violations.
 //!
 //! To add a rule, write the function in the matching file and list it in [`RULES`]. Then add a violation of
-//! this rule to `tests/it/tidy.rs`. A test there fails if a rule has no violation.
+//! this rule to `tests/it/tidy.rs`. A test there fails if it has no example violation for a rule.
 
 mod circles;
 mod crates;
@@ -16,7 +16,7 @@ mod words;
 
 pub(crate) use self::tree::Tree;
 
-/// A rule.
+/// A rule of the repository: its name, and the function that finds its violations.
 #[derive(Clone, Copy)]
 pub(crate) struct Rule {
     pub(crate) name: &'static str,
@@ -28,7 +28,7 @@ pub(crate) struct Rule {
 pub(crate) struct Finding {
     /// Path relative to the workspace root.
     pub(crate) path: String,
-    /// Line number, counted from 1. 1 if the violation concerns the whole file.
+    /// Line number, counted from 1. A violation that concerns the whole file has line 1.
     pub(crate) line: usize,
     pub(crate) what: String,
 }

@@ -8,8 +8,8 @@ use crate::error::{Cause, Error};
 use crate::protocol::Body;
 
 impl Client {
-    /// Changes the users, the roles, or access control itself. If access control is enabled, only a
-    /// user with the role `root` can do this.
+    /// Changes the users, the roles, or whether access control is enabled. While access control is
+    /// enabled, the user needs the role `root`.
     ///
     /// # Errors
     /// [`Refusal::Access`](crate::protocol::Refusal::Access) in [`Cause::Refused`]: the change is

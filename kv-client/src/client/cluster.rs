@@ -39,7 +39,7 @@ struct View {
     /// while the client searches for a node that serves requests.
     serving: Option<Arc<Node>>,
     search: Search,
-    /// The id of the cluster, as the first node with a cluster has reported it.
+    /// The first cluster id that a listed node has reported. The client refuses nodes with another id.
     cluster_id: Option<u128>,
 }
 
@@ -102,8 +102,8 @@ impl Cluster {
         }
     }
 
-    /// Whether the client can repeat a refused request after a new login. A call logs in again only
-    /// once, and sets `has_logged_in` then.
+    /// Whether the client can repeat a refused request after a new login. A call logs in again at
+    /// most once; `has_logged_in` records that it has done so.
     pub(super) fn logs_in_again(&self, problem: &Problem, has_logged_in: &mut bool) -> bool {
         problem.needs_login() && self.options.credentials.is_some() && !mem::replace(has_logged_in, true)
     }
@@ -161,8 +161,8 @@ impl Cluster {
         self.view().search.failed(failure);
     }
 
-    /// Returns the most useful error of the current search. Returns `None` if a node serves
-    /// requests.
+    /// Returns the error that best explains why the search has found no node yet. Returns `None` if
+    /// a node serves requests.
     pub(super) fn trouble(&self) -> Option<NodeError> {
         let view = self.view();
         if view.serving.is_some() { None } else { view.search.cause().cloned() }
@@ -189,15 +189,15 @@ impl Cluster {
             (Some(expected), Some(found)) if found != expected => {
                 return Err(Problem::WrongCluster { found, expected });
             }
-            // A node outside of the list got only a status request, and may belong to another
-            // cluster.
+            // Only a listed node sets the cluster id. An unlisted node gets only status requests,
+            // and may belong to another cluster.
             (None, found) if view.lists(node) => view.cluster_id = found,
             _ => {}
         }
         Ok(())
     }
 
-    /// Whether the client can send any request to the node. Other nodes get only status requests.
+    /// Whether the node is in the client's list. Unlisted nodes get only status requests.
     pub(super) fn lists(&self, node: &Node) -> bool {
         self.view().lists(node)
     }
@@ -255,8 +255,8 @@ impl View {
         }
     }
 
-    /// Starts a search for a node that serves requests. The search starts after the node that
-    /// served requests until now.
+    /// Starts a search for a node that serves requests. The search starts with the node that
+    /// follows the previous serving node in the list.
     fn search_on(&mut self) {
         let lost = self.serving.take();
         let at = self.nodes.iter().position(|node| lost.as_ref().is_some_and(|lost| Arc::ptr_eq(lost, node)));

@@ -10,8 +10,8 @@ use crate::protocol::{Answer, Body};
 use crate::store::Response;
 
 impl Client {
-    /// Sends a request of this user to the leader. Returns the answer and the tail of its frame.
-    /// Only a node can send requests for other users.
+    /// Sends a request to the leader on behalf of `user`. Returns the answer and the tail of its
+    /// frame. Only a node can send requests for other users.
     ///
     /// The client does not repeat a write without a session tag if an attempt may have been
     /// applied. The store could otherwise apply the write twice.

@@ -9,9 +9,9 @@ use crate::protocol::{Body, ChangeRefusal, MemberChange, MoveRefusal, Refusal};
 
 impl Client {
     /// Changes the members. Either all of `changes` take effect, or none. Waits until the change is
-    /// complete, and returns the index of its first log entry. Returns `None` if an earlier attempt
-    /// without an answer has already made the change. The leader makes a promotable learner a voter
-    /// later, when the learner has caught up.
+    /// complete, and returns the index of its first log entry. Returns `None` if an earlier
+    /// attempt, whose reply was lost, has already made the change. The leader makes a promotable
+    /// learner a voter later, when the learner has caught up.
     ///
     /// With `force`, the cluster makes the change even if too few of the new voters can be reached
     /// to commit entries.

@@ -65,8 +65,8 @@ impl Client {
         self.read(Query::Range(self.pinned(query)), view::page).await
     }
 
-    /// Counts the keys that start with `prefix`, without reading them. At the newest revision, the time
-    /// does not depend on their number.
+    /// Counts the keys that start with `prefix`, without reading them. At the newest revision, the
+    /// node does not have to visit each key.
     ///
     /// # Errors
     /// See [`range`](Self::range).

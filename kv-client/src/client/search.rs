@@ -104,7 +104,7 @@ impl Round {
         self.left = Some(Arc::clone(node));
     }
 
-    /// Ends the round, because the caller uses a node that serves requests.
+    /// Ends the round. The caller now knows a node that serves requests, and no longer needs to search.
     pub(super) fn end(&mut self) {
         (self.asked, self.hinted) = (None, None);
     }

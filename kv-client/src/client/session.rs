@@ -34,8 +34,8 @@ struct Window {
 }
 
 /// A write in a session. The write ends when this value is dropped, with or without a result. When
-/// all earlier writes have also ended, new tags contain a higher lowest sequence number. The store
-/// then refuses late copies of this write.
+/// all earlier writes have also ended, new tags have a `lowest_unacknowledged` above this write's
+/// sequence number. The store then refuses late copies of this write.
 #[derive(Debug)]
 pub(super) struct SessionWrite {
     session: Arc<Session>,

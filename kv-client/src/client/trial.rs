@@ -1,8 +1,8 @@
 //! The state of one call: its time limit, its attempts, and whether it may have been applied.
 //!
 //! Invariant (unknown stays unknown): If an attempt of a write may have been applied, the call
-//! returns [`Error::Unknown`] even after a later refusal. Only the outcome of the write itself can
-//! give a definite result.
+//! returns [`Error::Unknown`] even after a later refusal. The result becomes definite only if a
+//! later attempt receives the write's outcome from the store.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) struct Trial {
     pub(super) once: bool,
     /// Whether an attempt may have been applied.
     pub(super) maybe_applied: bool,
-    /// Whether the call has failed at a node that served other requests.
+    /// Whether an attempt has failed at a node known to serve requests. Further such failures cause a pause.
     pub(super) failed_before: bool,
     /// Whether the call has logged in again, because its first login was no longer valid.
     pub(super) has_logged_in: bool,
@@ -62,9 +62,8 @@ impl Trial {
         if attempt.ends_at < self.limit.ends_at { attempt } else { self.limit }
     }
 
-    /// Records the error of an attempt. Returns whether the time limit of the call has ended the
-    /// attempt. If the time limit has ended the attempt, the method keeps an earlier error, because
-    /// that error explains more.
+    /// Records the error of an attempt. Returns whether the time limit of the call has ended the attempt. In
+    /// that case, the method keeps any earlier error, which explains more than the timeout.
     pub(super) fn failed(&mut self, failure: &NodeError, attempt: Limit) -> bool {
         let is_cut_short = attempt == self.limit && failure.problem.is_timeout();
         if !is_cut_short || self.last.is_none() {

@@ -9,8 +9,8 @@ use crate::error::Problem;
 use crate::protocol::{Answer, Member, NodeStatus, decode_head};
 use crate::store::{Page, Record, Versioned};
 
-/// The client copies a tail that is shorter than this length in bytes. The copy does not keep the
-/// whole read buffer in memory.
+/// A frame's tail (its raw payload) is copied if it has fewer bytes than this. Without the copy, a
+/// short value would keep the whole read buffer in memory.
 const COPY_BELOW: usize = 4096;
 
 /// Converts the answer to a command.

@@ -30,8 +30,8 @@ const POLL: Duration = Duration::from_secs(10);
 /// The maximum pause after all nodes have failed to answer.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of references to a line, which is a set of connections that watches share. A
-/// watch has one reference, and its request in flight has another one.
+/// Limits how many watches share one set of connections (see [`Lines`]), as a count of `Arc`
+/// references. A watch holds one reference, and its request in flight holds another one.
 const REFERENCES: usize = 1024;
 
 /// The connections of all watches. A line is a set of connections, with at most one connection to
@@ -56,7 +56,7 @@ impl Lines {
 /// Sends the requests of one watch.
 pub(crate) struct Watcher {
     client: Client,
-    /// The number of failed requests, which determines the next node.
+    /// The number of failed requests. Modulo the number of nodes, it is the index of the node to ask next.
     turn: usize,
     /// The request in flight. If the caller stops waiting, the next call waits for the same
     /// request.

@@ -40,7 +40,7 @@ impl Client {
         })
     }
 
-    /// Sets a key, and removes it from its lease.
+    /// Sets a key. If the key had a lease, it is detached from that lease.
     ///
     /// # Errors
     /// See [`Error`].
@@ -48,7 +48,7 @@ impl Client {
         self.put_if(key, value, Expect::Anything).await
     }
 
-    /// Sets a key if it meets the condition, and removes it from its lease.
+    /// Sets a key if it meets the condition. The write detaches the key from any lease.
     ///
     /// # Errors
     /// [`Rejection::ConditionFailed`] if the condition is not met. For other errors, see [`Error`].

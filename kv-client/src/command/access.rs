@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::limit;
 use super::{CommandError, Field, KeyRange, MAX_KEY_BYTES};
 
-/// The name of the role that permits everything, and of the user who always needs this role.
+/// The name of the role that permits everything, and of the administrator, who must have this role.
 pub const ROOT: &str = "root";
 
 /// The maximum length of the name of a user or a role, in bytes. The minimum is 1.

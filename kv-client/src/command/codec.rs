@@ -36,8 +36,8 @@ const PREVIOUS: u8 = 1;
 const KEEP_VALUE: u8 = 2;
 /// A flag of puts: the key keeps its lease, and the field `lease` is missing.
 const KEEP_LEASE: u8 = 4;
-/// A flag of puts: the key gets the lease in the field `lease`. Without this flag and
-/// [`KEEP_LEASE`], the key gets no lease, and the field is missing.
+/// A flag of puts: the key gets the lease in the field `lease`. If neither this flag nor
+/// [`KEEP_LEASE`] is set, the key gets no lease, and the field is missing.
 const WITH_LEASE: u8 = 8;
 
 impl<'a> Command<'a> {
@@ -141,8 +141,8 @@ impl<'a> Command<'a> {
             found => return Err(CommandError::Newer { field: Field::Version, found }),
         }
         let command = match reader.u8(Field::Kind)? {
-            // This short form cannot contain a nested transaction. With the depth `MAX_DEPTH`, the
-            // parser refuses one.
+            // This short form cannot contain a nested transaction. Starting at the depth
+            // `MAX_DEPTH` makes the parser refuse any nesting.
             OPERATION => Self::Transaction(Transaction::of(Operation::parse(&mut reader, MAX_DEPTH)?)),
             TRANSACTION => Self::Transaction(Transaction::parse(&mut reader, 1)?),
             COMPACT => Self::Compact { revision: reader.u64(Field::Revision)? },
@@ -202,9 +202,8 @@ impl<'a> Command<'a> {
         Ok(command)
     }
 
-    /// The lowest cluster version whose members can all apply the command. In a cluster with a
-    /// lower version, the server refuses the command. Each new kind of command or operation needs a
-    /// new cluster version.
+    /// The lowest cluster version that supports the command. In a cluster with a lower version, the server
+    /// refuses the command. Each new kind of command or operation needs a new cluster version.
     #[must_use]
     pub const fn needed_version(&self) -> u32 {
         1

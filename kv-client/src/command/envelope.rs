@@ -56,8 +56,9 @@ pub struct Envelope {
     pub tag: Option<SessionTag>,
     /// The user who has sent the request.
     pub user: UserId,
-    /// The cluster time in microseconds when the leader proposed the entry. The time of the store
-    /// never decreases.
+    /// The cluster time in microseconds when the leader proposed the entry. The cluster time is the
+    /// clock for sessions and leases. The store uses the greatest time of all applied entries, so
+    /// this clock never goes back.
     pub cluster_time_micros: u64,
 }
 

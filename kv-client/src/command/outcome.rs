@@ -39,8 +39,8 @@ pub enum Outcome {
         /// The id of the session.
         session: u64,
     },
-    /// Code 3: a put keeps the value or the lease of its key, but the key does not exist. The store
-    /// has not changed.
+    /// Code 3: a put asks to keep the value or the lease of its key, but the key does not exist.
+    /// The store has not changed.
     KeyMissing,
     /// Code 4: the value is not the decimal text of an `i64`. The store has not changed.
     NotANumber,
@@ -70,16 +70,15 @@ pub enum Outcome {
         /// The newest revision.
         newest: u64,
     },
-    /// Code 10: the session does not exist. The session was never opened, or was closed, or the
-    /// store has removed it. The store removes idle sessions, and sessions that exceed the maximum
-    /// number. The store has not applied this entry, but may have applied an earlier copy of the
-    /// request.
+    /// Code 10: the session does not exist. The session was never opened, or was closed, or the store has
+    /// removed it. The store removes idle sessions, and evicts sessions when there are too many. The store
+    /// has not applied this entry, but may have applied an earlier copy of the request.
     SessionUnknown {
         /// The id of the session.
         session: u64,
     },
-    /// Code 11: the request is a late copy, because the client no longer waits for its reply. The
-    /// store has not applied the late copy.
+    /// Code 11: the request is a delayed copy, whose sequence number is below `lowest`. The client
+    /// no longer waits for the reply, and the store has not applied this copy.
     SequenceStale {
         /// The lowest unacknowledged sequence number of the session.
         lowest: u64,

@@ -8,8 +8,8 @@ use super::{CommandError, Field, KeyMeta, MAX_KEY_BYTES};
 /// The maximum number of keys in one page of a range.
 pub const MAX_PAGE_KEYS: u32 = 10_000;
 
-/// The maximum length of a page's tail in bytes. A page contains at least one record, even if that
-/// record is longer.
+/// The maximum length of a page's encoded records, in bytes. A page contains at least one record,
+/// even if that record is longer.
 pub const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// The keys to read.
@@ -57,8 +57,8 @@ pub struct RangeQuery {
     /// Whether to return only the keys, with empty values.
     pub keys_only: bool,
     /// Whether the reply contains the number of all keys from the start of the page to the end of
-    /// the range. The time to count `n` keys is O(n). If `order` is not the default, the reply
-    /// contains the number of all keys in the range.
+    /// the range. Counting takes O(log n) at the newest revision, and up to O(n) at an earlier one.
+    /// If `order` is not the default, the reply contains the number of all keys in the range.
     pub total: bool,
     /// The reply contains only keys whose revisions are within these bounds.
     pub bounds: RevisionBounds,

@@ -1,7 +1,7 @@
 //! The results of a transaction.
 //!
-//! The encoded results contain no types, because the client decodes them with the operations of its
-//! request:
+//! The encoded results contain no type tags, because the client knows each type from the matching
+//! operation of its request:
 //!
 //! ```text
 //! results          one for each operation that ran, in order
@@ -196,8 +196,7 @@ impl ResultWriter {
         self.0.extend_from_slice(records);
     }
 
-    /// Adds the first part of a range: the number of its keys, and whether more keys follow the
-    /// page.
+    /// Adds the header of a range result: the total number of keys, and whether more keys follow the page.
     pub fn page(&mut self, total: u64, more: bool) {
         self.number(total);
         self.0.push(u8::from(more));

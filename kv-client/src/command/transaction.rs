@@ -15,8 +15,8 @@ use super::{CommandError, KeyMeta, KeyRange, Keys, Query, RangeQuery};
 ///
 /// Invariant (one change a key): the operations that run together change each key at most once. A
 /// delete followed by a put of the same key is invalid too.
-/// [`Command::parse`](super::Command::parse) refuses transactions that change a key twice, so no
-/// operation can make another operation fail.
+/// [`Command::parse`](super::Command::parse) refuses transactions that change a key twice, so the
+/// success of an operation never depends on an earlier operation of the same transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction<'a> {
     /// The comparisons. If the list is empty, the operations in `then` run.
@@ -80,8 +80,8 @@ pub struct Delete<'a> {
 
 /// Compares a property of keys with a constant.
 ///
-/// For a range, the comparison must hold for each key in the range. If no key exists, all numbers
-/// count as 0, and a comparison with a value never holds.
+/// For a range, the comparison must hold for each key in the range. If none of the keys exists, the
+/// version, the revisions and the lease count as 0, and a comparison with a value never holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Comparison<'a> {
     /// The keys.
@@ -105,7 +105,7 @@ pub enum Relation {
     Greater,
 }
 
-/// The property of a key that a comparison uses, with the constant on the other side.
+/// The property of a key to compare. Each variant contains the constant to compare the property with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     /// The [`KeyMeta::version`] of the key, or 0 if the key does not exist.

@@ -24,7 +24,7 @@ const READ_BYTES: usize = 64 * 1024;
 /// until the driver has sent some bytes.
 const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 
-/// The maximum silence of a node while a reply is missing. After this time plus one round trip, the
+/// The maximum silence of a node while a reply is outstanding. After this time plus one round trip, the
 /// driver treats the node as failed. A working node sends a frame at least every [`SIGN_OF_LIFE`].
 const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
@@ -69,10 +69,10 @@ pub(super) struct Driver {
     /// Requests that were sent, by their id.
     sent: HashMap<u64, Caller>,
     next_id: u64,
-    /// The maximum time without any bytes from the node while a reply is missing.
+    /// The maximum time without any bytes from the node while a reply is outstanding.
     patience: Duration,
-    /// The time until which the node must send something, while a reply is missing. `None` while no
-    /// reply is missing.
+    /// The time by which the node must send something, or count as failed. `None` while no reply is
+    /// outstanding.
     silent_until: Option<Instant>,
     /// Whether `silent_until` has passed once. The driver then waits a little longer before it
     /// closes the connection.
@@ -186,7 +186,7 @@ impl Driver {
         }
     }
 
-    /// Sets the time until which the node must send something, because a reply is missing.
+    /// Sets `silent_until`, the time by which a node with outstanding replies must send something.
     fn expect_sign(&mut self, now: Instant) {
         let until = now + self.patience;
         self.silent_until = Some(until);
@@ -246,7 +246,7 @@ impl Driver {
         if mem::replace(&mut self.is_doubted, true) {
             return Err(Problem::Silent(self.patience));
         }
-        // The operating system may have paused this process, so the node gets a little more time.
+        // The silence may only mean that this process was suspended, so the node gets a little more time.
         self.silent_until = Some(now + SIGN_OF_LIFE);
         Ok(())
     }

@@ -1,20 +1,20 @@
-//! The durations that a node has measured, as numbers that only increase.
+//! Histograms of the durations that a node has measured since its start.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The upper bound of the first element of [`Durations::counts`], in microseconds. Each following
+/// The upper bound of the first bucket of [`Durations::counts`], in microseconds. Each following
 /// bound is twice the previous one.
 const FIRST_BOUND_MICROS: u64 = 16;
 
-/// The number of durations in each range. To get the durations of a period, subtract the value at
-/// its start from the value at its end.
+/// A histogram of durations, whose counts only increase. To get the histogram of a period, use
+/// [`since`](Self::since).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Durations {
-    /// The first element contains the durations of at most 16 µs, the second one those of at most
-    /// 32 µs, and so on. The last element contains all longer durations.
+    /// The count of each bucket. The first bucket counts durations up to 16 µs, the second one
+    /// longer durations up to 32 µs, and so on. The last bucket has no upper bound.
     pub counts: Vec<u64>,
 }
 
@@ -25,16 +25,16 @@ impl Durations {
         self.counts.iter().sum()
     }
 
-    /// Returns the durations that were measured after `earlier`, which must be a value of the same
-    /// process.
+    /// Returns the durations that were measured after `earlier`, which must be an older histogram
+    /// from the same process.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let before = earlier.counts.iter().copied().chain(std::iter::repeat(0));
         Self { counts: self.counts.iter().zip(before).map(|(now, then)| now.saturating_sub(then)).collect() }
     }
 
-    /// Returns the upper bound of the range that contains a quantile, which is between 0 and 1. For
-    /// the last range, returns the lower bound. Returns `None` if there are no durations.
+    /// Returns the upper bound of the bucket that contains `quantile` (0 to 1). For the last
+    /// bucket, returns the lower bound. Returns `None` if there are no durations.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = (self.count() as f64 * quantile).ceil().max(1.0) as u64;

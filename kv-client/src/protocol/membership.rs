@@ -46,7 +46,7 @@ pub enum WishedRole {
     Voter,
     /// The member receives the log and does not vote.
     Learner,
-    /// The member starts as a learner. The leader makes it a voter when it has caught up.
+    /// The member starts as a learner. Once it has caught up, the leader promotes it to voter.
     Promotable,
 }
 

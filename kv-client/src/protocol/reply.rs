@@ -64,7 +64,7 @@ pub enum Answer {
         ttl_ms: u64,
     },
     /// Leases in ascending order of their ids. The tail contains a list of [`LeaseStatus`], encoded
-    /// by postcard. After the last lease, the list is empty.
+    /// by postcard. An empty list means that there are no more leases.
     Leases,
     /// The answer to a status request. The tail contains a [`NodeStatus`](super::NodeStatus) as
     /// JSON.
@@ -72,7 +72,7 @@ pub enum Answer {
     /// The members of the cluster, as this node knows them.
     Members(Vec<Member>),
     /// The change of the members is complete. The field `index` of the reply contains the index of
-    /// its first log entry.
+    /// the change's first log entry.
     MembersChanged,
     /// Leadership was transferred.
     LeaderMoved {
@@ -125,8 +125,8 @@ pub struct Leader {
     pub client_address: String,
 }
 
-/// The reason why a node did not serve a request. For some reasons, another node or a later attempt
-/// can serve the request.
+/// The reason why a node did not serve a request. Depending on the reason, another node or a later
+/// attempt can serve the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {

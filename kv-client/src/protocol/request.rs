@@ -26,8 +26,8 @@ pub struct Request {
 pub enum Body {
     /// Proposes the command that the tail of the frame contains.
     Write {
-        /// The session and the sequence number of the request. The store applies a repeated request
-        /// without a tag again.
+        /// The session and the sequence number of the request. Without a tag, the store cannot
+        /// detect a retry, and applies the command again.
         tag: Option<SessionTag>,
     },
     /// Reads a key or a range.

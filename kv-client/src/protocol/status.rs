@@ -57,7 +57,7 @@ pub struct NodeStatus {
     pub clock_ms: u64,
     /// The durations that the node has measured since it started. [`times`] lists the names.
     pub durations: BTreeMap<String, Durations>,
-    /// The settings that must be the same on all members, with the names of their flags.
+    /// The settings that must be the same on all members, keyed by the name of the command-line flag.
     pub shared_settings: BTreeMap<String, String>,
     /// The members of the cluster, as this node knows them.
     pub members: Vec<MemberStatus>,
@@ -87,16 +87,15 @@ pub mod times {
     pub const WRITE: &str = "write";
     /// The syncs of the node's log.
     pub const SYNC: &str = "sync";
-    /// The delays with which the node's task ran. They are long if the process gets too little CPU
-    /// time.
+    /// How late the node's task woke up. The delays are long if the process gets too little CPU time.
     pub const DELAY: &str = "delay";
-    /// The first stage of the leader's writes: the queue of the node.
+    /// The first stage of a write on the leader: the wait in the node's queue.
     pub const QUEUE: &str = "queue";
-    /// The second stage of the leader's writes: the leader's disk.
+    /// The second stage of a write on the leader: the wait for the leader's disk.
     pub const DISK: &str = "disk";
-    /// The third stage of the leader's writes: the other voters.
+    /// The third stage of a write on the leader: the wait for acknowledgements from a majority.
     pub const QUORUM: &str = "quorum";
-    /// The last stage of the leader's writes: the state machine.
+    /// The last stage of a write on the leader: the wait until the state machine has applied the entry.
     pub const APPLY: &str = "apply";
 }
 
@@ -226,8 +225,8 @@ pub struct MemberStatus {
     pub silent_ms: Option<u64>,
     /// Whether the member has answered this leader. Only the leader reports this field.
     pub has_answered: bool,
-    /// The time until the member answered the last heartbeat, in microseconds. Only the leader
-    /// reports it.
+    /// The round-trip time of the last heartbeat that the member answered, in microseconds. Only
+    /// the leader reports this field.
     pub round_trip_micros: Option<u64>,
     /// How the leader sends entries to the member: `probe`, `replicate` or `snapshot`. Only the
     /// leader reports this field.
@@ -246,16 +245,16 @@ pub enum MemberRole {
     Voter,
     /// The member receives the log and does not vote.
     Learner,
-    /// The member is a learner. The leader makes it a voter when it has caught up.
+    /// The member is a learner. Once it has caught up, the leader promotes it to voter.
     Promotable,
-    /// The current change makes the member a voter.
+    /// The membership change in progress makes the member a voter.
     Incoming,
-    /// The current change removes this voter, which still votes until the change is complete.
+    /// The membership change in progress removes this voter, which still votes until the change is complete.
     Outgoing,
-    /// The current change makes this voter a learner, which still votes until the change is
-    /// complete.
+    /// The membership change in progress makes this voter a learner. The member still votes until
+    /// the change is complete.
     Demoting,
-    /// The current change removes this learner.
+    /// The membership change in progress removes this learner.
     Leaving,
     /// A role that this version does not know.
     #[default]

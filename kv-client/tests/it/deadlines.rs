@@ -104,8 +104,8 @@ async fn a_session_that_could_not_be_opened_leaves_the_write_not_applied() {
     assert!(matches!(error, Error::NotApplied(Cause::DeadlinePassed { .. })), "{error}");
 }
 
-/// Returns a client whose connection is full, so that the client cannot send its next write. Also
-/// returns the large write that fills the connection.
+/// Returns a client whose send buffer is full, so that the client cannot send its next write. Also
+/// returns the large write that fills the buffer.
 async fn stalled(fake: &Fake) -> (Client, JoinHandle<Result<Response<()>, Error>>) {
     let options = Options { attempt_timeout: Duration::from_secs(60), ..Options::default() };
     let client = fake.client_with(&["n0"], options).with_deadline(Duration::from_secs(20));

@@ -1,5 +1,5 @@
-//! Tests how many requests clients send after the leader has failed. The tests count requests
-//! instead of measuring time, because their clock does not advance while a request is running.
+//! Tests how many requests clients send after the leader has failed. The tests count requests instead of
+//! measuring time, because the simulated clock does not advance while a request is running.
 
 use std::time::Duration;
 

@@ -196,7 +196,7 @@ impl Fake {
         self.shared.seen.subscribe().wait_for(|seen| seen.len() >= count).await.unwrap();
     }
 
-    /// Serves all requests with [`Action::Hold`], starting with the newest request.
+    /// Serves all requests that [`Action::Hold`] has held back, starting with the newest request.
     pub(crate) fn release(&self) {
         let held = std::mem::take(&mut self.state().held);
         for release in held.into_iter().rev() {
@@ -221,8 +221,8 @@ impl Fake {
         let mut signs = interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
         loop {
             let is_deaf = *deaf.borrow() && node == 0;
-            // The fake node sends empty frames only while a reply is missing, or while it has read
-            // only a part of a request. A real node does the same.
+            // The fake node sends empty frames only while a reply is outstanding, or while it has
+            // read only a part of a request. A real node does the same.
             if owes != (greeted && (owed > 0 || !buffer.is_empty())) {
                 owes = !owes;
                 signs.reset();

@@ -12,8 +12,8 @@ fn is_change(seen: &Seen) -> bool {
     matches!(seen.request.body, Body::ChangeMembers { .. } | Body::MoveLeader { .. })
 }
 
-/// Uses these actions for the changes of members and leader, one action for each request. The nodes
-/// serve all other requests.
+/// Makes the nodes handle each membership change or leadership transfer with the next of `actions`.
+/// The nodes serve all other requests.
 fn one_by_one(fake: &Fake, actions: impl IntoIterator<Item = Action> + Send) {
     let mut actions: Vec<_> = actions.into_iter().collect();
     actions.reverse();

@@ -129,7 +129,7 @@ async fn all_pages_show_the_revision_that_the_client_reads() {
     }
 }
 
-/// The client does not repeat such a read, because the leader knows all revisions.
+/// A retry cannot help: a revision that the leader has not reached does not exist on any node.
 #[tokio::test(start_paused = true)]
 async fn a_linearizable_read_of_a_future_revision_fails_at_once() {
     let fake = Fake::three();

@@ -43,7 +43,7 @@ pub(crate) struct Shared {
     began: Instant,
     /// The client addresses of all nodes.
     addresses: Vec<String>,
-    /// The number of starts of each node.
+    /// How often each node was started. The count identifies the process that answers a serializable read.
     pub(crate) starts: Vec<AtomicU64>,
     pub(crate) changes: AtomicU64,
     /// The highest revision that an answer has contained.
@@ -54,7 +54,7 @@ pub(crate) struct Shared {
     /// write of the run has ended.
     last: AtomicU64,
     next_id: AtomicU64,
-    /// The number of clients that were created.
+    /// The number of clients created so far. Every second client gets the option `endpoints_only`.
     clients: AtomicU64,
     stopped: AtomicBool,
 }
@@ -94,7 +94,7 @@ impl Shared {
         self.watched.iter().map(|seen| seen.load(SeqCst)).min().unwrap_or(u64::MAX)
     }
 
-    /// Returns a number that no other call writes.
+    /// Returns a unique number to write, so that a stored value identifies the call that wrote it.
     fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, SeqCst)
     }

@@ -1,5 +1,4 @@
-//! Runs the nodes as `kvd` processes. If a process ends without a fault, this module starts it
-//! again.
+//! Runs the nodes as `kvd` processes. If a process exits by itself, this module restarts it.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::PathBuf;
@@ -193,8 +192,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until `time` has passed. During the wait, restarts each node that ends without a
-    /// fault, as systemd does.
+    /// Waits until `time` has passed. During the wait, restarts each node that exits by itself, as
+    /// systemd does.
     pub(crate) fn wait(&mut self, time: Duration) -> Result<()> {
         let end = Instant::now() + time;
         loop {
@@ -268,7 +267,7 @@ impl Cluster {
         self.violation(&format!("the members did not reach the same state within {SETTLE_LIMIT:?}"))
     }
 
-    /// Waits until all leases have ended, because their owners no longer renew them.
+    /// Waits until all leases have expired. The owners have stopped renewing them by now.
     pub(crate) fn end_leases(&mut self) -> Result<()> {
         let began = Instant::now();
         loop {

@@ -57,8 +57,8 @@ impl Historian {
 
     /// Reads the history since the last compaction again, and adds the whole history to the record.
     pub(crate) async fn finish(mut self, record: &mut Record) -> Result<(), Error> {
-        // While disks are full, the cluster removes history without a request. So the oldest
-        // revision may have changed.
+        // While disks are full, the cluster compacts its history by itself. So the oldest revision
+        // may have changed.
         if let Err(error) = keys_at(self.client.clone(), self.oldest as u64).await {
             self.oldest = compacted(&error).ok_or(error)? as usize;
         }

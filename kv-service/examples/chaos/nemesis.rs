@@ -39,12 +39,12 @@ pub(crate) struct Nemesis {
 pub(crate) enum Target {
     Leader,
     Follower,
-    /// A random member. The probability of the leader is more than one half.
+    /// A random member, which is the leader in more than half of the cases.
     Any,
 }
 
 impl Nemesis {
-    /// Injects all `faults` in random order. Starts again with all faults until `time` has passed.
+    /// Injects all `faults` in random order, and repeats such rounds until `time` has passed.
     pub(crate) fn run(&mut self, faults: &[&'static Fault], time: Duration) -> Result<Vec<Injected>> {
         let (end, mut next, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
         while Instant::now() < end {

@@ -97,8 +97,8 @@ pub(crate) struct Watched {
 #[derive(Clone, Debug)]
 pub(crate) enum Received {
     Update(Update),
-    /// The watch has failed, because its next revision was compacted. The watcher continued at the
-    /// revision `first`.
+    /// The watch has failed, because the next revision that it needed was compacted. The watcher
+    /// continued at the revision `first`.
     Compacted {
         first: u64,
     },

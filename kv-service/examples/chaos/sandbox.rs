@@ -20,8 +20,8 @@ pub(crate) const NETWORK: &str = "10.77.0";
 /// The last part of the address from which the clients connect.
 pub(crate) const CLIENTS: usize = 100;
 
-/// Each node drops packets from the addresses in `cut`, and the packets that the rules in `loss`
-/// choose.
+/// The nftables rules of each node. They drop packets from the addresses in the set `cut`, and
+/// packets that match a rule in the chain `loss`.
 const RULES: &str = "table inet chaos { set cut { type ipv4_addr; }; chain loss { }; \
     chain in { type filter hook input priority 0; policy accept; ip saddr @cut drop; jump loss; }; }";
 

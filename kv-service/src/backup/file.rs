@@ -12,10 +12,9 @@ use sha2::{Digest, Sha256};
 use super::BackupError;
 use crate::store::Store;
 
-/// A backup without its hash has a multiple of this length.
+/// The state is padded with zeros to a multiple of this length.
 const BLOCK_BYTES: u64 = 512;
 
-/// The length of the hash.
 const HASH_BYTES: u64 = 32;
 
 /// The state of a store, and the length of its backup.
@@ -63,7 +62,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Reads a backup, and verifies all of it. Needs as much memory as the node.
+    /// Reads a backup, and verifies all of it. Needs as much memory as a node that holds the same state.
     ///
     /// # Errors
     /// [`BackupError`]: the file is not a backup, or it is damaged.
@@ -115,7 +114,7 @@ impl fmt::Display for Backup {
     }
 }
 
-/// Counts bytes.
+/// A writer that counts the bytes and discards them.
 struct Length(u64);
 
 impl Write for Length {

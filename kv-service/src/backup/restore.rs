@@ -1,8 +1,8 @@
 //! Creates the data folder of a new cluster with one member from a backup.
 //!
-//! Everything is written to a folder of its own first. The folder of the log gets its final name
-//! last. After a crash, a folder without a log is refused by `kvd run`, so an incomplete restore
-//! never looks like a node.
+//! The restore writes all files to a temporary folder, and then moves them into the data folder:
+//! first the snapshot, then the log. `kvd run` refuses a folder with a snapshot but no log, so a
+//! node never starts from a partly restored state.
 
 use std::fmt;
 use std::fs;
@@ -49,7 +49,7 @@ pub struct NewNode {
     pub client_address: String,
 }
 
-/// The new cluster. It displays instructions for the operator.
+/// The new cluster. Its `Display` output contains instructions for the operator.
 #[derive(Clone, Debug)]
 pub struct Restored {
     /// The only member.
@@ -64,7 +64,7 @@ pub struct Restored {
 /// cluster, which starts with the state of the backup.
 ///
 /// # Errors
-/// [`BackupError`]: there is no new node. If the folder is not empty any more, empty it.
+/// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
     let dir = &node.dir;
     if DataFolder::identify(dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists() {
@@ -88,8 +88,8 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 /// Writes the term, the id of the new cluster, and the snapshot.
 fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    // An earlier restore of the same backup may also have used revisions and log indexes. The clock gives a
-    // later restore higher numbers, because a cluster needs more than a microsecond for each revision.
+    // An earlier restore of the same backup may also have used revisions and log indexes. So the new revision
+    // is at least the Unix time in microseconds, which grows faster than the revision of any cluster.
     let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
     store.skip(SKIPPED.max(now.saturating_sub(store.stats().revision)));
     let stats = store.stats();
@@ -100,7 +100,7 @@ fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupE
         None => Ok(()),
     };
     let open = || folder.open(&LogOptions::default(), &sinks);
-    // The log must have the term of the snapshot before the snapshot exists.
+    // The hard state is written first, so that the snapshot's term is never after the current term.
     let opened = open()?;
     let member = Member {
         id: opened.node_id,
@@ -119,7 +119,7 @@ fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupE
     let (configuration_index, configuration) = (last.index, Some(Arc::new(alone)));
     open()?.save(SnapshotMeta { last, configuration_index, configuration }, store.freeze());
     check()?;
-    // The log now continues after the snapshot, as at the start of the node.
+    // Opening the folder once more makes the log start after the snapshot.
     open()?;
     check()?;
     Ok(Restored { member, cluster, stats })

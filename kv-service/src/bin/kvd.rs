@@ -165,7 +165,7 @@ fn usage(message: &str) -> ! {
 }
 
 /// Ends the process when a task or thread panics. Without this hook, the node would continue
-/// without this task or thread.
+/// without the task or thread that panicked.
 fn end_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -10,9 +10,8 @@
 //! Nodes with different lists cannot create two clusters that have a node in common, because a
 //! founder waits until all listed nodes report the same list.
 //!
-//! A node with `--join-existing` is not in its own list, so it creates no cluster. A node that
-//! lists a node with `--join-existing` has a different list, so it cannot create a cluster with
-//! this node either.
+//! A node with `--join-existing` is not in its own list, so it creates no cluster. No other node
+//! creates a cluster with it either, because their lists differ.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -151,8 +150,8 @@ impl Introduction {
     }
 }
 
-/// Decides whether the node `own` creates a cluster. The list of this node must be sorted.
-/// `contacts` contains the state of the contact with each other listed address.
+/// Decides whether the node `own` creates a cluster. `own.join` must be sorted. `contacts` contains
+/// the state of the contact with each other listed address.
 pub(crate) fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
     match why_not(own, contacts) {
         Some(reason) => Decision::Wait(reason),
@@ -186,8 +185,8 @@ fn met(
     })
 }
 
-/// Returns a reason to wait if a listed node already belongs to a cluster. A cluster that does not
-/// contain this node has priority, because an operator must act.
+/// Returns a reason to wait if a listed node already belongs to a cluster. If there are several
+/// reasons, prefers [`Reason::Stranger`], because that reason needs an action of the operator.
 fn cluster_there(contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
     let mut expected = None;
     for (address, peer, objection) in met(contacts) {

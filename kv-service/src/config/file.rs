@@ -49,7 +49,7 @@ pub enum FileError {
     Syntax {
         /// The line in which the TOML parser found the error.
         place: Place,
-        /// The reason.
+        /// The error message of the TOML parser.
         reason: String,
     },
     /// The file contains a name, but no setting has this name.
@@ -83,7 +83,7 @@ pub enum FileError {
         name: String,
         /// The value in the file.
         found: String,
-        /// The reason.
+        /// Why the parser of the setting refuses the value.
         reason: String,
     },
 }

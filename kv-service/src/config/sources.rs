@@ -101,7 +101,7 @@ impl Invocation {
     }
 }
 
-/// Replaces the defaults of the subcommand with these names by the settings of the file.
+/// Replaces the defaults of a subcommand by the settings of the file. `names` is the subcommand's path.
 fn with_defaults(command: clap::Command, names: &[&str], file: &SettingsFile) -> clap::Command {
     match names {
         [] => command.mut_args(|flag| file.replace_default(flag)),

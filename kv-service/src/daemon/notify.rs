@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval};
 
-/// The number of further attempts to send a message, and the pause before each one. Together, they are
+/// The number of retries of a message, and the pause before each retry. All pauses together are
 /// much shorter than an election timeout.
 const ATTEMPTS: usize = 10;
 const PAUSE: Duration = Duration::from_millis(5);
@@ -34,7 +34,7 @@ pub(super) enum State {
 /// The process that has started this node and receives its messages.
 #[derive(Debug)]
 pub(super) struct Supervisor {
-    /// A socket without a name, and the address of the receiver. `None` if no process expects
+    /// An unbound socket for sending, and the address of the receiver. `None` if no process expects
     /// messages.
     socket: Option<(UnixDatagram, SocketAddr)>,
     /// The time between two `WATCHDOG=1` messages. `None` if the receiver expects none.

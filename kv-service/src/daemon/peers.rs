@@ -1,5 +1,5 @@
-//! Compares the cluster of the data folder with the cluster of the listed nodes, before the node
-//! starts.
+//! Compares the cluster of the data folder with the cluster of the nodes in `--join`, before the
+//! node starts.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! of an old cluster. The command also adds an empty file to the data folder, whose name contains
 //! the id of the old cluster.
 //!
-//! A peer that still belongs to such an old cluster was not recovered. Such a peer does not prove
-//! that this node has the wrong data folder.
+//! A peer can still belong to such an old cluster, because the recovery changes only one node. So
+//! the peer's different cluster id does not mean that this node has the wrong data folder.
 
 use std::io;
 

@@ -39,9 +39,9 @@ const BASIC: &str = "Basic ";
 /// The calls with which a client logs in.
 const LOGINS: [&str; 2] = ["/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate"];
 
-/// Refuses calls from the pages of browsers. Otherwise, each site could change the store of an
-/// operator who can reach a node. The page `/ui` only reads, and the pages of other sites cannot read the
-/// answers of a node.
+/// Refuses requests from web pages, except for GET. Otherwise, any website could change the store
+/// through the browser of an operator (cross-site request forgery). The page `/ui` needs only GET,
+/// and browsers do not let other websites read the answers.
 pub(super) fn check_origin(request: &Request<Incoming>) -> Result<(), Status> {
     match request.method() != Method::GET && request.headers().contains_key(ORIGIN) {
         true => Err(Status::new(Code::PermissionDenied, "the node refuses calls from pages in browsers")),
@@ -106,7 +106,7 @@ impl Api {
         Err(response)
     }
 
-    /// Checks that the user may do everything, as far as this node knows.
+    /// Checks that the user may do everything, according to the entries that this node has applied.
     pub(super) fn check_operator(&self) -> Result<(), Status> {
         self.service.access().rights(self.user).and_then(Rights::everything).map_err(errors::access)
     }
@@ -179,7 +179,7 @@ pub(super) async fn change_password(
     Ok(AuthUserChangePasswordResponse { header: change(call, changed).await? })
 }
 
-/// Returns the password of a request. The node cannot use the hashes of etcd.
+/// Returns the password of a request. Refuses a hashed password, because etcd uses another hash format.
 fn plain(password: String, hashed: &str) -> Result<Secret, Status> {
     match hashed {
         "" => Ok(Secret(password)),
@@ -282,7 +282,7 @@ pub(super) async fn forbid(
 }
 
 /// Returns the keys of a permission. In etcd, an empty end means that the range is one key, and a
-/// zero byte means the first or the last key.
+/// single zero byte as the start or the end means that the range is unbounded on that side.
 fn range(key: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     match end {
         [] => (key.to_vec(), [key, &[0]].concat()),

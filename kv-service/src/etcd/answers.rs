@@ -27,8 +27,7 @@ use crate::service::Unsent;
 /// The length of the fields before each gRPC message, in bytes.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// The maximum time for which a client reads nothing while the node keeps a copy of the store for
-/// that client.
+/// How long the node keeps a copy of the store for a client that has stopped reading its answer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The format of the messages in a request and in its response.
@@ -51,8 +50,8 @@ pub(super) enum Outgoing {
 }
 
 /// A future that produces the answers of a stream. The connection polls the future only while it
-/// sends the response. If the client cancels the call, the connection drops the response with the
-/// handler.
+/// sends the response. If the client cancels the call, the connection drops both the response and
+/// the handler.
 pub(super) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// A handler, with the answers that the connection has not sent yet.
@@ -101,9 +100,9 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     [0, a, b, c, d]
 }
 
-/// Runs a handler as its own task, which ends when the result is dropped. A handler that calls
-/// [`Answers::room_soon`] needs its own task, because the connection polls no stream whose client
-/// does not read.
+/// Runs a handler as its own task, which ends when the returned future is dropped. A handler that
+/// calls [`Answers::room_soon`] needs its own task, because the connection polls no stream whose
+/// client does not read.
 pub(super) fn in_task(
     handler: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> impl Future<Output = Result<(), Status>> {

@@ -13,7 +13,7 @@ use super::status::{Code, Status};
 use super::{Api, errors};
 use crate::service::{Answered, Caller, Request, Share, Terms};
 
-/// A call of an etcd client, with its time limit and its memory.
+/// A call of an etcd client, with its time limit and the memory reserved for its request.
 pub(super) struct Call {
     pub(super) api: Arc<Api>,
     /// The time at which the call expires.
@@ -41,7 +41,7 @@ impl Call {
         self.ask_as(self.api.user, body).await
     }
 
-    /// Sends a request for another user than that of the call.
+    /// Like [`ask`](Self::ask), but with the permissions of `user`.
     pub(super) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
         loop {
             let answered = self.send(user, body.clone(), Bytes::new())?.await;
@@ -62,8 +62,8 @@ impl Call {
         timeout_at(self.deadline, self.api.unsent.room()).await.map_err(|_elapsed| late())
     }
 
-    /// Waits until this node has applied everything that was acknowledged before this call. Each
-    /// user may make this request.
+    /// Waits until this node has applied everything that was acknowledged before this call. The
+    /// user needs no permission for this wait.
     pub(super) async fn catch_up(&mut self) -> Result<(), Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
@@ -71,7 +71,7 @@ impl Call {
     }
 
     /// Returns a header with the current revision, for a response that contains no other data of
-    /// the store. Each user may get this header.
+    /// the store. The user needs no permission for this header.
     pub(super) async fn header(&mut self) -> Result<ResponseHeader, Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Serializable, min_revision: 0, query };

@@ -49,8 +49,7 @@ const READ_BYTES: usize = 4 << 10;
 /// exists.
 const PING_EVERY: Duration = Duration::from_secs(30);
 
-/// The node closes a connection if bytes wait for the client, but the client reads nothing for this
-/// time.
+/// The node closes a connection with unsent bytes if the client reads nothing for this time.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time limit for the client's answer to an HTTP/2 ping.

@@ -94,7 +94,7 @@ pub(super) fn failed(text: &'static str) -> Status {
     Status::new(Code::FailedPrecondition, text)
 }
 
-/// Converts the reason why a user may not do something.
+/// Converts an error of access control to an error of etcd.
 pub(super) fn access(error: AccessError) -> Status {
     match error {
         AccessError::NoUser => no_user(),

@@ -25,7 +25,7 @@ pub(super) struct Exchange {
     pub(super) encoding: Encoding,
     /// Whether the client has requested an error if the node has no leader.
     pub(super) needs_leader: bool,
-    /// Refuses requests before they are decoded.
+    /// A check of the encoded request. If it returns true, the node refuses the request without decoding it.
     pub(super) is_refused: Check,
     deadline: Instant,
     body: Incoming,
@@ -92,7 +92,7 @@ impl Exchange {
         self.encoding.stream(unsent, |answers| handler(self.api, requests, answers))
     }
 
-    /// Like [`stream`](Self::stream), for a call that sends changes.
+    /// Like [`stream`](Self::stream), but counts unread answers in the separate counter for watches.
     pub(super) fn watch<Q, F>(
         self,
         handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,

@@ -1,9 +1,9 @@
-//! Repairs the first call of an HTTP/2 connection.
+//! Replaces the `:authority` header in the first call of an HTTP/2 connection.
 //!
 //! `etcdctl` 3.4 and programs with the same library send the URL of the node as the authority of a call (the
 //! header `:authority`). A URL is invalid in this header. etcd ignores the authority, but the HTTP library of
-//! this node refuses the call. So this module replaces the authority of the first call. Later calls of the
-//! connection refer to the same header, because HTTP/2 does not repeat the text of headers. `[RFC 7541 §2.3]`
+//! this node refuses the call. So this module replaces the authority of the first call. Later calls need no
+//! repair, because they refer to the first call's header by its index in the HPACK table. `[RFC 7541 §2.3]`
 
 use std::mem;
 
@@ -27,8 +27,8 @@ const PRIORITY_BYTES: usize = 5;
 /// The position of `:authority` in the static table of headers. `[RFC 7541 Appendix A]`
 const AUTHORITY: usize = 1;
 
-/// The length and the text of the new authority. The text is short, so that this node's table of
-/// headers never lacks a header that the client's table contains. `[RFC 7541 §4.4]`
+/// The length and the text of the new authority. The text is short, so that the node's HPACK table
+/// never evicts a header that the client's table still contains. `[RFC 7541 §4.4]`
 const REPLACEMENT: &[u8] = b"\x01n";
 
 /// The maximum length of a frame with headers, in bytes. The HTTP library refuses longer frames.
@@ -53,7 +53,7 @@ impl FirstCall {
         Self { bytes, next: None }
     }
 
-    /// Whether the HTTP library can read all further bytes from the connection itself.
+    /// Whether the HTTP library can read all further bytes directly from the connection.
     pub(super) fn is_over(&self) -> bool {
         self.next.is_none() && self.bytes.is_empty()
     }
@@ -111,8 +111,8 @@ impl FirstCall {
     }
 }
 
-/// Returns the payload of a frame with another authority, or `None` if the frame does not contain an
-/// authority as text.
+/// Returns the payload of a frame with its authority replaced, or `None` if the frame contains no
+/// literal authority.
 fn repaired(payload: &[u8], flags: u8) -> Option<Vec<u8>> {
     if flags & END_HEADERS == 0 {
         return None;
@@ -143,7 +143,7 @@ fn repaired(payload: &[u8], flags: u8) -> Option<Vec<u8>> {
     }
 }
 
-/// Reads a number whose first byte contains this many bits. `[RFC 7541 §5.1]`
+/// Reads an HPACK integer with a prefix of `bits` bits. `[RFC 7541 §5.1]`
 fn number(from: &mut &[u8], bits: u32) -> Option<usize> {
     let most = (1 << bits) - 1;
     let mut number = usize::from(from.try_get_u8().ok()?) & most;
@@ -160,7 +160,7 @@ fn number(from: &mut &[u8], bits: u32) -> Option<usize> {
     None
 }
 
-/// Skips a text, whose length comes first. `[RFC 7541 §5.2]`
+/// Skips a length-prefixed HPACK string. `[RFC 7541 §5.2]`
 fn skip_text(from: &mut &[u8]) -> Option<()> {
     let length = number(from, 7)?;
     from.split_off(..length).map(drop)
@@ -175,7 +175,7 @@ mod tests {
         [&length[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    /// The fields of a call: method, scheme, path, authority, and a header with its own name.
+    /// The fields of a call: method, scheme, path, authority, and a header with a literal name.
     fn fields(authority: &[u8]) -> Vec<u8> {
         let path = [&[0x44, 2], &b"/a"[..]].concat();
         [&[0x83, 0x86], &path[..], &[0x41], authority, &[0x40, 1, b'x', 1, b'y']].concat()

@@ -18,7 +18,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
     let json = |value: serde_json::Value| Encoding::Json.whole(value.to_string().into());
     let path = request.uri().path();
     let api = match path {
-        // Clients and probes need these answers before they log in.
+        // These paths need no login, because clients and health probes request them without credentials.
         "/livez" | "/readyz" | "/health" | "/version" => api,
         _ => match api.signed_in(request.headers()).await {
             Ok(api) => api,

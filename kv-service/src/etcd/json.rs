@@ -16,7 +16,7 @@ pub(super) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Stat
     if text.trim_ascii().is_empty() {
         return Ok(M::default());
     }
-    // Keys and values are in Base64, so they do not contain these characters.
+    // Keys and values are in Base64, so they do not contain the commas and brackets counted here.
     let parts = text.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count();
     if parts > MOST_PARTS {
         return Err(invalid(format!("the request has {parts} parts (expected at most {MOST_PARTS})")));

@@ -35,8 +35,8 @@ const TTL_MS: u64 = 60_000;
 /// The approximate memory of a stream that observes an election, in bytes.
 const OBSERVER_BYTES: u32 = 16 << 10;
 
-/// A candidate for a lock or an election. If the value is dropped before the candidate has won, the
-/// node deletes the key of the candidate.
+/// A candidate for a lock or an election. If a `Candidate` is dropped before it has won, the node
+/// deletes the key of the candidate.
 struct Candidate {
     api: Arc<Api>,
     key: Vec<u8>,
@@ -94,7 +94,8 @@ pub(super) async fn leader(mut call: Call, request: LeaderRequest) -> Result<Lea
     Ok(LeaderResponse { header: Some(header), kv: Some(kv::pair(record)) })
 }
 
-/// Sends the value of the current leader of an election, and each later value.
+/// Sends the value of the current leader of an election, and sends it again whenever the leader or its value
+/// changes.
 pub(super) async fn observe(
     api: Arc<Api>,
     mut requests: Requests<LeaderRequest>,

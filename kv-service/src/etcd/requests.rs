@@ -39,13 +39,13 @@ const COPY_BELOW: usize = 4096;
 /// Requests up to this length reserve no memory before they are complete.
 const SHORT_BYTES: usize = 4096;
 
-/// The time limit for the rest of a request whose length is known.
+/// The time in which the rest of a request must arrive, once its length is known.
 const REST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The time limit for the arrival of the request, if a call has only one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whether an encoded message must not be decoded.
+/// A check that returns true if the node must refuse a message without decoding it.
 pub(super) type Check = fn(Encoding, &[u8]) -> bool;
 
 /// Reads and decodes the requests of one call.
@@ -111,7 +111,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     }
 
     /// Reads the next request of a stream. Returns `None` after the last request. If the caller
-    /// drops the future, the next use of this method returns the same request.
+    /// drops the future, no request is lost: the next call continues to read it.
     pub(super) async fn next(&mut self) -> Result<Option<(M, Share)>, Status> {
         loop {
             let next = match self.encoding {
@@ -134,8 +134,8 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         }
     }
 
-    /// Reads the next message. A long message reserves memory before its rest arrives, so the rest
-    /// must arrive in time. A short message reserves memory when it is complete.
+    /// Reads the next message. For a long message, the node reserves memory as soon as it knows the length,
+    /// so the rest must arrive within [`REST_TIMEOUT`]. For a short one, it waits until all bytes arrive.
     async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
         let Some(length) = announced(&self.rest)? else { return Ok(None) };
         let early = match length > SHORT_BYTES {

@@ -27,7 +27,7 @@ struct Download {
 }
 
 impl Download {
-    /// Freezes the state after all writes that were acknowledged before this call.
+    /// Starts a backup that contains all writes that were acknowledged before this call.
     async fn start(api: &Api) -> Result<Self, Status> {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
@@ -70,7 +70,7 @@ fn failed(error: &io::Error) -> Status {
     Status::new(Code::Internal, format!("the snapshot cannot be written: {error}"))
 }
 
-/// Answers the call of etcd's clients.
+/// Answers a `Snapshot` call with the parts of a backup.
 pub(super) async fn stream(
     api: Arc<Api>,
     mut requests: Requests<SnapshotRequest>,
@@ -84,8 +84,8 @@ pub(super) async fn stream(
     Download::start(&api).await?.pass_on(&answers, pass).await
 }
 
-/// Answers a plain HTTP request with the bytes of the file. If the state cannot be written, the body
-/// is shorter than its announced length.
+/// Answers a plain HTTP request with the bytes of a backup. If the state cannot be written, the
+/// body is shorter than its announced length.
 pub(super) async fn file(api: &Api) -> Response<Outgoing> {
     let download = match Download::start(api).await {
         Ok(download) => download,

@@ -6,7 +6,8 @@ use std::fmt::Write;
 use hyper::StatusCode;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
-/// The maximum length of the text of an error, in bytes. A text can quote a request of any length.
+/// The maximum length of the text of an error, in bytes. The limit is needed because a text can quote a
+/// request of any length.
 const TEXT_BYTES: usize = 512;
 
 /// The gRPC status codes that the node uses.

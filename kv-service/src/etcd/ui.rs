@@ -10,7 +10,8 @@ use super::Api;
 use super::answers::{Encoding, Outgoing};
 use super::routes::text;
 
-/// The browser loads nothing from other hosts, and runs only the script of the page.
+/// The Content Security Policy: the browser loads nothing from other hosts, and runs only the script of the
+/// page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 

@@ -1,7 +1,7 @@
 //! Serves watches. One stream can contain many watches, and each watch has its own task.
 //!
 //! Invariant (whole revisions): all changes of one revision are in one response, unless the client
-//! accepts fragments.
+//! accepts fragments, which split a revision over several responses.
 
 mod events;
 mod follower;
@@ -37,8 +37,8 @@ const WATCH_BYTES: usize = 4 << 10;
 /// all watches have sent their changes.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The time without a leader after which a stream fails. Clients of etcd do not continue their watches
-/// after this error.
+/// The time without a leader after which a stream fails, if it requires a leader. Clients of etcd
+/// do not continue their watches after this error.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The reason for the end of a watch whose user may not read the keys. Clients of etcd compare this text.
@@ -62,8 +62,8 @@ struct Watches {
     next_id: i64,
     /// Whether the client waits for a progress report that it has requested.
     wants_progress: bool,
-    /// The right to send a response. A watch keeps this right until it has sent all fragments of a
-    /// revision. Clients of etcd lose changes if another response arrives between the fragments.
+    /// The lock for sending a response. A watch holds this lock until it has sent all fragments of
+    /// a revision. Clients of etcd lose changes if another response arrives between the fragments.
     turn: Arc<Mutex<()>>,
 }
 
@@ -131,7 +131,7 @@ impl Watches {
         }
     }
 
-    /// Removes a watch that has ended by itself. Its client may have reused the id for another watch.
+    /// Removes a watch whose task has ended, unless the client has already reused its id for another watch.
     fn ended(&mut self, task: task::Id, watch_id: i64) {
         if self.open.get(&watch_id).is_some_and(|(open, _)| open.id() == task) {
             self.open.remove(&watch_id);
@@ -210,7 +210,7 @@ impl Watches {
     /// Sends the requested progress report if all watches have sent all their changes. A stream
     /// without watches gets no report, as in etcd.
     fn report_progress(&mut self) {
-        // Between the fragments of a revision, the watch has not sent all changes.
+        // A watch that holds the lock still has changes to send, so the report must wait.
         let Ok(_turn) = self.turn.try_lock() else { return };
         if !self.open.is_empty() {
             let waiting = self.open.values().map(|(_, place)| place.waiter());

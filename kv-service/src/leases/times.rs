@@ -44,8 +44,8 @@ pub(crate) struct Times {
     /// The leases in the store at the last call of [`next_command`](Self::next_command).
     known: LeaseList,
     leases: HashMap<u64, Timed>,
-    /// The time of the next command for each lease and the id of the lease, in ascending order. See
-    /// [`Timed::due`].
+    /// The pairs of [`Timed::due`] and lease id, so the lease that needs the next command comes
+    /// first.
     order: BTreeSet<(u64, u64)>,
     /// The leases for which the leader is proposing a deadline or the end.
     proposed: HashSet<u64>,
@@ -90,7 +90,7 @@ impl Times {
             let deadlines = vec![Deadline { lease: id, granted, at: 0 }];
             return Renewal::IsRecorded(Command::SetDeadlines { term: term.0, deadlines });
         }
-        // Leases that are not known yet get their full time in the next call of `next_command`.
+        // A lease that is not in `leases` yet gets its full time to live in the next call of `next_command`.
         if self.term == term && self.leases.contains_key(&id) {
             self.set(lease, now + micros(ttl_ms));
         }

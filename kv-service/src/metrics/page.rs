@@ -23,7 +23,7 @@ pub(crate) struct Page {
     pub(crate) requests: Arc<Requests>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
-    /// The end of the validity of the node's certificate.
+    /// The time at which the node's certificate expires.
     pub(crate) certificate_ends: Option<SystemTime>,
     /// Whether members have different data after the same log entry.
     pub(crate) has_diverged: bool,

@@ -28,8 +28,8 @@ impl Usage {
     }
 }
 
-/// Adds the fields `utime` and `stime` of `/proc/self/stat`. The second field contains the name of
-/// the program in parentheses, which can contain spaces.
+/// Adds the fields `utime` and `stime` of `/proc/self/stat`. The second field contains the
+/// program's name in parentheses. The name can contain spaces, so the parser starts after it.
 fn cpu(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut times = fields.split_ascii_whitespace().skip(11);

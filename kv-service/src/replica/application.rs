@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 /// deterministic: replies and changes depend only on the state and the command, and not on clocks
 /// or random numbers.
 ///
-/// Each snapshot clones the state while the replica waits. An application with a large state should
-/// implement [`StateMachine`] with a persistent data structure.
+/// The replica clones the state for each snapshot, and applies no commands during the clone. An
+/// application with a large state should implement [`StateMachine`] with a persistent data structure.
 pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// The type of the commands that change the state.
     type Command: Serialize + DeserializeOwned;

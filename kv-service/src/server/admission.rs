@@ -1,4 +1,4 @@
-//! Requests memory for each frame before its body is read.
+//! Reserves memory for each frame before its body is read. A reservation is a [`Share`] of the [`Budget`].
 //!
 //! The memory is released when the node no longer needs the request. If not enough memory is free,
 //! the connection waits and reads nothing more from its client.
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::limits::LARGEST_FRAME;
 use crate::service::{Budget, Share};
 
-/// Requests memory for the frames of one connection, one frame after the other.
+/// Reserves memory for the frames of one connection, one frame after the other.
 pub(crate) struct Admission {
     budget: Budget,
     state: State,
@@ -75,8 +75,7 @@ impl Admission {
         }
     }
 
-    /// Restarts the time limit of the current frame, because the connection has not read for some
-    /// time.
+    /// Restarts the time limit of the current frame, after the node itself has paused reading.
     pub(crate) fn begin_again(&mut self) {
         if let State::Admitted(_, since) = &mut self.state {
             *since = Instant::now();

@@ -1,10 +1,10 @@
 //! The connection of one client. The task of the connection reads requests, passes them to the
 //! node, and writes the answers.
 //!
-//! The task submits all requests from one read together, and writes all available answers together.
-//! The task stops reading if too many requests wait, or if there is no memory for the next request.
-//! It also stops reading if too many bytes wait for a client that does not read. In these cases,
-//! only this client has to wait.
+//! The task submits all requests from one read of the socket together, and writes all available
+//! answers together. The task stops reading if too many requests wait, or if there is no memory for
+//! the next request. It also stops reading if too many bytes wait for a client that does not read.
+//! In these cases, only this client has to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,14 +47,14 @@ pub(crate) struct Connection {
     /// The bytes that are being written.
     outgoing: WriteBuffer,
     outgoing_bytes: usize,
-    /// Whether bytes wait for the client, here or in the buffer of the stream.
+    /// Whether there are unsent bytes, in `outgoing` or in the buffer of the stream.
     is_writing: bool,
     /// The times of the last successful read and write.
     read_at: Instant,
     written_at: Instant,
     /// The time since which the client waits without receiving anything.
     silent_since: Option<Instant>,
-    /// Whether the previous iteration of the loop has read from the client.
+    /// Whether the previous iteration of the loop was ready to read from the client.
     reading: bool,
     /// True if the node reads no more requests from this client, because the client has closed its
     /// side or the node stops.
@@ -191,8 +191,7 @@ impl Connection {
     fn prepare_to_read(&mut self) {
         self.inbox.reserve(READ_BYTES);
         if !self.reading {
-            // The node has not read from the client in the meantime, so the client's time limits
-            // start again.
+            // The node itself had paused reading, so the client's time limits start again.
             self.read_at = Instant::now();
             self.admission.begin_again();
         }
@@ -215,9 +214,8 @@ impl Connection {
         [view.wake_at, self.stalls_at(reads), self.frame_ends_at(reads), sign_at].into_iter().flatten().min()
     }
 
-    /// Records since when the client receives nothing, although the client waits for an answer, or
-    /// the node has not read its request yet. Bytes that are about to be written count as an
-    /// answer.
+    /// Updates `silent_since`. The connection is silent while a request is unanswered or still in
+    /// `inbox`, and the node has no bytes to write.
     fn note_silence(&mut self, view: &View) {
         let is_silent = (view.waiting > 0 || !self.inbox.is_empty()) && !self.is_writing;
         if is_silent != self.silent_since.is_some() {

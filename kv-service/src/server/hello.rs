@@ -112,7 +112,7 @@ impl Introduced {
         let first = self.first_bytes().await?;
         match (recognise(first), room) {
             (Some(Protocol::Native), _) => self.inbox.advance(PREAMBLE.len()),
-            // The node still reports its health to clients above the maximum number.
+            // An HTTP client passes even above the connection limit, so that it can check the node's health.
             (Some(http), _) => return Ok(http),
             (None, _) => return Err(ConnectionError::OtherProtocol { found: first }),
         }

@@ -1,8 +1,8 @@
 //! Collects the answers of one connection until its task writes them.
 //!
-//! The task of the node produces many answers in one iteration. The node's task encodes each answer
-//! directly into the buffer of the connection, and notifies the connection's task. So the
-//! connection's task runs only once for each iteration, and writes all answers with one system
+//! The task of the node produces many answers in one iteration of its loop. The node's task encodes
+//! each answer directly into the buffer of the connection, and notifies the connection's task. So
+//! the connection's task runs only once for each iteration, and writes all answers with one system
 //! call.
 //!
 //! Invariant (bounded-outbox): if more than [`FULL`] bytes wait for a client that does not read,
@@ -144,7 +144,7 @@ impl State {
         if !data.is_empty() && self.is_full() {
             data = Bytes::new();
             match &mut result {
-                // The answer must state that the write was applied.
+                // The write was applied, so `Busy` would be wrong. Only its results are dropped.
                 Ok(Answer::Applied(Outcome::Ran { dropped, .. })) => *dropped = true,
                 other => *other = Err(Refusal::Busy),
             }

@@ -33,7 +33,7 @@ pub(super) async fn take(
             return Ok(());
         }
     };
-    // Only a node can name another user, because the forwarding node has already checked the user.
+    // Only a node may act for another user: it has authenticated that user before it forwards the request.
     if caller.user == UserId::CLUSTER {
         caller.user = user.unwrap_or(UserId::CLUSTER);
     }

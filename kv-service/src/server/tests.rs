@@ -267,7 +267,7 @@ async fn a_client_without_a_hello_message_is_disconnected() {
     about(began.elapsed(), HELLO_TIMEOUT);
 }
 
-/// In the second iteration, the node stops reading because too many requests wait.
+/// With more than `MAX_IN_FLIGHT` requests, the node stops reading because too many requests wait.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_waits_receives_signs_of_life() {
     for requests in [1, MAX_IN_FLIGHT as u64 + 1] {

@@ -58,8 +58,8 @@ impl Service {
         }
     }
 
-    /// Checks that a user may do everything. A new leader first applies all entries of earlier terms,
-    /// which can contain changes of the users.
+    /// Checks that a user may do everything. A new leader first applies all entries of earlier
+    /// terms, because they can change the user's permissions.
     async fn check_operator(&self, user: UserId) -> Result<(), Refusal> {
         if !self.parts.shared.clock.is_anchored(self.own_term()?) {
             let caught_up = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;

@@ -22,8 +22,8 @@ pub(crate) struct Budget {
     anonymous: Arc<Semaphore>,
 }
 
-/// The memory of one request as a part of the [`Budget`]. Other requests can use this memory after
-/// the share is dropped.
+/// The part of the [`Budget`] that is reserved for one request. Dropping the share releases the
+/// reservation.
 #[derive(Debug)]
 pub(crate) struct Share {
     _bytes: Option<OwnedSemaphorePermit>,

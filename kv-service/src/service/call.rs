@@ -1,4 +1,4 @@
-//! Executes single requests of the node itself.
+//! Executes a request and returns its answer as a future, for the etcd API and for the node's own requests.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -17,7 +17,7 @@ use super::reply::{Answered, Demand, Reply};
 use super::watches::Registration;
 use crate::store::{Changed, Position, Store};
 
-/// The first and the longest pause between two checks whether a client reads its answers again.
+/// The first and the longest pause between two checks whether a client has resumed reading its answers.
 const LEAST_PAUSE: Duration = Duration::from_millis(20);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -30,8 +30,8 @@ enum Look {
     Over,
     /// The client does not read its earlier answers.
     Full,
-    /// No change before this position matches. The flag is true if the history already contains
-    /// later changes.
+    /// No change before this position matches the watch. The flag is true if the history contains
+    /// later changes, which the watch has not examined yet.
     Nothing(Position, bool),
 }
 
@@ -81,8 +81,8 @@ impl Service {
         until: Instant,
         reply: &Reply,
     ) -> Option<Answered> {
-        // A client returns the changes of a revision only when it has received all of them. So the
-        // client needs an answer at the end of the revision.
+        // The client library passes on the changes of a revision only when it has all of them. So a query
+        // that starts within a revision needs an answer at the end of that revision, even an empty one.
         let continues = !query.after.is_empty();
         let (mut pause, mut is_behind) = (LEAST_PAUSE, false);
         loop {

@@ -1,9 +1,9 @@
 //! Forwards writes from a follower to the leader, for clients that request this.
 //!
 //! Most clients send their writes to the leader. Other clients reach only one node, or use a
-//! protocol that cannot name a leader. The follower sends the writes of such clients to the leader
-//! in the same way as a client. The follower repeats a write with a session tag until the outcome
-//! is known, and the store applies this write only once.
+//! protocol that cannot redirect them to the leader. The follower sends the writes of such clients
+//! to the leader in the same way as a client. If a write has a session tag, the follower retries it
+//! until the outcome is known, and the store applies this write only once.
 //!
 //! Invariant (own writes): the follower answers after it has applied the write itself, or shortly
 //! before the time limit. So the client normally sees its write on this node, even with a

@@ -20,7 +20,7 @@ use crate::store::{Lease, Store};
 /// lease or ends the lease.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The length of the keys in an answer, in bytes, after which the answer contains no more keys.
+/// The node adds no more keys to an answer once its keys have this total length, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// The maximum number of leases in an answer.
@@ -99,7 +99,7 @@ impl Service {
             }
             Ok((Answer::Lease { status: status(&store, &times, now, lease), more }, page))
         };
-        // The count of the keys can take long, so another thread calculates it.
+        // Counting the keys of the lease can take long, so another thread creates the answer.
         tokio::task::spawn_blocking(show).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)
     }
 
@@ -123,7 +123,7 @@ impl Service {
             let following = store.leases().skip_while(|lease| after != 0 && lease.id <= after);
             Ok(following.take(MOST_LISTED).map(|lease| status(&store, &times, now, lease)).collect())
         };
-        // The count of the keys can take long, so another thread calculates it.
+        // Counting the keys of the leases can take long, so another thread creates the list.
         tokio::task::spawn_blocking(list).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)
     }
 

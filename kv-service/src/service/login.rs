@@ -22,7 +22,7 @@ use super::Service;
 use super::reply::Reply;
 use crate::store::{Access, SharedAccess};
 
-/// The number of iterations for the hash of a password. One login takes some tenths of a second.
+/// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
 const ITERATIONS: u32 = 600_000;
 
 /// The maximum number of clients that wait until their password is checked.
@@ -31,7 +31,7 @@ const MOST_WAITING: usize = 32;
 /// The maximum number of remembered logins.
 const MOST_LOGINS: usize = 10_000;
 
-/// The maximum time for which a request waits until a node that has just started knows the users.
+/// How long a request waits for a newly started node to catch up with the current users and roles.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The time between two checks whether the users and roles have changed.
@@ -90,9 +90,9 @@ impl Service {
         Ok(self.access())
     }
 
-    /// Takes a snapshot after the users and roles have changed. After a restart, a node serves its
-    /// snapshot until it has a leader. Without this task, the node would serve the snapshot with
-    /// outdated permissions, or to all clients. Returns when the node has stopped.
+    /// Takes a snapshot after the users and roles have changed. After a restart, a node serves
+    /// reads from its snapshot until it has a leader. Without this task, the node would check these
+    /// reads against outdated permissions, or not at all. Returns when the node has stopped.
     pub(crate) async fn keep_access_saved(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         loop {
@@ -122,17 +122,17 @@ impl Service {
     }
 
     /// Returns the user with these credentials. If access control is disabled, a client with wrong
-    /// credentials is a client without a user.
+    /// credentials gets [`UserId::NONE`] instead of an error.
     ///
     /// # Errors
     /// The credentials are wrong, or this node could not check whether a recent change has made them valid.
     pub(crate) async fn log_in(&self, credentials: &Credentials) -> Result<UserId, Refusal> {
-        // An operator must be able to request the status of this node at any time.
+        // If the node cannot catch up, it uses the users that it knows, so an operator can get its status.
         let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
         if let Some(user) = self.identify(&access, credentials).await? {
             return Ok(user);
         }
-        // This node may not have applied the entry yet that has added the user.
+        // The user may have been added by an entry that this node has not applied yet.
         if access.is_enabled() {
             self.catch_up().await?;
         }
@@ -237,7 +237,7 @@ impl Service {
         });
     }
 
-    /// Converts the outcome of a command that the store has refused because of its user.
+    /// Converts the outcome of a command to an answer, or to a refusal if it is an error of access control.
     pub(super) const fn access_refusal(outcome: Outcome) -> Result<Answer, Refusal> {
         match outcome {
             Outcome::Access(error) => Err(Refusal::Access(error)),
@@ -290,8 +290,8 @@ pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
     Some(user)
 }
 
-/// Returns what a token proves: the id and the name of its user. The name is included because
-/// another user can get the same id after `kvd recover`.
+/// Returns the bytes that a token's signature covers: the id and the name of its user. The name is
+/// included because another user can get the same id after `kvd recover`.
 fn signed(access: &Access, user: UserId) -> Option<Vec<u8>> {
     let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
     Some(encode_head(&(user, name)))

@@ -32,7 +32,7 @@ pub(super) struct Read {
     consistency: Consistency,
     /// The lowest revision that the node must have applied.
     min_revision: u64,
-    /// Whether a serializable read waits until the node has applied the revision.
+    /// Whether a serializable read waits until the node has applied the requested revision.
     waits: bool,
     deadline: Instant,
     /// The memory of the request, which is released after the read.
@@ -157,8 +157,8 @@ impl Service {
     }
 
     /// Waits for a permit for a long read, and then repeats the read. The first attempt has already
-    /// proved that the node's state is recent, and this state never becomes older. So the repeated
-    /// read needs no new proof.
+    /// met the requested consistency, and the applied state only advances. So the repeated read can
+    /// be serializable.
     fn read_with_permit(self: &Arc<Self>, read: Read) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
@@ -173,7 +173,7 @@ impl Service {
     /// this call.
     ///
     /// # Errors
-    /// Only a user who may do everything gets this view.
+    /// The user does not have all permissions, or the linearizable read has failed.
     pub(crate) async fn freeze(&self, user: UserId) -> Result<Box<dyn SnapshotView>, Refusal> {
         let freeze = move |store: &Store| {
             store.access().rights(user)?.everything()?;
@@ -275,7 +275,7 @@ impl Subject {
         }
     }
 
-    /// Reads the store without a time limit.
+    /// Reads the store to the end, however many keys the read must visit.
     fn look_through(&self, store: &Store) -> (Answer, Bytes) {
         match self {
             Self::Query(Query::Range(range)) => return page(store.range(range)),

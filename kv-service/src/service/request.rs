@@ -27,7 +27,7 @@ pub(crate) struct Terms {
     pub(crate) share: Share,
 }
 
-/// The user of a client, and the options from its hello message.
+/// The user as whom a client has logged in, and the options from the client's hello message.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) user: UserId,

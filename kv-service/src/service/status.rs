@@ -126,7 +126,7 @@ impl Service {
         })
     }
 
-    /// Returns all durations that the node has measured.
+    /// Returns the latency statistics of the node, by the name of the measured operation.
     fn durations(&self) -> BTreeMap<String, Durations> {
         let node = self.parts.node.metrics();
         let [reads, writes] = self.requests.reads_and_writes();
@@ -193,7 +193,7 @@ fn ailment(raft: &raft_core::Status) -> Option<String> {
     (raft.disk_is_full || raft.disk_hangs).then(|| stuck.to_owned())
 }
 
-/// Returns the status of a member without the progress of its log.
+/// Returns the status of a member without its replication progress.
 pub(crate) fn member_status(configuration: &Configuration, member: &Member) -> MemberStatus {
     MemberStatus {
         node_id: member.id.to_string(),
@@ -242,7 +242,7 @@ const fn member_role(role: configuration::MemberRole) -> MemberRole {
     }
 }
 
-/// Measures the disk with the data folder.
+/// Returns the size and the free space of the file system that contains the data folder.
 fn disk(dir: &Path) -> DiskStatus {
     let measured = rustix::fs::statvfs(dir);
     measured.map_or(DiskStatus::default(), |disk| DiskStatus {

@@ -29,7 +29,7 @@ pub(crate) struct Unsent(Arc<Counter>);
 struct Counter {
     bytes: AtomicUsize,
     fewer: Notify,
-    /// The counter of the whole client, which also counts the bytes of this counter.
+    /// For the counter of one stream, the counter of the whole client. Each byte counts in both.
     whole: Option<Unsent>,
 }
 
@@ -88,8 +88,8 @@ impl Unsent {
         self.0.whole.iter().for_each(|whole| whole.remove(bytes));
     }
 
-    /// Removes bytes from the counter when they are dropped. The caller has counted them with
-    /// [`add`](Self::add).
+    /// Wraps `data`, so that dropping it decreases the counter. The caller must already have
+    /// counted `data` with [`add`](Self::add).
     pub(crate) fn counted<T: AsRef<[u8]> + Send + 'static>(&self, data: T) -> Bytes {
         Bytes::from_owner(Counted { data, unsent: self.clone() })
     }

@@ -31,7 +31,8 @@ const IDLE: Duration = Duration::from_secs(5);
 const CHECK: Duration = Duration::from_millis(500);
 
 /// A node that has a leader can still be unable to apply entries, for example because its disk hangs. The
-/// watches of such a node end after this multiple of the time that they wait for a leader.
+/// watches of such a node end after this multiple of `patience`, the time for which watches wait for a
+/// leader.
 const STUCK: u32 = 3;
 
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
@@ -44,7 +45,7 @@ pub(crate) struct Watches(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// The notification from a new watch that the task must compare changes again.
+    /// Wakes the idle task when a new watch wants to register.
     wanted: Notify,
     started: Notify,
 }
@@ -141,8 +142,8 @@ impl Watches {
         }
     }
 
-    /// Compares changes until no watch has waited for the time [`IDLE`]. Returns `None` if the node
-    /// has stopped.
+    /// Compares changes until there has been no waiting watch for [`IDLE`]. Returns `None` if the
+    /// node has stopped.
     async fn run(&self, node: &NodeHandle<Store>, patience: Duration) -> Option<()> {
         let observed = node.observe();
         let [mut busy_at, mut led_at, mut current_at] = [Instant::now(); 3];
@@ -160,8 +161,8 @@ impl Watches {
             {
                 let mut state = self.state();
                 if led_at + patience <= now || current_at + STUCK * patience.max(2 * CHECK) <= now {
-                    // This node may be missing changes of the cluster. The clients can
-                    // continue their watches at another node.
+                    // This node may be missing changes, so it ends all waiting watches. The clients
+                    // can resume them at another node.
                     state.waiting.clear();
                 }
                 if !state.waiting.is_empty() {
@@ -235,7 +236,7 @@ async fn read<R: Send + 'static>(
 
 impl Registration {
     /// Waits for a change of the watched keys. Returns the revision of the change, or `None` if the
-    /// node has had no leader for too long.
+    /// node has had no leader, or could not apply entries, for too long.
     pub(crate) async fn woken(&mut self) -> Option<u64> {
         (&mut self.woken).await.ok()
     }

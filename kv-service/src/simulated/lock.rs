@@ -16,13 +16,13 @@ const GUARDED: &[u8] = b"guarded";
 
 #[derive(Debug, Default)]
 pub(super) struct Lock {
-    /// The entries that wait for a leader.
+    /// The encoded entries that no leader has proposed yet.
     pub(super) unsent: Vec<Vec<u8>>,
     /// The key and the token of the holder.
     holder: Option<(Vec<u8>, u64)>,
     /// The newest revision at which the candidates have read the lock.
     seen: u64,
-    /// The number of late writes that the store has refused.
+    /// The number of writes of former holders that the store has refused.
     pub(super) refused: u64,
 }
 

@@ -23,7 +23,7 @@ const TICK: Duration = Duration::from_millis(100);
 /// The pause before a read is repeated.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The numbers that identify the read of the cluster time and the command for the leases. Renewals
+/// The request numbers for reading the cluster time and for the command that ends leases. Renewals
 /// and the commands for the lock have greater numbers.
 const READ_TIME: u64 = 0;
 const END_LEASES: u64 = 1;

@@ -178,8 +178,7 @@ impl Witness {
         Ok(())
     }
 
-    /// Returns a lease whose owner renews it now, and the index of the entry that granted the
-    /// lease.
+    /// Returns a lease whose renewal is due, and the index of the entry that granted the lease.
     pub(super) fn next_renewal(&mut self) -> Option<(u64, u64)> {
         let is_due = |owner: &Owner| owner.renews_at.is_some_and(|at| at <= self.now);
         let (granted, owner) = self.owners.iter_mut().find(|(_, owner)| is_due(owner))?;

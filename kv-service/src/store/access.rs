@@ -1,7 +1,7 @@
 //! The users and roles, and the rules about what each user may do.
 //!
 //! The store checks the permissions of a user when it applies a command, and again for each read.
-//! So a permission ends for all commands after the entry that removes it, on every node.
+//! So on every node, a revoked permission is invalid from the log entry that revokes it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     enabled: bool,
-    /// The number of changes.
+    /// The number of changes of the users and roles.
     revision: u64,
     /// The index of the entry with the last change.
     changed_at: u64,
@@ -106,7 +106,7 @@ impl Access {
         }
     }
 
-    /// Returns the users and roles that a user may see: all of them, or only its own.
+    /// Returns the users and roles that a user may see: all with the role `root`, otherwise only its own.
     ///
     /// # Errors
     /// See [`rights`](Self::rights).

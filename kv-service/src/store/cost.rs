@@ -34,14 +34,14 @@ struct Estimate<'a> {
 }
 
 impl Estimate<'_> {
-    /// Adds both branches, because earlier entries of the batch can change which of them runs.
+    /// Adds the cost of both branches, because earlier entries of the batch can change which of them runs.
     fn transaction(&mut self, transaction: &Transaction<'_>) {
         transaction.compare.iter().for_each(|comparison| self.keys(comparison.keys, None));
         for operation in transaction.then.iter().chain(&transaction.or_else) {
             match operation {
                 Operation::Put(Put { key, value, lease, previous }) => {
                     self.keys(Selection::One(key), (*previous || value.is_none()).then_some(0));
-                    // With access control, the store checks all keys of the lease.
+                    // With access control, the store checks the user's permission for all keys of the lease.
                     if let Some(lease) = lease.filter(|_| self.state.access.is_enabled()) {
                         self.lease(lease);
                     }
@@ -61,8 +61,8 @@ impl Estimate<'_> {
         }
     }
 
-    /// Adds the visit of keys. If the command copies their values, `copied_at` is the revision of
-    /// these values, or 0 for the newest one.
+    /// Adds the cost of visiting the selected keys. If the command copies their values, `copied_at`
+    /// is the revision of these values, or 0 for the newest one.
     fn keys(&mut self, selection: Selection<'_>, copied_at: Option<u64>) {
         let keys = &self.state.keys;
         self.cost += match selection {

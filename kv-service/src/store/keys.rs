@@ -248,8 +248,8 @@ impl Keys {
     }
 
     /// Removes some of the compacted changes from memory. `before` is the revision before the last
-    /// batch. Each call removes more changes than that batch has added, so that the memory for
-    /// compacted revisions does not grow.
+    /// batch of applied entries. Each call removes more changes than that batch has added, so that
+    /// the memory for compacted revisions does not grow.
     pub(super) fn release(&mut self, before: u64) {
         let most = RELEASED_AT_ONCE + 2 * self.changes.count_after(before);
         self.changes.release(most, |Change { new, .. }| {

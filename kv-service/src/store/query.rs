@@ -32,7 +32,7 @@ pub struct Page {
     pub more: bool,
     /// The number of all keys from the start of the page to the end of the range. The value is 0 if
     /// the query does not request this number. If the page is not in ascending order of the keys,
-    /// the number of all keys in the range.
+    /// the value is the number of all keys in the range.
     pub total: u64,
 }
 
@@ -61,8 +61,8 @@ impl Store {
         self.state.keys.page(query)
     }
 
-    /// Returns the keys of a query in the requested order. Ignores the limit, and the limits of a
-    /// page.
+    /// Returns the keys of a query in the requested order. Ignores `query.limit` and the size
+    /// limits of a page.
     #[must_use]
     pub fn keys_in_order(&self, query: &RangeQuery) -> Vec<Bytes> {
         let range = KeyRange { start: &query.start, end: &query.end };

@@ -3,7 +3,7 @@
 //!
 //! A client can have up to [`SESSION_WINDOW`] requests in flight. Each request contains its session
 //! and its sequence number. Each request also contains the lowest sequence number whose reply the
-//! client still waits for. The store keeps the replies from that sequence number on.
+//! client still waits for (`lowest`). The store keeps the replies from that sequence number on.
 //!
 //! Invariant (apply once): a request with a sequence number below `lowest` is never applied. A
 //! request with a stored reply is not applied again. A reply is removed only when `lowest` is
@@ -42,7 +42,7 @@ pub(super) struct Session {
     pub(super) user: UserId,
     /// The lowest sequence number whose reply the client still waits for.
     pub(super) lowest: u64,
-    /// The cluster time of the last request or of the opening, in microseconds.
+    /// The cluster time at which the session was last used or opened, in microseconds.
     pub(super) last_active: u64,
     /// The stored replies from `lowest` on, in ascending order of their sequence numbers.
     pub(super) replies: VecDeque<(u64, Applied)>,
@@ -55,7 +55,7 @@ impl Session {
         user.is_none_or(|user| user == self.user)
     }
 
-    /// Returns the position of a reply, or else the position at which it belongs.
+    /// Returns the position of a reply, or `Err` with the position at which to insert it.
     fn search(&self, sequence: u64) -> Result<usize, usize> {
         match self.replies.back() {
             Some((last, _)) if *last < sequence => Err(self.replies.len()),
@@ -88,8 +88,8 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Opens the session `id`, which is the index of the entry. Takes constant time, or O(sessions)
-    /// if the maximum number of sessions is reached.
+    /// Opens the session `id`, which is the index of the entry that opens it. Takes constant time,
+    /// or O(sessions) if the maximum number of sessions is reached.
     pub(super) fn open(&mut self, id: u64, user: UserId, now: u64) -> Outcome {
         if self.len() >= MAX_SESSIONS
             && let Some(idlest) = self.idlest()

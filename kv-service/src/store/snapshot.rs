@@ -1,11 +1,11 @@
-//! The format of snapshots: a stream of records with a version, in the same order on every node.
+//! The format of snapshots: a stream of versioned records, in the same order on every node.
 //!
 //! ```text
 //! header | users and roles, if there are any | keys at the oldest readable revision, ascending
 //!        | changes since then, ascending by revision and key | leases, ascending
 //!        | sessions, ascending, each followed by its replies, ascending | end
 //! ```
-//! The end record contains the numbers of the other records, and the state hash. A restore compares
+//! The end record contains the counts of the other records, and the state hash. A restore compares
 //! both with the data that it has read. So a restore either results in exactly the saved state, or
 //! fails.
 
@@ -110,9 +110,9 @@ pub enum RestoreError {
         "snapshot contains {found:?} keys, changes, leases, sessions and replies (expected {expected:?}, from its end record)"
     )]
     Counts {
-        /// The numbers of the records that were read.
+        /// The counts of the records that were read.
         found: [u64; 5],
-        /// The numbers in the end record.
+        /// The counts in the end record.
         expected: [u64; 5],
     },
     /// The hash of the restored state differs from the state hash in the end record.

@@ -118,7 +118,8 @@ impl State {
     }
 
     /// Returns the user whose sessions a request can use, or `None` if it can use all sessions. Without
-    /// access control, a client can be logged in at one node and not at another one.
+    /// access control, sessions have no owner, because a client can be logged in at one node and not at
+    /// another one.
     fn owner(&self, user: UserId) -> Option<UserId> {
         self.access.is_enabled().then_some(user)
     }

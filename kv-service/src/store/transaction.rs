@@ -6,8 +6,8 @@
 //! 3. The third step makes the changes and encodes the results.
 //!
 //! Invariant (all or nothing): only the third step changes the state, and this step cannot fail.
-//! The second step sees the same versions of the changed keys, because a transaction changes each
-//! key at most once.
+//! The second step sees each changed key as the third step will find it, because a transaction
+//! changes each key at most once.
 
 use kv_client::command::{
     Comparison, Delete, Keys as Selection, MAX_COPIED_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation,

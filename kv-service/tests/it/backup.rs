@@ -38,7 +38,7 @@ async fn a_new_cluster_continues_from_a_backup() {
     let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
     let file = cluster.scratch().join("backup");
     save(&cluster, &file).succeeds();
-    // The backup does not contain this write, so the new cluster must not use its revision again.
+    // The backup lacks this write. The restored cluster must still not reuse the write's revision.
     let later = client.put("key/later", "lost").await.unwrap().revision;
 
     let verified = snapshot("verify", &file, &[]).succeeds();
@@ -50,7 +50,7 @@ async fn a_new_cluster_continues_from_a_backup() {
     fs::write(&damaged, &bytes).unwrap();
     snapshot("verify", &damaged, &[]).fails(8, &["damaged", "SHA-256"]);
 
-    // All nodes are lost. The first one starts again from the backup.
+    // All nodes are lost. The first node is restored from the backup.
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     let node = &cluster.nodes[0];
     let dir = node.dir.to_str().unwrap().to_owned();

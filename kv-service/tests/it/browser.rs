@@ -1,4 +1,4 @@
-//! Keeps the page `/ui` open in a browser without a window.
+//! Keeps the page `/ui` open in a headless browser.
 
 use std::env;
 use std::process::Stdio;

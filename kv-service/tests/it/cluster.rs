@@ -21,7 +21,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 const LOG_LINES_SHOWN: usize = 60;
 
-/// The nodes of a cluster, whose `--join` lists contain each other.
+/// The nodes of a cluster. The `--join` list of each node contains the initial members.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     dir: TempDir,
@@ -252,7 +252,7 @@ impl Node {
         self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name)).id()
     }
 
-    /// Returns a size from the status of the process in bytes: `VmRSS` is its memory, and `VmHWM` its peak.
+    /// Returns the field `name` of `/proc/PID/status` in bytes: `VmRSS` is resident memory, `VmHWM` its peak.
     pub(crate) fn memory(&self, name: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("the process runs");
         let line = status.lines().find(|line| line.starts_with(name)).expect("the name exists");
@@ -373,7 +373,7 @@ fn free_addresses(count: usize) -> Vec<String> {
     ports.iter().map(|port| port.local_addr().expect("it is bound").to_string()).collect()
 }
 
-/// Returns the number in an environment variable that makes a test longer, or `usual`.
+/// Returns the number in the environment variable, or `usual` if it is unset. Such variables lengthen tests.
 pub(crate) fn number(variable: &str, usual: u64) -> u64 {
     std::env::var(variable)
         .map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))

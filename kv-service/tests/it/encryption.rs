@@ -87,15 +87,15 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
     let scratch = tempfile::tempdir().unwrap();
     let own = Certificates::new(scratch.path().join("own"));
     let other = Certificates::new(scratch.path().join("other"));
-    // The programs with certificates of the other authority trust the nodes, so that only a node
-    // can refuse their connections.
+    // Clients with certificates from the other authority get the nodes' `ca.pem`, so they trust the
+    // nodes. Any refusal must then come from a node.
     fs::copy(own.file("ca.pem"), other.file("ca.pem")).unwrap();
     let cluster = start(&own);
     let (address, peer) = (&cluster.nodes[0].client, &cluster.nodes[0].peer);
     let alice = own.client(Some("alice"), address);
     eventually("a write", async || put(&alice, "key").await.then_some(())).await;
 
-    // Without a certificate, only the checks of the node's health answer.
+    // A client without a certificate can use only the health checks.
     let anonymous = own.connector(None);
     let (known, foreign) = (own.connector(Some("alice")), other.connector(Some("node1")));
     for path in PAGES {

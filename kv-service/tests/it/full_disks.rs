@@ -89,8 +89,8 @@ async fn larger_disks_fill_up_and_recover() {
     fill_and_recover(number("FULL_DISK_MIB", 220)).await;
 }
 
-/// Only the former leader has a small disk. When this disk is full, a node with enough space must
-/// lead, and all writes must succeed.
+/// Only the node that led first gets a small disk. When this disk is full, a node with enough space
+/// must lead, and all writes must succeed.
 #[tokio::test]
 async fn a_node_with_room_takes_over() {
     let mut cluster = Cluster::plan(3, &FLAGS);

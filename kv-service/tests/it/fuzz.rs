@@ -1,4 +1,4 @@
-//! Sends random and damaged inputs to a real node. The node must survive them, and must keep its secrets.
+//! Sends random and damaged inputs to a real node. The node must survive them, and must not leak secrets.
 //!
 //! The environment variable `KV_FUZZ_SECONDS` sets the duration of each test (default 2).
 //! `KV_FUZZ_SEED` chooses other inputs (default 0).
@@ -19,7 +19,7 @@ use crate::http::{PAGES, calls, exchange, request};
 use crate::{raw, users};
 use inputs::Inputs;
 
-/// The time to wait for an answer. Watches, locks and incomplete requests have no end.
+/// The time to wait for an answer. Watches, locks and incomplete requests could otherwise wait forever.
 const MOMENT: Duration = Duration::from_millis(20);
 
 /// The number of connections that send inputs at the same time.
@@ -106,7 +106,7 @@ async fn grpc_frames() {
             let among = inputs.pick(&[6, calls.len()]);
             let path = format!("/{}", inputs.pick(&calls[..among]).1);
             let authority = inputs.pick(&["node", "#initially=[node:1]", ""]);
-            // POST, http, and the path and the authority as literals. [RFC 7541]
+            // HPACK headers: `:method POST`, `:scheme http`, then literal path and authority. [RFC 7541]
             let headers = [&[0x83, 0x86, 0x04][..], &text(&path), &[0x41], &text(authority)].concat();
             let message = inputs.protobuf(3);
             let message = inputs.mutate(message);

@@ -10,8 +10,8 @@ use tokio::time::timeout;
 pub(crate) const PAGES: [&str; 9] =
     ["/livez", "/readyz", "/health", "/version", "/metrics", "/snapshot", "/ui", "/ui/cluster", "/ui/app.js"];
 
-/// Returns the JSON path and the gRPC path of each call. The list comes from the source of the node, so
-/// that the tests also cover new calls.
+/// Returns the JSON path and the gRPC path of each call. The list comes from the node's source
+/// code, so that the tests also cover new calls.
 pub(crate) fn calls() -> Vec<(String, &'static str)> {
     let call = |line: &'static str| {
         let (json, grpc) = line.trim().strip_prefix("(\"")?.strip_suffix("\"),")?.split_once("\", \"/")?;

@@ -12,7 +12,8 @@ use tokio::task::JoinHandle;
 use crate::cluster::{Cluster, PATIENCE, eventually};
 
 const WRITERS: usize = 16;
-/// The number of tokens that a writer appends to one value. Each append copies the whole value.
+/// The number of tokens (consecutive numbers) that a writer appends to one key before it uses the
+/// next key. The limit keeps values short, because each append copies the whole value.
 const TOKENS_PER_KEY: u64 = 100;
 
 /// The outcomes of one writer's calls.
@@ -77,8 +78,8 @@ impl Load {
             .await;
     }
 
-    /// Returns the longest time without an acknowledged write since the last call. The result
-    /// includes the time since the last acknowledged write.
+    /// Returns the longest time without an acknowledged write since the last call of this method.
+    /// The result includes the time since the last acknowledged write.
     pub(crate) fn outage(&self) -> Duration {
         let mut pace = self.shared.pace.lock().expect("no writer panics while it holds it");
         std::mem::take(&mut pace.longest).max(pace.last.elapsed())

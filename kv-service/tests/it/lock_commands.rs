@@ -9,8 +9,8 @@ use tokio::time::timeout;
 
 use crate::cluster::{Cluster, PATIENCE, kvctl};
 
-/// Takes a lock for a shell that starts another program. Both ignore SIGTERM. Returns `kvctl`, and a pipe
-/// that stays open while one of these processes runs.
+/// Runs `kvctl lock` with a shell that starts a child. The shell and its child ignore SIGTERM.
+/// Returns `kvctl`, and a pipe that stays open while one of these processes runs.
 async fn hold(cluster: &Cluster, ttl: &str) -> (Child, ChildStdout) {
     let mut command = kvctl();
     command.args(["-e", &cluster.nodes[0].client, "lock", "job", "--ttl", ttl]);

@@ -27,8 +27,8 @@ fn recovering(node: &Node, flags: &[&str]) -> Command {
 async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
-    // A client accepts only nodes of its first cluster, so the calls of these clients fail after
-    // the recovery.
+    // A client accepts only the first cluster id that it sees. The recovery changes the id, so the
+    // calls of these clients fail afterwards.
     let load = Load::with_patience(&cluster, Duration::from_secs(2));
     load.more(500).await;
     // The test uses the leader as the survivor, because the leader has applied all acknowledged

@@ -19,7 +19,7 @@ async fn fetch(address: &str, path: &str) -> (String, String) {
     (head.to_owned(), body.to_owned())
 }
 
-/// Returns the value of each metric. The name contains the labels.
+/// Returns the value of each metric, keyed by its name with labels, such as `name{label="x"}`.
 async fn scrape(address: &str) -> HashMap<String, f64> {
     let (head, body) = fetch(address, "/metrics").await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("openmetrics-text"), "{head}");
@@ -61,7 +61,7 @@ async fn each_node_reports_what_it_does() {
         assert_eq!(peers, 2, "{name}: {of_leader:?}");
     }
     assert!(of_leader["process_resident_memory_bytes"] > 1e6);
-    // Prometheus requires that each bucket of a histogram contains the earlier ones.
+    // Prometheus buckets are cumulative, so the `+Inf` bucket must equal the total count.
     assert_eq!(of_leader["kv_log_sync_seconds_bucket{le=\"+Inf\"}"], of_leader["kv_log_sync_seconds_count"]);
 }
 

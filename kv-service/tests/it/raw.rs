@@ -81,7 +81,7 @@ impl Client {
                 Ok(0) => return None,
                 Ok(count) => self.inbox.extend_from_slice(&bytes[..count]),
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => return None,
-                // A signal ends a read with a time limit, for example when a child of another test exits.
+                // A signal interrupts a read that has a timeout, for example when another test's child exits.
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(error) => panic!("no frame: {error}"),
             }

@@ -1,4 +1,5 @@
-//! Slows down the disk, the processor or the network of one node. Each fault ends when its value is dropped.
+//! Slows down the disk, the processor or the network of one node. Each function returns a guard,
+//! and dropping the guard ends the fault.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -45,7 +46,7 @@ pub(crate) fn processor(node: &Node) -> JoinSet<()> {
     }])
 }
 
-/// Passes the connections of `listener` to `target`, and delays the bytes for the target.
+/// Proxies the connections of `listener` to `target`. Delays only the bytes that are sent to `target`.
 pub(crate) fn network(listener: TcpListener, target: String, delay: Duration) -> JoinSet<()> {
     JoinSet::from_iter([async move {
         let mut tasks = JoinSet::new();

@@ -89,7 +89,7 @@ async fn old_history_is_removed_without_a_command() {
 }
 
 /// Fills the store up to its quota. After deletes, writes must succeed again, although the history
-/// first still contains the deleted values.
+/// initially still contains the deleted values.
 #[tokio::test]
 async fn a_store_at_its_quota_accepts_deletes_and_recovers() {
     let cluster = Cluster::start_with(3, &["--quota", "8MiB"]);

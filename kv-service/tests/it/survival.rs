@@ -143,8 +143,7 @@ async fn a_second_signal_stops_a_node_at_once() {
     let mut cluster = Cluster::start(1);
     let written = cluster.client().put(b"key", b"value").await.unwrap();
     let node = &mut cluster.nodes[0];
-    // The read waits for a future revision. After only one signal, the node would wait for the end
-    // of this read.
+    // The read waits for a future revision, so it blocks the graceful shutdown that the first signal starts.
     let mut client = raw::Client::connect(&node.client);
     let query = Query::Get { key: b"key".to_vec(), revision: 0 };
     let min_revision = written.revision + 1000;

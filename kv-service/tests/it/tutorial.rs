@@ -17,8 +17,8 @@ fn blocks(language: &str) -> Vec<&'static str> {
     TUTORIAL.split(&*start).skip(1).filter_map(|rest| Some(rest.split_once("\n```")?.0)).collect()
 }
 
-/// Returns the folders that contain kvd and kvctl. If `cargo xtask test` has built the Debian package, its
-/// files are extracted to `root`. The test does not change the packages of the machine.
+/// Returns the folders that contain kvd and kvctl. If `cargo xtask test` has built the Debian package, the
+/// package's files are extracted to `root`. The test does not change the packages of the machine.
 fn install(root: &Path) -> Vec<PathBuf> {
     let Some(package) = env::var_os("KVD_PACKAGE") else {
         let programs = [kvd(), kvctl()].map(|command| PathBuf::from(command.get_program()));
@@ -44,7 +44,7 @@ async fn the_commands_of_the_tutorial_work() {
     // No other test uses the ports at this address.
     let address = format!("127.{}.{}.1", std::process::id() % 200 + 20, std::process::id() / 200 % 250);
     let script: String = blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
-    // If a command fails, the nodes must not continue.
+    // The trap kills the nodes when the script exits, even after a failed command.
     let start = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";
     let script = [start, &script].concat().replace("127.0.0.1", &address);
     // After the time limit, the program `timeout` also stops the nodes.
@@ -53,7 +53,7 @@ async fn the_commands_of_the_tutorial_work() {
     let ran = shell.stdin(Stdio::null()).output().await.unwrap();
     let [output, errors] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).unwrap());
     assert!(ran.status.success(), "{}\n{output}\n{errors}", ran.status);
-    // Without a terminal, kvctl adds no line break to a value.
+    // The test matches substrings, because kvctl prints no line break after a value on a pipe.
     let mut rest = &*output;
     for expected in blocks("output").into_iter().flat_map(str::lines) {
         let found = rest.split_once(expected);

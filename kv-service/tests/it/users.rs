@@ -90,7 +90,7 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
     let before = client(&cluster, None);
     before.put("secret", "1").await.unwrap();
     let root = protect(&cluster).await;
-    // An open connection without a user loses its rights, too.
+    // A connection that was opened before access control was enabled loses its rights, too.
     refused(before.put("secret", "2").await, AccessError::NoUser);
     refused(before.get("secret").await, AccessError::NoUser);
 
@@ -146,7 +146,7 @@ async fn users_survive_restarts_and_followers_forward_their_requests() {
             ann.put("app/2", "x").await.unwrap();
             refused(ann.put("secret", "x").await, AccessError::Denied);
         }
-        // The nodes log in at each other, for example to collect the state of the cluster.
+        // The nodes authenticate to each other, for example to collect the state of the cluster.
         let page = get(&cluster.nodes[0].client, "/ui/cluster", Some("ann")).await;
         let (_, body) = page.split_once("\r\n\r\n").unwrap();
         let statuses: serde_json::Value = serde_json::from_str(body).unwrap();
@@ -212,7 +212,7 @@ async fn a_client_logs_in_again_after_access_control_was_enabled() {
     let ann = client(&cluster, Some("ann"));
     ann.put("app/1", "before").await.unwrap();
     protect(&cluster).await;
-    // The client has connected before there was a user with its name.
+    // The client connected before its user was created.
     let write = async || ann.put("app/1", "after").await.ok();
     eventually("that the client logs in", write).await;
 }

@@ -15,8 +15,8 @@ const COMMAND_BYTES: usize = 256;
 const BATCHES: [usize; 3] = [1, 16, 256];
 /// The number of measurements for each crate and batch size. The result is the median of these measurements.
 const TURNS: usize = 7;
-/// The maximum number of entries in a log. At this length, the benchmark creates a new cluster, to limit the
-/// memory that it uses.
+/// The maximum number of entries in a log. At this length, the benchmark creates a new cluster, to limit
+/// memory use.
 const LONGEST_LOG: usize = 400_000;
 
 /// A cluster of three nodes with a leader.

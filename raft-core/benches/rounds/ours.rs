@@ -116,9 +116,9 @@ struct Node {
     driver: Driver<MemoryLog, Network, NoSnapshots, Counter>,
     durable: Rc<Cell<Option<WriteId>>>,
     inbox: Inbox,
-    /// The messages that the current turn handles.
+    /// The messages that the current call of `turn` has taken from the inbox.
     arrived: Vec<(NodeId, Message)>,
-    /// Whether the driver has received requests since its last turn.
+    /// Whether the driver has received requests since the last call of `turn`.
     has_news: bool,
 }
 

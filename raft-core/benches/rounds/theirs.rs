@@ -47,7 +47,7 @@ impl Node {
         self.applied += entries.iter().filter(is_command).count();
     }
 
-    /// Handles all messages that have arrived, and adds the new ones to `sent`.
+    /// Handles all messages that have arrived, and adds the node's outgoing messages to `sent`.
     fn turn(&mut self, sent: &mut Vec<Message>) {
         for message in self.inbox.drain(..) {
             self.raft.step(message).expect("a peer's message");

@@ -1,4 +1,4 @@
-//! Repeats the run of one seed, and reports, draws or reduces it.
+//! Repeats the run of one seed. Reports the result, draws a chart, or reduces a failing run to a few steps.
 //!
 //! Each run is recorded and replayed. The replay must equal the run after each step. With `--trace`, the run
 //! must end with the given trace hash.
@@ -17,7 +17,7 @@ use crate::describe;
 /// The maximum number of steps that the shrinker replays. These replays take about a minute.
 const SHRINK_BUDGET: u64 = 10_000_000;
 
-/// A run with at most this many steps is short.
+/// If a reduced run still has more steps than this, `shorten` searches for a shorter random run.
 const SHORT: usize = 40;
 
 /// The number of short random runs to try.

@@ -103,7 +103,7 @@ impl Args {
         if self.small { plan.small() } else { plan }
     }
 
-    /// The command that repeats a run and checks that it is the same.
+    /// The command that repeats the run of `seed`, and checks that its trace hash is `trace`.
     pub(crate) fn replay_command(&self, seed: u64, trace: u64) -> String {
         let real_log = if self.real_log { " --real-log" } else { "" };
         let small = if self.small { " --small" } else { "" };

@@ -95,7 +95,7 @@ fn run_many(args: &Args, seeds: Range<u64>) -> bool {
     failures.is_empty() && had_enough && (missed.is_empty() || !args.require_marks)
 }
 
-/// Whether at least 99 of 100 runs still had a quorum after the faults. Prints the number of the other runs.
+/// Whether at least 99 of 100 runs still had a quorum after the faults. Prints how many runs had none.
 fn enough_had_quorum(reports: &[Report]) -> bool {
     let without_quorum = reports.iter().filter(|report| report.recovered_in.is_none()).count();
     let enough = without_quorum * 100 <= reports.len();
@@ -154,7 +154,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The distribution of each figure over all seeds, and the speed of the simulation.
+/// A table with the distribution of each statistic over all seeds, and the speed of the simulation.
 fn describe(reports: &[Report], elapsed: Duration, jobs: usize) -> String {
     let mut text = format!("{:<34}{:>10}{:>10}{:>10}{:>10}\n", "per seed", "least", "median", "p95", "most");
     for (name, figure) in FIGURES {

@@ -12,7 +12,7 @@ use crate::types::{LogIndex, Term};
 pub struct BlockBuilder {
     table: BytesMut,
     payload: BytesMut,
-    /// Whether an entry has another kind than [`EntryKind::Normal`].
+    /// Whether any collected entry has a kind other than [`EntryKind::Normal`].
     holds_other_kinds: bool,
 }
 
@@ -36,7 +36,7 @@ impl BlockBuilder {
     /// Appends an entry. Its payload is the concatenation of `parts`.
     ///
     /// # Panics
-    /// Panics if the entry has 4 GiB or more. Callers permit only much shorter commands.
+    /// Panics if the entry has 4 GiB or more. Callers limit commands to a much smaller size.
     pub fn push(&mut self, kind: EntryKind, parts: &[&[u8]]) {
         let mut crc = crc32fast::Hasher::new();
         let mut length = 0usize;
@@ -52,8 +52,8 @@ impl BlockBuilder {
     }
 
     /// Removes the collected entries and returns them as a new builder. This builder continues in the same
-    /// memory allocation, so many small blocks share one allocation. The memory is freed with the last of
-    /// these blocks.
+    /// memory allocation, so many small blocks share one allocation. The memory is freed when the last of
+    /// these blocks is dropped.
     #[must_use]
     pub fn split(&mut self) -> Self {
         let holds_other_kinds = std::mem::take(&mut self.holds_other_kinds);

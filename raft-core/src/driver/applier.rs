@@ -18,9 +18,9 @@ use crate::types::{EntryId, LogIndex};
 const COST_PER_FLUSH: u64 = 1024;
 const BYTES_PER_FLUSH: usize = 1 << 20;
 
-/// The state machine, and the entries and snapshots that wait for it.
+/// The state machine, and the entries and snapshots that wait to be applied to it.
 pub(super) struct Applier<M: StateMachine> {
-    /// The state machine. `None` while a [`StateJob`] has it.
+    /// The state machine. `None` while a [`StateJob`] owns it.
     state: Option<M>,
     queue: VecDeque<Job>,
     applied: EntryId,
@@ -34,8 +34,8 @@ pub(super) struct Applier<M: StateMachine> {
     /// The bytes of the entries applied since the last snapshot was taken. The count is the same on all
     /// nodes.
     applied_bytes: u64,
-    /// The bytes of the entries that were applied before the last snapshot was taken, and that no stored
-    /// snapshot contains. The store may have failed to write the snapshot.
+    /// The bytes of the applied entries that are only in snapshots that are not stored: the store has not
+    /// written these snapshots yet, or has failed to write them.
     unsaved_bytes: u64,
     /// The number of bytes that the log store has written, now and when the last snapshot was taken.
     written_bytes: u64,
@@ -59,7 +59,7 @@ enum Job {
 /// runs on a background thread.
 pub struct StateJob<M> {
     state: M,
-    /// The last applied entry after the job.
+    /// The entry that will be the last applied one when the job is done.
     at: EntryId,
     work: Work,
 }
@@ -223,7 +223,7 @@ impl<M: StateMachine> Applier<M> {
         self.budget > 0 && self.cost_left > 0
     }
 
-    /// The last entry that the next batch may contain: the next one at which a snapshot could be due.
+    /// The last entry that the next batch may contain: a batch ends where a snapshot could become due.
     fn boundary(&self) -> LogIndex {
         let next = match self.queue.front() {
             Some(Job::Apply(blocks)) => payload_bytes(blocks),

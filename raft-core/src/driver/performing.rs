@@ -57,8 +57,8 @@ where
             }
             Effect::RefuseSnapshot { transfer } => self.transport.refuse_snapshot(transfer),
             Effect::PublishSnapshot(info) => {
-                // The store publishes snapshots in the order of their indexes. So if a snapshot of this
-                // node's own state waits for its turn, the driver starts it first.
+                // The store publishes snapshots in the order of their indexes. So if `Turns` is still
+                // delaying a snapshot of this node's own state, the driver starts that snapshot first.
                 self.write_snapshot(now, true);
                 self.snapshots.publish(info);
             }
@@ -98,17 +98,17 @@ where
         let reader = self.snapshots.reader().filter(|(meta, _)| meta.last == at);
         self.applier.push_restore(at, reader.map(|(_, reader)| reader));
         self.lose_track_through(at.index);
-        // The log continues after the snapshot with entries of the same or a later term. So the remaining
-        // proposals of earlier terms will never be applied. The next entry may arrive much later, so these
-        // proposals end now.
+        // The log continues after the snapshot with entries of the same or a later term. So proposals of a
+        // term before `at.term` will never be applied. They fail now, because the next entry, which would
+        // also reveal this, may arrive much later.
         while let Some(Fate::Displaced(id, ticket)) = self.proposals.decided_by(at) {
             self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
         }
     }
 
     fn send(&mut self, now: Time, to: NodeId, message: Message) {
-        // Only the loss of an AppendEntries message is an input for `Raft`, because `Raft` repeats all other
-        // messages anyway.
+        // The driver tells `Raft` only about dropped AppendEntries messages. `Raft` handles the loss of all
+        // other messages with its timers.
         let entries = matches!(message, Message::AppendEntries(_));
         if self.transport.send(to, message).is_err() && entries {
             self.raft.step(now, Input::Unreachable(to));
@@ -250,8 +250,8 @@ where
 
     /// Reports the cluster id, new members and new addresses to the transport.
     ///
-    /// If a member is removed, the transport must still deliver the last messages to this member. This method
-    /// then returns true and does not report the members. The caller calls
+    /// If a member is removed, the transport must still deliver the last messages to this member. In that
+    /// case, this method returns true and does not report the new member list. The caller calls
     /// [`tell_members`](Self::tell_members) after it has sent the last messages.
     pub(super) fn introduce_members(&mut self) -> bool {
         // The cluster id must be durable on this node first. Otherwise, after a crash, this node could have
@@ -288,7 +288,7 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
     Outcome::Proposal { ticket, result: Err(error) }
 }
 
-/// Ends the proposals whose outcomes follow from the applied entries in `blocks`.
+/// Answers the proposals that the applied entries in `blocks` show to be committed or replaced.
 pub(super) fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
@@ -303,7 +303,7 @@ pub(super) fn answer<R>(
     }
 }
 
-/// Ends the proposals whose outcomes follow from the applied entry `id`.
+/// Answers the proposals that the applied entry `id` shows to be committed or replaced.
 fn decide<R>(proposals: &mut super::Proposals, outcomes: &mut Vec<Outcome<R>>, id: EntryId, reply: R) {
     let mut reply = Some(reply);
     while let Some(fate) = proposals.decided_by(id) {

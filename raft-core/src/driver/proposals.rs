@@ -1,9 +1,9 @@
-//! Stores the proposals whose outcomes are not known yet, and finds the outcomes.
+//! Stores the proposals whose outcomes are not known yet, and derives the outcomes from committed entries.
 //!
 //! A proposal waits until an entry is committed at its index. If the committed entry is the proposal's own,
 //! the command was applied. If another entry is committed at this index, the command will never be applied.
-//! The same is true if an entry of a later term is committed before the index of the proposal. The reason is
-//! that terms never decrease along a log.
+//! Nor will the command be applied if an entry of a later term is committed at a lower index, because terms
+//! never decrease along a log.
 //!
 //! The next leader may commit the proposals of a former leader. So a node that no longer leads still waits
 //! for the outcomes, but not forever: it may be partitioned, or its disk may hang. See
@@ -50,7 +50,7 @@ impl Proposals {
         }
     }
 
-    /// Removes the next proposal whose outcome follows from the committed entry `id`.
+    /// Removes the first waiting proposal and returns its outcome, if the committed entry `id` decides it.
     pub(super) fn decided_by(&mut self, id: EntryId) -> Option<Fate> {
         let (proposed, ticket) =
             self.0.pop_front_if(|(proposed, _)| proposed.index <= id.index || proposed.term < id.term)?;

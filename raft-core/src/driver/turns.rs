@@ -1,9 +1,10 @@
 //! The members of a cluster write their snapshots one after the other.
 //!
-//! All members freeze their states at the same index. If they also wrote at the same time, each quorum would
-//! contain a busy disk. So each member waits for the members with lower ids. The time in which a member
-//! writes is its *turn*. The members exchange no messages about their turns. Each member assumes that the
-//! snapshot of another member takes as long as its own last snapshot.
+//! All members *freeze* their states (take an immutable copy for the snapshot) at the same index. If they
+//! also wrote at the same time, each quorum would contain a busy disk. So each member waits for the members
+//! with lower ids. The time in which a member writes is its *turn*. The members exchange no messages about
+//! their turns. Each member assumes that the snapshot of another member takes as long as its own last
+//! snapshot.
 
 use std::fmt;
 use std::time::Duration;
@@ -22,7 +23,7 @@ pub(super) struct Turns {
     frozen_at: Time,
     /// When the turn of this node starts, or has started.
     starts_at: Time,
-    /// How long the store has needed for the last snapshot.
+    /// How long the store took to write the last snapshot.
     took: Duration,
 }
 

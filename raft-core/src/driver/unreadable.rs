@@ -1,5 +1,5 @@
-//! Detects that a transfer cannot read the newest snapshot. The transport reports only that a transfer has
-//! failed, and not whether the sender or the receiver has caused the failure.
+//! Detects read errors in the newest snapshot while it is sent to a peer. The transport reports only that a
+//! transfer has failed, and not whether the sender or the receiver has caused the failure.
 
 use std::io;
 use std::sync::Arc;

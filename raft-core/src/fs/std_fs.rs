@@ -71,7 +71,7 @@ pub struct StdLock(fs::File);
 
 impl Drop for StdLock {
     fn drop(&mut self) {
-        // Closing the file is not enough. A new child process shares the lock until it starts its program.
+        // Closing the file is not enough. A forked child process shares the lock until it calls `exec`.
         drop(self.0.unlock());
     }
 }

@@ -11,10 +11,11 @@
 //! ```
 //! All numbers are little-endian. Texts are UTF-8. The members are in ascending order of their ids.
 //!
-//! Invariant (configuration): each id occurs once. Names are not empty, and unique among the members that
-//! stay. A member that replaces a leaving member may have the same name. There is at least one voter. A joint
-//! configuration has at least one voter of the old configuration and one of the new configuration. There are
-//! at most [`Configuration::MAX_MEMBERS`] members. [`Configuration::new`] checks all of this.
+//! Invariant (configuration): each id occurs once. Names are not empty, and unique among the members that are
+//! not being removed. A member that replaces a leaving member may have the same name. There is at least one
+//! voter. A joint configuration has at least one voter of the old configuration and one of the new
+//! configuration. There are at most [`Configuration::MAX_MEMBERS`] members. [`Configuration::new`] checks all
+//! of this.
 
 mod change;
 mod codec;
@@ -127,7 +128,7 @@ pub enum ConfigurationError {
         /// The id that occurs twice.
         id: NodeId,
     },
-    /// Two members have the same name, a name is empty, or a text is too long.
+    /// Two members have the same name, a name is empty, or a name or address is too long.
     #[error(
         "configuration: member {id} has name {name:?} (expected a unique name of 1 to 65535 bytes, and addresses of at most 65535 bytes)"
     )]

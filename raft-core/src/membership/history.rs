@@ -61,8 +61,8 @@ impl Configurations {
         self.0.push((index, Some(configuration)));
     }
 
-    /// Adds the configuration of the entry at `index`, unless it is already stored. If the entry was damaged
-    /// and is now repaired, later configurations can already be stored.
+    /// Adds the configuration of the entry at `index`, unless it is already stored. The repair of a damaged
+    /// entry can add a configuration that is older than those already stored.
     pub(crate) fn insert(&mut self, index: LogIndex, configuration: Arc<Configuration>) {
         let at = self.0.partition_point(|(set_at, _)| *set_at < index);
         if self.0.get(at).is_none_or(|(set_at, _)| *set_at != index) {

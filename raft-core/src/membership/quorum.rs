@@ -1,7 +1,7 @@
 //! Calculates majorities of voters.
 //!
 //! A joint configuration needs a majority of the old voters and a majority of the new voters. `[Raft §6]` In
-//! any other configuration, the set of old voters is empty, and an empty set always agrees.
+//! any other configuration, the set of old voters is empty, and an empty set needs no majority.
 
 use smallvec::SmallVec;
 
@@ -58,8 +58,8 @@ impl Quorum {
                 values.push(value(voter));
             }
             values.sort_unstable();
-            // The values are in ascending order. The value at (n-1)/2 and the values after it are n/2 + 1
-            // values, a majority.
+            // The values are in ascending order. So at least n/2 + 1 of the n voters, a majority, have
+            // reached the value at position (n-1)/2.
             values.get((values.len() - 1) / 2).copied()
         };
         match (majority(&self.incoming), majority(&self.outgoing)) {

@@ -29,8 +29,8 @@ use crate::types::{LogIndex, NodeId};
 /// The maximum number of inputs of each kind in one batch.
 const MAX_BATCH: usize = 4096;
 
-/// If a turn of the event loop takes longer than this duration, the node logs a warning. During such a turn,
-/// peers may conclude that the node has failed.
+/// If a *turn* (one iteration of the event loop) takes this long, the node logs a warning. During such a
+/// turn, peers may conclude that the node has failed.
 const LONG_TURN: Duration = Duration::from_millis(250);
 
 /// The maximum number of serializable reads that wait while a snapshot is loaded.
@@ -121,8 +121,8 @@ where
             if has_paused && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
-            // The runtime reads sockets only while this task is suspended. During a long replay, for example,
-            // the next event is always ready. The task must then yield, or heartbeats would wait.
+            // The runtime reads sockets only while this task is suspended. During a long log replay, for
+            // example, the next event is always ready. The task must then yield, or heartbeats would wait.
             if !has_paused {
                 yield_now().await;
             }
@@ -147,7 +147,7 @@ where
             // If nothing is due, the deadline can be too far in the future for the timer.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
             // Changing the timer can cost a system call, and most turns only move the deadline to a later
-            // time. So the timer keeps its earlier time, which costs one unnecessary turn.
+            // time. In that case the timer is not reset: it fires too early, at the cost of one idle turn.
             if !is_due && (deadline < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(deadline);
             }
@@ -202,8 +202,8 @@ where
             // outdated, and a read could rely on an expired lease.
             self.handle(Event::Transport(event));
         }
-        // Events of the snapshot store are rare. A batch contains all of these events, so that a busy disk or
-        // network does not delay them.
+        // Events of the snapshot store are rare. Each batch takes all that are waiting, so that a flood of
+        // log or network events cannot delay them.
         while let Ok(event) = self.events.snapshots.try_recv() {
             self.driver.handle(now, Event::Snapshot(event));
         }

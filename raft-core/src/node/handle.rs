@@ -23,7 +23,7 @@ use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 /// the batch.
 #[derive(Clone, Debug, Default)]
 pub struct Command {
-    /// A short prefix from the server, for example a session and a time.
+    /// A short prefix that the application adds, for example a session id and a timestamp.
     pub head: SmallVec<[u8; 48]>,
     /// The bytes from the client.
     pub body: Bytes,
@@ -182,8 +182,8 @@ impl<M: StateMachine> NodeHandle<M> {
         outcome.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Changes the members. Either all of `changes` take effect, or none. Returns the first entry of the
-    /// change.
+    /// Changes the members. Either all of `changes` take effect, or none. The result is the id of the first
+    /// configuration entry that the change appends.
     ///
     /// Returns when the change is complete. A change that needs a joint configuration is complete when the
     /// configuration after the joint one is committed. After the change is complete, no crash can restore an
@@ -286,8 +286,8 @@ impl<M: StateMachine> NodeHandle<M> {
         Submitted::done()
     }
 
-    /// Calls `look` with the applied state, and returns its result. `look` must be fast, because the node's
-    /// task waits for it.
+    /// Calls `look` with the applied state, and returns what `look` returns. `look` must be fast, because the
+    /// node's task waits for it.
     ///
     /// A linearizable read waits until this node has applied all entries that the read depends on. On a node
     /// whose disk hangs, the read can wait forever. For a deadline, wrap the call in a timeout.
@@ -343,7 +343,7 @@ impl<M: StateMachine> NodeHandle<M> {
         self.observed.clone()
     }
 
-    /// Returns what the node measures.
+    /// Returns the counters and latency histograms of the node.
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.metrics

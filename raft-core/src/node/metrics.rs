@@ -1,5 +1,5 @@
-//! What a node measures. The operator can find the cause of slow writes, because the leader measures four
-//! stages of each write.
+//! The metrics of a node. The leader times four stages of each write, so that the operator can find the cause
+//! of slow writes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use crate::types::{LogIndex, Term};
 /// If a write takes longer than this, the node logs the duration of each stage.
 const SLOW_WRITE: Duration = Duration::from_millis(500);
 
-/// The minimum time between two messages about slow writes.
+/// The minimum time between two logged warnings about slow writes.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// What a node has measured since it started. The four histograms contain the writes that the node proposed
-/// as the leader. Together, the four stages last from the request of a write to its result.
+/// What a node has measured since it started. The histograms of stages 1 to 4 cover the writes that the node
+/// proposed as the leader. Together, the four stages last from the request of a write to its result.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
@@ -46,7 +46,7 @@ pub(super) struct Positions {
     pub(super) applied: LogIndex,
 }
 
-/// The entries that the leader has appended in one turn.
+/// The entries that the leader has appended in one turn (iteration) of the event loop.
 #[derive(Debug)]
 struct Batch {
     last: LogIndex,
@@ -58,7 +58,7 @@ struct Batch {
     committed: Option<Time>,
 }
 
-/// The writes that are not applied yet.
+/// Times the stages of each write, from its request until it is applied.
 #[derive(Debug, Default)]
 pub(super) struct Stopwatch {
     /// The term in which this node proposed the batches.
@@ -84,7 +84,7 @@ impl Stopwatch {
         let has_appended = std::mem::replace(&mut self.last, at.last) < at.last;
         let requested = self.requested.take().filter(|_| has_appended);
         if leads != Some(self.term) {
-            // The node cannot measure what becomes of the writes of an earlier term.
+            // After a change of leader, the pending entries may be replaced, so the node stops timing them.
             self.batches.clear();
             self.term = leads.unwrap_or_default();
         }

@@ -2,7 +2,7 @@
 //!
 //! Invariant (safe-when-emitted): the driver may carry out each effect as soon as `Raft` returns it, in
 //! order. `Raft` holds back an effect that depends on a write until [`Input::Durable`](crate::Input::Durable)
-//! reports the write.
+//! reports that the write is durable.
 
 use crate::block::Blocks;
 use crate::error::{Halt, ReadError};
@@ -50,7 +50,7 @@ pub enum Effect {
     SendSnapshot {
         /// The peer.
         to: NodeId,
-        /// The term of the leader, for the offer.
+        /// The term of the leader, which the driver puts into the [`SnapshotOffer`].
         term: Term,
     },
     /// Accept an offered snapshot and receive it. [`Input::SnapshotReceived`](crate::Input::SnapshotReceived)

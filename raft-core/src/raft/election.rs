@@ -75,7 +75,7 @@ impl Raft {
     /// votes for itself and issues RequestVote RPCs".
     ///
     /// `forced`: whether the leader has ordered this campaign. A leader that orders a campaign has disabled
-    /// its lease reads. So no node has to keep its promise to that leader to vote for no other candidate.
+    /// its lease reads. Voters can therefore vote at once, without waiting for that leader's lease to expire.
     pub(in crate::raft) fn campaign(&mut self, forced: bool) {
         self.leave_role();
         let server = &mut self.server;
@@ -152,7 +152,7 @@ impl Raft {
 
     /// Asks a rival (another node that campaigns) again for its vote, after this node has refused the rival a
     /// pre-vote. The rival may have refused its vote earlier, because it had heard from the leader recently.
-    /// Now the rival campaigns itself, so this reason no longer applies.
+    /// A rival that campaigns no longer hears from the leader, so it may grant its vote now.
     fn ask_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)

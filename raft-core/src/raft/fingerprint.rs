@@ -2,8 +2,8 @@
 //!
 //! If two nodes have the same options and the same fingerprint, they react in the same way to the same
 //! inputs. Only the exact times of their reactions can differ. The fingerprint contains no clock readings,
-//! only their current meaning, for example whether a promise still holds. The number of different
-//! fingerprints is therefore finite, so the exploration can examine every state of a small cluster.
+//! only facts derived from them, for example whether a lease has expired. The number of different
+//! fingerprints is therefore finite, so an exhaustive test can examine every state of a small cluster.
 
 mod values;
 
@@ -20,8 +20,8 @@ use crate::fingerprint::{AsNamed, Mixer, Moment, Naming};
 
 impl Raft {
     /// The fingerprint of the current state. The fingerprint does not depend on how or when the node has
-    /// reached this state. Different states have different fingerprints, except for random collisions of 128
-    /// bits. Effects are not included, so call [`drain`](Self::drain) first.
+    /// reached this state. Different states have different fingerprints, except for accidental collisions of
+    /// the 128-bit hash. Effects are not included, so call [`drain`](Self::drain) first.
     ///
     /// Versions of this crate can have different fingerprints for the same state, so do not store
     /// fingerprints.

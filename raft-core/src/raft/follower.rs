@@ -28,13 +28,13 @@ pub(super) struct Follower {
     pub(super) matched: LogIndex,
     /// The match index in the last acknowledgement to the current leader.
     pub(super) acknowledged: LogIndex,
-    /// The values that the next acknowledgement repeats. `None` if no acknowledgement is due.
+    /// The request values that the next acknowledgement echoes. `None` if no acknowledgement is due.
     pub(super) unanswered: Option<Echo>,
     /// Reads that wait for a read index from the leader.
     pub(super) forwarded: Forwarded,
 }
 
-/// The values of a request that its answer repeats.
+/// The values of a leader's request that the answer echoes. They confirm reads and extend the leader's lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Echo {
     pub(super) read_seq: u64,
@@ -42,7 +42,7 @@ pub(super) struct Echo {
 }
 
 impl Echo {
-    /// The values for an answer that repeats nothing.
+    /// The zero values, for an answer that must neither confirm reads nor extend a lease.
     pub(super) const NONE: Self = Self { read_seq: 0, sent_at: Time::ZERO };
 }
 
@@ -52,7 +52,7 @@ impl Raft {
         if request.term < self.server.hard_state.current_term {
             // Receiver rule 1: "Reply false if term < currentTerm". The reply is a `HeartbeatResponse`, which
             // acknowledges no entries. When the reply arrives, the sender may already lead the current term.
-            // The sender would then wrongly count an acknowledgement for this term.
+            // It would then mistake an `AppendEntriesResponse` for an answer to a request of that term.
             self.server.refuse_earlier_term(from);
         } else if request.is_well_formed()
             && let Some((server, follower)) = self.follow(from, request.term)
@@ -87,7 +87,8 @@ impl Raft {
     }
 
     /// Makes this node a follower of `from`, which leads `term`. `term` must not be earlier than the current
-    /// term. Returns `None` if this node leads the term itself, or knows another leader of it.
+    /// term. Returns `None` if this node leads the term itself, or already follows another leader in that
+    /// term.
     pub(super) fn follow(&mut self, from: NodeId, term: Term) -> Option<(&mut Server, &mut Follower)> {
         let is_current = term == self.server.hard_state.current_term;
         // Enforces leader-append-only: a leader accepts no entries from another node in its own term.
@@ -187,8 +188,8 @@ impl Follower {
         }
         // Enforces ack-durable: `intact_through` is the last entry that is durable and undamaged.
         let match_index = self.matched.min(server.intact_through());
-        // While a copy of a damaged entry is being written, another acknowledgement would only report the
-        // same damage again.
+        // While the replacement for a damaged entry is being written, another acknowledgement would only
+        // report the same damage again.
         let is_complete = server.writes.durable_last() >= self.matched && !server.damage.is_filling();
         if is_complete || match_index > self.acknowledged {
             self.acknowledged = match_index;
@@ -241,18 +242,18 @@ impl Server {
         Ok(())
     }
 
-    /// Tells the leader of an earlier term that there is a later one.
+    /// Tells the leader of an earlier term that a later term has begun.
     ///
     /// Invariant (told-when-durable): a node reports its term to a leader or a pre-candidate only when the
     /// term is durable. Otherwise a candidate whose disk hangs could make a leader step down, but could not
     /// replace this leader.
-    /// Invariant (echo-in-term): an answer repeats values only to the leader of the current term. Read rounds
-    /// count from 1 in each term, so the number of an earlier term's round could confirm reads of a later
-    /// term.
+    /// Invariant (echo-in-term): an answer echoes `read_seq` and `sent_at` only to the leader of the current
+    /// term. Read rounds count from 1 in each term, so the number of an earlier term's round could confirm
+    /// reads of a later term.
     fn refuse_earlier_term(&mut self, from: NodeId) {
         // Enforces told-when-durable: the answer contains the current term.
         if self.term_is_durable() {
-            // Enforces echo-in-term: the answer repeats nothing of the earlier message.
+            // Enforces echo-in-term: the answer echoes no values of the outdated message.
             self.answer_heartbeat(from, Echo::NONE);
         }
     }

@@ -38,8 +38,8 @@ pub(super) struct Leader {
     /// Whether lease reads are disabled for the rest of this term. The leader disables lease reads when it
     /// orders a successor to campaign, because voters then do not wait for the lease to end.
     pub(super) lease_is_off: bool,
-    /// When the leader last sent heartbeats, if the answers of a quorum were overdue at that time. Otherwise
-    /// `None`.
+    /// The time of the last heartbeat, if the answers of a quorum were already overdue then. The leader steps
+    /// down at the next heartbeat if the answers are still overdue.
     pub(super) asks_since: Option<Time>,
     /// When to send the commit index to followers that do not know it yet.
     pub(super) announce_at: Option<Time>,
@@ -130,8 +130,8 @@ impl Leader {
         self.hand_over(server);
     }
 
-    /// A follower that has all entries learns of their commit only from the next message. If no new entry
-    /// follows soon, the leader sends the commit index without waiting for the next heartbeat.
+    /// A follower that has all entries learns that they are committed only from the leader's next message. If
+    /// no new entry follows soon, the leader sends the commit index without waiting for the next heartbeat.
     fn schedule_announcement(&mut self, server: &Server) {
         let at = server.now + server.options.heartbeat_interval / ANNOUNCEMENTS;
         match self.progress.iter().any(|(_, progress)| progress.lacks_commit()) {
@@ -283,7 +283,7 @@ impl Leader {
     pub(super) fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64, sent_at: Time) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         (progress.heard_at, progress.was_heard) = (server.now, true);
-        // A correct peer never repeats a read round that has not begun, or a send time in the future. The
+        // A correct peer never echoes a read round that has not begun, or a send time in the future. The
         // leader ignores such values.
         if read_seq <= self.reads.round() {
             progress.read_seq = progress.read_seq.max(read_seq);

@@ -1,8 +1,8 @@
 //! The messages between nodes. Each RPC has a request struct and a response struct. `[Raft Figure 2]`
 //!
-//! A message does not contain its sender, because the transport knows it from the handshake. Do not add
-//! fields to a message, because postcard encodes them by position. Add a variant instead, and send it only if
-//! the protocol version of the connection includes it.
+//! A message does not contain its sender, because the transport identifies the peer in the handshake. Do not
+//! add fields to a message, because the wire format (postcard) encodes fields by position. Add a variant
+//! instead, and send it only if the protocol version of the connection includes it.
 
 use crate::block::{Block, Blocks};
 use crate::time::Time;
@@ -96,10 +96,10 @@ pub struct AppendEntries {
     pub blocks: Blocks,
     /// The `commitIndex` of the leader. This index can be after the last entry in `blocks`.
     pub leader_commit: LogIndex,
-    /// The newest read round of the leader. Rounds count from 1 in each term, and 0 means that no round has
-    /// begun.
+    /// The leader's newest *read round*: a quorum confirms waiting reads by echoing this number. Rounds count
+    /// from 1 in each term, and 0 means that no round has begun.
     pub read_seq: u64,
-    /// The leader's clock when it sent this message.
+    /// The send time on the leader's clock. Followers echo this time to extend the leader's lease.
     pub sent_at: Time,
 }
 
@@ -137,7 +137,7 @@ pub struct AppendEntriesResponse {
     /// The first entry that the follower has lost: it is damaged, or may be missing at the end of the log.
     /// The leader sends the follower this entry and the ones after it again.
     pub hole: Option<LogIndex>,
-    /// The `read_seq` of the newest request, or 0 if the follower reports without a new request.
+    /// The `read_seq` of the newest request, or 0 if no new request has caused this response.
     pub read_seq: u64,
     /// The `sent_at` of the newest request if the follower promises to vote for no other candidate,
     /// otherwise 0. See [`HeartbeatResponse::sent_at`].
@@ -195,7 +195,7 @@ pub struct HeartbeatResponse {
     /// The `sent_at` of the heartbeat, even if the follower makes no promise. The leader calculates the
     /// round-trip time from this value.
     pub answers: Time,
-    /// The follower's clock when it sent this response.
+    /// The send time on the follower's clock, from which the leader calculates [`TimeoutNow::lapses_at`].
     pub clock: Time,
     /// Whether the follower would obey an order to campaign. A follower obeys only if it is a voter, its log
     /// is complete, and its disk keeps up with the writes.
@@ -260,7 +260,7 @@ pub struct ReadIndexResponse {
     pub term: Term,
     /// The id of the request.
     pub request: u64,
-    /// The read index: the follower serves the reads after it has applied all entries through it. `None` if
+    /// The read index: the follower serves the reads after applying all entries through this index. `None` if
     /// the receiver of the request does not lead, or cannot accept the reads now.
     pub index: Option<LogIndex>,
 }

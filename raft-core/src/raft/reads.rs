@@ -7,8 +7,8 @@
 //!
 //! Invariant (lease): when a quorum has answered a message, the leader holds a lease that starts at the
 //! message's send time. The voters of this quorum have promised to vote for no other candidate for one
-//! election timeout. The lease is shorter than this timeout by the allowed clock drift, so it ends before the
-//! promises of the voters. When the leader orders a successor to campaign, it disables lease reads for the
+//! election timeout. The lease is shorter than this timeout by the allowed clock drift, so the lease expires
+//! before the promises do. When the leader orders a successor to campaign, it disables lease reads for the
 //! rest of its term. `[Ongaro §6.4.1]`
 
 pub(crate) mod forwarded;

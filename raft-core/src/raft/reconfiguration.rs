@@ -81,8 +81,8 @@ impl Leader {
         self.follow_configuration(server);
     }
 
-    /// Takes the next step of a membership change when the newest configuration is committed. The leader
-    /// leaves a joint configuration, transfers leadership if it is no longer a voter, or promotes a learner.
+    /// Takes the next step of a membership change when the newest configuration is committed. The leader ends
+    /// joint consensus, transfers leadership if it is no longer a voter, or promotes a learner.
     pub(super) fn advance_configuration(&mut self, server: &mut Server) {
         let Some(latest) = server.configurations.latest() else { return };
         let is_committed = server.configurations.latest_index() <= server.commit_index;
@@ -90,8 +90,8 @@ impl Leader {
         if !is_committed || server.commit_index < self.term_start {
             return;
         }
-        // Enforces joint-is-left: each leader appends the next configuration if its log contains a committed
-        // joint one.
+        // Enforces joint-is-left: whichever leader finds the joint configuration committed appends the one
+        // that follows it.
         if latest.is_joint() {
             let next = latest.after_joint();
             self.append_configuration(server, next);

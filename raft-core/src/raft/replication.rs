@@ -148,7 +148,7 @@ impl Leader {
 
     /// `[Raft Figure 2, Leaders]`: "If successful: update nextIndex and matchIndex for follower".
     fn on_matched(&mut self, server: &Server, from: NodeId, match_index: LogIndex, has_hole: bool) {
-        // A correct peer never matches an entry that this leader does not have.
+        // A correct peer never acknowledges an entry that this leader does not have.
         let is_possible = match_index <= server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from).filter(|_| is_possible) else { return };
         // The peer has answered all messages, and now acknowledges fewer entries than before. So the peer has
@@ -175,9 +175,9 @@ impl Leader {
         if is_stale {
             return;
         }
-        // The peer refuses an entry that it has acknowledged. Either this is a delayed answer, or the peer
-        // has lost durable entries. A peer that has lost entries would refuse again, so the leader does not
-        // probe the peer again at once. The match index does not decrease, see `on_hole`.
+        // The peer reports that it lacks an entry that it has acknowledged. Either this is a delayed answer,
+        // or the peer has lost durable entries. A peer that has lost entries would refuse again, so the
+        // leader does not probe the peer again at once. The match index does not decrease, see `on_hole`.
         if prev_index <= progress.match_index {
             progress.lost_acknowledged |= matches!(progress.state, ProgressState::Probe { .. });
             return;

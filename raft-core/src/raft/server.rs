@@ -35,7 +35,7 @@ pub(super) struct Server {
     pub(super) rng: Rng,
     /// The time of the latest input.
     pub(super) now: Time,
-    /// The term, vote and cluster in memory. Only [`set_hard_state`](Self::set_hard_state) changes them.
+    /// The term, vote and cluster id in memory. Only [`set_hard_state`](Self::set_hard_state) changes them.
     pub(super) hard_state: HardState,
     /// The terms of all entries of the log. Only [`append_to_log`](Self::append_to_log) adds entries.
     pub(super) terms: LogTerms,
@@ -68,14 +68,14 @@ pub(super) struct Server {
     /// Until this time, the lease of a leader may rely on this node, so the node votes only in campaigns that
     /// this leader has ordered. `[Ongaro §6.4.1]`
     pub(super) bound_until: Time,
-    /// When the outcomes of this node's proposals become unknown. `None` if the node leads, or has never led.
+    /// When this former leader stops waiting for its proposals. `None` if the node leads, or has never led.
     pub(super) outcomes_lapse_at: Option<Time>,
     pub(super) effects: Vec<Effect>,
     pub(super) halted: bool,
 }
 
 impl Server {
-    /// Changes the term, vote or cluster. All changes go through this method.
+    /// Changes the term, vote or cluster id. All changes go through this method.
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = hard_state;
         self.writes.set_hard_state(hard_state);

@@ -26,9 +26,9 @@ use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 impl Raft {
-    /// Creates the consensus of node `id` from the state that its stores have recovered. A new node starts
-    /// with [`Recovered::default`] and [`SnapshotMeta::NONE`]. The election timeouts are random, and depend
-    /// only on `seed` and `id`.
+    /// Creates the consensus state of node `id` from the state that its stores have recovered. A new node
+    /// starts with [`Recovered::default`] and [`SnapshotMeta::NONE`]. The election timeouts are random, and
+    /// depend only on `seed` and `id`.
     ///
     /// `snapshot` is the newest published snapshot. The recovered log must contain the last entry of the
     /// snapshot, or start right after it.
@@ -56,7 +56,7 @@ impl Raft {
         }
         let hard_state = unless_half_founded(recovered.hard_state, terms.last(), recovered.floor);
         // Enforces promise-kept: before the restart, this node may have promised a leader to vote for no
-        // other candidate. The promise therefore holds for one more election timeout.
+        // other candidate. Promises are not stored, so the node refuses votes for one election timeout.
         let may_have_promised = hard_state.current_term > Term(0);
         let bound_until = if may_have_promised { now + options.election_timeout } else { Time::ZERO };
         let mut rng = Rng::new(Rng::new(seed).next_u64() ^ id.get());
@@ -92,8 +92,8 @@ impl Raft {
         if server.damage.last_hole_through(server.snapshot.last.index).is_some() {
             server.compact(None);
         }
-        // The only voter campaigns at once, unless another leader may still rely on this node's promise to
-        // vote for no other candidate.
+        // If this node is the only voter, it campaigns at once, unless another leader may still rely on this
+        // node's promise to vote for no other candidate.
         if !server.is_lone_voter() || server.may_have_followed() {
             server.restart_election_timer();
         }
@@ -140,9 +140,9 @@ impl Raft {
 }
 
 impl Server {
-    /// Whether another leader may still rely on a promise of this node, which is now the only voter. Such a
-    /// leader has removed itself from the configuration. If the first configuration is still in force, this
-    /// node has always been the only voter.
+    /// Whether the lease of another leader may still rely on this node, which is now the only voter. This
+    /// happens if that leader has removed itself from the voters. If the first configuration is still in
+    /// force, this node has always been the only voter.
     fn may_have_followed(&self) -> bool {
         self.now < self.bound_until && self.configurations.latest_index() > LogIndex(1)
     }

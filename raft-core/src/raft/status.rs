@@ -21,7 +21,7 @@ pub struct Status {
     /// The time since the node last received a message from a leader. `None` if it has received none since it
     /// started, campaigned, or learned that the leader's process has ended.
     pub leader_silent_for: Option<Duration>,
-    /// The term, vote and cluster.
+    /// The term, vote and cluster id.
     pub hard_state: HardState,
     /// The entry before the first one in the log.
     pub base: EntryId,
@@ -59,7 +59,8 @@ pub struct PeerStatus {
     pub match_index: LogIndex,
     /// The next entry that the leader sends to the peer.
     pub next_index: LogIndex,
-    /// `probe` (the leader searches for the last entry that both logs share), `replicate` or `snapshot`.
+    /// The replication state: `probe` (the leader searches for the last entry that both logs share),
+    /// `replicate` or `snapshot`.
     pub state: &'static str,
     /// Whether the peer lacks entries that it has acknowledged. Either its disk has lost durable writes, or
     /// its folder was restored from an old copy. Committed entries may be lost, so replace the peer by a new
@@ -77,8 +78,8 @@ pub struct PeerStatus {
 }
 
 impl Raft {
-    /// The time at which the outcomes of this node's proposals become unknown. `None` if the node leads, or
-    /// has not led since it started.
+    /// When this former leader stops waiting for its proposals, and reports their outcomes as unknown. `None`
+    /// if the node leads, or has not led since it started.
     ///
     /// A leader that has lost its quorum may not learn the outcomes for hours. So the outcomes become unknown
     /// as soon as this leader steps down. In all other cases, the node waits for up to one election timeout,

@@ -29,7 +29,7 @@ pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option
     let mut player = guarded(|| Player::new(setup.clone())).ok();
     for (number, step) in recording.steps.iter().enumerate() {
         let Some(player) = &mut player else { break };
-        // The last step can break a rule. The page still shows the state after this step.
+        // Ignores a violation in the last step, so that the page also shows the state after that step.
         drop(guarded(|| player.play(step)));
         if number < hidden {
             continue;

@@ -70,7 +70,7 @@ pub struct Setup {
     pub options: Options,
     /// The conditions under which nodes take snapshots.
     pub policy: SnapshotPolicy,
-    /// The random seed of the first election timeouts.
+    /// The random seed for the election timeouts of the initial processes, and for the disks of real stores.
     pub seed: u64,
     /// Opens real stores for each node. If this is `None`, the nodes use [`SimLog`] and
     /// [`SimSnapshots`](crate::testing::SimSnapshots).
@@ -126,11 +126,11 @@ pub struct Tally {
     pub trace_hash: u64,
 }
 
-/// The results of actions, which the caller must process.
+/// The messages, snapshot offers and answers that actions have produced. The caller must deliver them.
 #[derive(Default)]
 pub(super) struct Output {
     pub(super) sent: Vec<Sent>,
-    /// The links on which a snapshot transfer has started.
+    /// The places of the sender and the receiver of each snapshot transfer that has started.
     pub(super) offered: Vec<(usize, usize)>,
     pub(super) ended: Vec<(Ticket, Answer)>,
 }
@@ -139,7 +139,7 @@ pub(super) struct Output {
 pub(super) struct Cluster {
     setup: Setup,
     founder: Configuration,
-    /// The true time. The clocks of the nodes can deviate from it.
+    /// The true time: the global time of the simulation. The clocks of the nodes can deviate from it.
     now: Time,
     nodes: Vec<SimNode>,
     transfers: Transfers,
@@ -212,7 +212,7 @@ impl Cluster {
         self.checker.agreed().is_some_and(|members| members.is_joint())
     }
 
-    /// Whether the leader is not a voter of its configuration.
+    /// Whether any leader is not a voter in its own configuration.
     pub(super) fn is_led_from_outside(&self) -> bool {
         let mut leaders = self.nodes.iter().filter(|node| node.leads()).filter_map(SimNode::raft);
         leaders.any(|raft| raft.configuration().is_none_or(|members| !members.quorum().contains(raft.id())))
@@ -237,9 +237,9 @@ impl Cluster {
         if in_play.peek().is_none() { wins(&self.founder) } else { in_play.all(|members| wins(members)) }
     }
 
-    /// Whether the nodes for which `is_in` is `true` can elect a leader among themselves. The leader must be
-    /// a voter of one of the newest two configurations in its log. The newest configuration must have a
-    /// quorum of nodes whose last entry is not later than that of the leader.
+    /// Whether the nodes for which `is_in` is `true` can elect a leader among themselves. The candidate must
+    /// be a voter in one of the newest two configurations in its log. Its log must also be at least as
+    /// up-to-date as the logs of a quorum of its newest configuration.
     ///
     /// If no configuration is committed yet, the function returns `true`.
     pub(super) fn could_elect(&self, is_in: impl Fn(usize) -> bool) -> bool {

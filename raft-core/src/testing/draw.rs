@@ -1,12 +1,13 @@
 //! Random numbers that depend only on a seed, a stream and a counter, and not on earlier random numbers.
 //!
-//! A change in one part of a run therefore does not change the random choices in other parts.
+//! Each part of a run has its own numbered stream, so a change in one part does not affect the random choices
+//! in other parts.
 
 use std::time::Duration;
 
 use crate::rng::Rng;
 
-/// Random number `counter` of `stream`, for this seed.
+/// The random number at position `counter` in the sequence that `seed` and `stream` select.
 #[must_use]
 pub const fn draw(seed: u64, stream: u64, counter: u64) -> u64 {
     let stream = Rng::new(seed ^ stream.rotate_left(32)).next_u64();
@@ -45,7 +46,7 @@ impl Dice {
         ((self.next_u64() as u128 * bound as u128) >> 64) as u64
     }
 
-    /// A position in a list of `count` elements.
+    /// A random index into a list of `count` elements.
     pub const fn place(&mut self, count: usize) -> usize {
         self.below(count as u64) as usize
     }

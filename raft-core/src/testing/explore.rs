@@ -57,7 +57,7 @@ pub struct Report {
     pub messages: usize,
 }
 
-/// Explores all states within `bounds`, and calls `watch` after each level.
+/// Explores all states within `bounds`. Reports the progress to `watch` after each depth of the search.
 ///
 /// # Errors
 /// A shortest sequence of actions that breaks a rule.
@@ -113,8 +113,8 @@ impl Search {
         Ok(())
     }
 
-    /// Applies `action` to `state`. `number` is the number of `state` in the trail. Returns `false` if the
-    /// messages that the action sends would exceed the limit.
+    /// Applies `action` to `state`. `number` is the number of `state` in `trail`. Returns `false` if the
+    /// action would exceed the limit of messages in flight.
     fn try_action(
         &mut self,
         state: &State,

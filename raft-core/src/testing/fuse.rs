@@ -1,4 +1,5 @@
-//! Simulates a power failure between two effects of a node.
+//! Simulates a power failure between two effects of a node. An effect is a request to a store or the
+//! transport.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -2,8 +2,8 @@
 //!
 //! An implementer writes a [`LogHarness`], which opens, runs, crashes and damages the store, and calls
 //! [`check_log_store`]. The suite compares the events, the answers and the recovered data of the store with a
-//! model. The suite crashes the store at every operation, with different outcomes. After each crash, the
-//! store must continue to work.
+//! model. The suite crashes the store at every I/O operation, and varies which unsynced writes survive. After
+//! each crash, the store must open again and accept new writes.
 
 mod crashes;
 mod faults;
@@ -20,9 +20,10 @@ use super::suite::{Crash, Passed, SuiteFailure};
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{LogEvent, LogStore, Recovered, StoreError};
 
-/// A medium for the store. A new medium is empty. The suite creates a new harness for each check.
+/// Runs the store under test on a storage medium, such as a simulated disk. The suite creates a new harness
+/// with an empty medium for each check.
 pub trait LogHarness {
-    /// The implementation.
+    /// The log store under test.
     type Store: LogStore;
 
     /// Opens the store on the medium. `floor` describes the newest published snapshot. The suite closes a
@@ -44,7 +45,7 @@ pub trait LogHarness {
     /// medium. Afterwards the medium contains the writes that `crash.leaves` selects.
     ///
     /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
-    /// skips these checks.
+    /// skips the checks that need a crash.
     fn crash(&mut self, store: Self::Store, crash: Crash) -> Option<Vec<LogEvent>> {
         let _ = (store, crash);
         None
@@ -56,7 +57,7 @@ pub trait LogHarness {
         false
     }
 
-    /// Sets whether the disk is full. A crash or a restart does not change this. Returns `false` if the
+    /// Sets whether the disk is full. The setting survives crashes and restarts. Returns `false` if the
     /// harness does not support full disks.
     fn set_full(&mut self, is_full: bool) -> bool {
         let _ = is_full;

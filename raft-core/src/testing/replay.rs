@@ -1,14 +1,14 @@
 //! Replays a recorded run, or a part of it.
 //!
-//! A recorded delivery identifies its message by the link and the content. If steps were removed from the
-//! run, the nodes may not send exactly this message. The replay then delivers a message of the same link that
-//! differs only in clock readings and read rounds. If there is no such message, the replay delivers the
-//! oldest message of the same kind that has not arrived.
+//! A recorded delivery identifies its message by the link (sender and receiver) and the content. If steps
+//! were removed from the run, the nodes may not send exactly this message. The replay then delivers a message
+//! of the same link that differs only in timestamps and `read_seq`. If there is no such message, the replay
+//! delivers the oldest undelivered message of the same kind.
 //!
 //! All sent messages stay available, so that a message can arrive twice. The replay skips impossible steps.
 //!
 //! Invariant (same steps, same run): the steps of a complete run, in order, repeat this run exactly.
-//! [`retrace`] checks this by the trace hash after each step.
+//! [`retrace`] checks this after each step by comparing the trace hash, a hash of all actions and results.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -101,9 +101,9 @@ impl Link {
 pub struct Replayed {
     /// The first violation, and the index of the step that caused it.
     pub violation: Option<(usize, Violation)>,
-    /// For each step through the violation, whether it was possible.
+    /// For each replayed step, whether it was possible. The replay ends at the first violation.
     pub happened: Vec<bool>,
-    /// The trace hash after each step through the violation.
+    /// The trace hash after each replayed step.
     pub traces: Vec<u64>,
 }
 
@@ -144,7 +144,7 @@ pub struct Diverged {
 }
 
 /// Replays a complete run, and checks after each step that the replay equals the run. Returns the violation
-/// at the end. A replay does not find violations of the rules for which
+/// that ends the replay, if any. A replay does not find violations of the rules for which
 /// [`needs_world`](super::rules::Rule::needs_world) is `true`.
 ///
 /// # Errors

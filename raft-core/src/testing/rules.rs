@@ -43,8 +43,8 @@ sentences! {
 }
 
 impl Rule {
-    /// Whether only a complete run can find a violation of this rule. A replay of the same actions does not
-    /// know when the faults have ended.
+    /// Whether a replay cannot find violations of this rule. Such a rule applies only after the faults have
+    /// ended, and the recorded actions do not show that moment.
     #[must_use]
     pub const fn needs_world(self) -> bool {
         matches!(self, Self::StableLeadership | Self::Recovery)
@@ -84,9 +84,9 @@ pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T
 /// Checks a read that `node` serves at entry `index`. Entry `floor` was committed on some node before the
 /// read began.
 ///
-/// Linearizability only requires the entries that were acknowledged before the read. Raft guarantees more: a
-/// deposed leader cannot confirm a read, and a new leader serves reads only after it has committed an entry
-/// of its own term.
+/// Linearizability only requires a read to see the entries that were acknowledged before it began. In Raft,
+/// the read also sees all entries that were committed by then. A deposed leader cannot confirm a read, and a
+/// new leader serves reads only after it has committed an entry of its own term.
 pub(super) fn check_read(node: NodeId, index: LogIndex, floor: LogIndex) -> Result<(), Violation> {
     if index >= floor {
         return Ok(());

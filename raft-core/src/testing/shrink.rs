@@ -37,11 +37,11 @@ struct Shrinker<'a> {
     budget: u64,
 }
 
-/// Reduces a run that leads to `violation`. All replays together have about `budget` steps. Returns `None` if
-/// a replay does not find the violation, because only a complete run can find it.
+/// Reduces a run that leads to `violation`. Stops after replaying about `budget` steps in total. Returns
+/// `None` if the broken rule is one that a replay cannot check.
 ///
 /// # Errors
-/// [`Diverged`] if a replay of the complete run differs from it.
+/// [`Diverged`] if a replay of all steps differs from the recorded run.
 pub fn shrink(
     setup: &Setup,
     recording: Recording,
@@ -67,8 +67,8 @@ pub fn shrink(
     Ok(Some(Shrunk { setup: setup.clone(), recording: Recording { steps, traces }, violation, replays }))
 }
 
-/// Tries up to `attempts` very short random runs, until one of them breaks the same rule in at most `wanted`
-/// steps. Returns the shortest run that breaks the rule.
+/// Tries up to `attempts` very short random runs, until one breaks the rule of `violation` and can be reduced
+/// to at most `wanted` steps. Returns the shortest run that breaks the rule.
 ///
 /// # Errors
 /// [`Diverged`] if a replay differs from its run.
@@ -109,8 +109,8 @@ const SEARCH_BUDGET: u64 = 400_000;
 const STREAM: u64 = 4;
 
 impl Shrinker<'_> {
-    /// Replays `steps`. If they break the same rule, keeps the possible steps through the violation, and
-    /// returns `true`.
+    /// Replays `steps`. If they break the same rule, makes them the current run and returns `true`. Drops the
+    /// steps that the replay has skipped, and those after the violation.
     fn try_with(&mut self, steps: Vec<Step>) -> bool {
         if self.budget == 0 {
             return false;
@@ -149,7 +149,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Tries to remove parts of the list. The parts start with half of the steps, and end with single steps.
+    /// Tries to remove ranges of steps. The length of the ranges decreases from half the run to one step.
     fn drop_parts(&mut self) {
         let mut length = self.steps.len().div_ceil(2);
         while length > 0 && self.budget > 0 {

@@ -51,16 +51,16 @@ use crate::fs::{File, Fs};
 /// column.
 pub type SyncSite = &'static Location<'static>;
 
-/// The places that have called a sync, and whether their syncs are suppressed.
+/// The call sites of all syncs so far. The value is `true` if syncs from that site have no effect.
 type SyncSites = Arc<Mutex<BTreeMap<SyncSite, bool>>>;
 
-/// A handle to a simulated disk. Clones share the disk. A power failure or a crash creates a new disk, and
-/// does not change the old one.
+/// A handle to a simulated disk. Clones share the disk. Simulating a power failure or a killed process
+/// returns a new disk with the surviving data, and does not change the old disk.
 #[derive(Clone)]
 pub struct SimFs {
     disk: Arc<Mutex<Disk>>,
-    /// All disks that were created from the same disk share the sync sites, because the sites belong to the
-    /// code.
+    /// The call sites of syncs. A disk shares them with the disks that result from its crashes, so a
+    /// suppressed sync stays suppressed after a crash.
     sites: SyncSites,
 }
 
@@ -99,8 +99,8 @@ impl SimFs {
         (faults.crash_at, faults.cuts_write) = (Some(number), false);
     }
 
-    /// The same as [`crash_at`](Self::crash_at), but a write at this operation first writes some of its bytes
-    /// to the cache.
+    /// The same as [`crash_at`](Self::crash_at), but if the operation is a write, some of its bytes reach the
+    /// cache before the crash.
     pub fn crash_during(&self, number: u64) {
         let faults = &mut self.disk().faults;
         (faults.crash_at, faults.cuts_write) = (Some(number), true);
@@ -112,8 +112,8 @@ impl SimFs {
         self.disk().faults.crashed
     }
 
-    /// Makes operation `number`, counted from 0, fail with `EIO`. If it is a write, some of its first bytes
-    /// are written. Later operations succeed.
+    /// Makes operation `number`, counted from 0, fail with `EIO`. A failing write still writes a prefix of
+    /// its bytes. Later operations succeed.
     pub fn fail_at(&self, number: u64) {
         self.disk().faults.fail_at.insert(number);
     }
@@ -169,14 +169,14 @@ impl SimFs {
         disk.names.settle();
     }
 
-    /// The places that have called `sync_data` or `sync_dir` so far, on this disk and on all disks that were
-    /// created from the same one.
+    /// The call sites of `sync_data` and `sync_dir` so far. The list covers all disks that derive from the
+    /// same call of [`new`](Self::new).
     #[must_use]
     pub fn sync_sites(&self) -> Vec<SyncSite> {
         lock(&self.sites).keys().copied().collect()
     }
 
-    /// Makes all later syncs at `site` return `Ok` without an effect, on all disks that share the sites.
+    /// Makes all later syncs at `site` return `Ok` without an effect, also after crashes and power failures.
     pub fn suppress_sync(&self, site: SyncSite) {
         lock(&self.sites).insert(site, true);
     }

@@ -62,7 +62,7 @@ impl Survivors {
 }
 
 impl SimLog {
-    /// Opens a store on `image`. `sink` receives the events while the simulator calls a method of the store.
+    /// Opens a store on `image`. The store has no thread: its methods call `sink` directly with each event.
     #[must_use]
     pub fn open(image: LogImage, sink: Sink<LogEvent>) -> (Self, Recovered) {
         let recovered = image.recovered();
@@ -108,8 +108,8 @@ impl SimLog {
         Some(newest)
     }
 
-    /// Reports an event to the node. If the event reports writes as durable, first applies them to the
-    /// medium.
+    /// Reports an event to the node. For a `Durable` event, first applies the completed writes to the durable
+    /// log.
     pub(in crate::testing) fn report(&self, event: LogEvent) {
         let mut guard = lock(&self.state);
         let State { writes, durable, sink, .. } = &mut *guard;
@@ -181,8 +181,8 @@ impl SimLog {
         image
     }
 
-    /// Crashes the store, and returns the surviving log. A real log store has recovered `found` from the same
-    /// writes, with a snapshot that ends at `floor`. The surviving log is the one that `found` describes. If
+    /// Crashes the store so that it keeps the same writes as a real store did, and returns the surviving log.
+    /// `found` is what the real store has recovered, and `floor` is the last entry of the newest snapshot. If
     /// the contract of [`LogStore`] does not allow `found`, only the durable writes survive.
     ///
     /// The store does not work afterwards.

@@ -156,7 +156,7 @@ impl SimSnapshots {
             // The event is not necessary, because the image already contains the result of the job.
             drop(job.carry_out(&mut state));
         }
-        // From now on, sinks fail and the store ignores new jobs.
+        // From now on, chunk sinks fail and the store ignores new jobs.
         state.fuse.arm(0);
         state.jobs.clear();
         state.received = None;
@@ -275,7 +275,7 @@ impl ChunkSink for SimSink {
             }
             let file = SnapshotFile { info: received.info.clone(), bytes: received.bytes.clone().into() };
             if let Err(error) = file.verify() {
-                // The wrong chunk is unknown, so the next sink must receive all chunks again.
+                // The digest does not show which chunk is damaged, so the next transfer must send all chunks.
                 received.have = ChunkSet::default();
                 return Err(error);
             }

@@ -1,8 +1,8 @@
 //! Tests an implementation of [`SnapshotStore`] against each sentence of its contract.
 //!
 //! An implementer writes a [`SnapshotHarness`], which opens, runs, crashes and damages the store, and calls
-//! [`check_snapshot_store`]. The suite crashes the store at every operation, with different outcomes. After
-//! each crash, the store must have the old snapshots or the new ones, and must continue to work.
+//! [`check_snapshot_store`]. The suite crashes the store at every I/O operation, and varies which unsynced
+//! writes survive. The reopened store must have the old snapshots or the new ones, and must accept more.
 
 mod crashes;
 mod creating;
@@ -13,12 +13,13 @@ mod session;
 use super::suite::{Crash, Passed, SuiteFailure};
 use crate::storage::{SnapshotEvent, SnapshotStore, StoreError};
 
-/// A medium for the store. A new medium is empty. The suite creates a new harness for each check.
+/// Runs the store under test on a storage medium, such as a simulated disk. The suite creates a new harness
+/// with an empty medium for each check.
 ///
 /// The snapshots of the suite have about 10 KiB, and must consist of several chunks. The store therefore
 /// needs chunks of at most 2 KiB.
 pub trait SnapshotHarness {
-    /// The implementation.
+    /// The snapshot store under test.
     type Store: SnapshotStore;
 
     /// Opens the store on the medium. The suite closes a store before it opens the next one.
@@ -40,7 +41,7 @@ pub trait SnapshotHarness {
     /// writes that `crash.leaves` selects.
     ///
     /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
-    /// skips these checks.
+    /// skips the checks that need a crash.
     fn crash(
         &mut self,
         store: Self::Store,
@@ -64,7 +65,7 @@ pub trait SnapshotHarness {
         None
     }
 
-    /// Whether the store can resume a transfer. If not, the suite does not test this.
+    /// Whether the store can resume an interrupted transfer. If not, the suite skips that check.
     fn resumes(&self) -> bool {
         true
     }

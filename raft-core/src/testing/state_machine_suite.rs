@@ -150,7 +150,8 @@ where
         Ok(())
     }
 
-    /// Restores snapshots into new and used machines, applies the rest of the log, and compares the results.
+    /// Restores snapshots into empty and non-empty machines, applies the rest of the log, and compares
+    /// results.
     fn restored(&mut self, straight: &Run<M>) -> Checked {
         for at in [1, ENTRIES / 3, ENTRIES / 2, ENTRIES - 1] {
             let mut origin = (self.fresh)();
@@ -232,8 +233,8 @@ fn log(mut command: impl FnMut(u64) -> Vec<u8>) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The kind of the entry at `index`. Each term after the first starts with a no-op, and every other term
-/// changes the members.
+/// The kind of the entry at `index`. Each term after the first starts with a no-op. Every second term also
+/// contains a configuration entry.
 const fn kind(index: u64) -> EntryKind {
     match index {
         1 => EntryKind::Configuration,

@@ -21,14 +21,14 @@ pub struct Crash {
 /// The writes that survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leaves {
-    /// All writes. The process has ended, but the machine still runs.
+    /// All writes. Only the process has ended, so the page cache of the operating system survives.
     Cache,
-    /// All durable writes, and a part of the other writes.
+    /// The power has failed. All synced writes survive, and [`PowerLoss`] selects among the others.
     Medium(PowerLoss),
 }
 
 impl Leaves {
-    /// The outcomes that a suite tries at each crash point. The random outcomes differ between the points.
+    /// The outcomes that a suite tries for a crash after `point` operations. `point` seeds the random ones.
     pub(super) const fn all(point: u64) -> [Self; 8] {
         [
             Self::Cache,
@@ -46,9 +46,9 @@ impl Leaves {
 /// The maximum number of crash points. No store needs this many operations for the few writes of a check.
 const MAX_POINTS: u64 = 10_000;
 
-/// Calls `crash` for each outcome at each crash point, until the store finishes its work before the crash in
-/// all outcomes. `crash` returns whether the store has finished, or `None` if the harness does not support
-/// crashes.
+/// Calls `crash` for a crash after 0, 1, 2, … operations, each with all outcomes of [`Leaves::all`]. Stops
+/// once the store finishes its work before the crash in all outcomes. `crash` returns whether the store has
+/// finished, or `None` if the harness does not support crashes.
 ///
 /// Returns whether the harness supports crashes.
 pub(super) fn crash_everywhere<F>(

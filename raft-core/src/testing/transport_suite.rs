@@ -21,11 +21,11 @@ use crate::{BlockBuilder, EntryKind};
 /// A network that the suite tests. A new network has no nodes. The suite creates a new harness for each
 /// check.
 pub trait TransportHarness {
-    /// The implementation.
+    /// The transport under test.
     type Transport: Transport;
 
-    /// Starts node `number` (1 to 3) as a member of this cluster, or as a node that belongs to no cluster.
-    /// The new node has no configuration yet.
+    /// Starts node `number` (1 to 3) in the cluster `cluster_id`. With `None`, the node belongs to no
+    /// cluster. The new node has no configuration yet.
     fn start(&mut self, number: u64, cluster_id: Option<ClusterId>);
 
     /// The name, the peer address and the client address of node `number`.
@@ -41,7 +41,7 @@ pub trait TransportHarness {
     /// The events of node `number` since the last call, in order.
     fn events(&mut self, number: u64) -> Vec<TransportEvent>;
 
-    /// Cuts the link between two nodes, or repairs it if `whole`.
+    /// Cuts the link between two nodes if `whole` is `false`, and repairs the link if `whole` is `true`.
     fn set_link(&mut self, one: u64, other: u64, whole: bool);
 }
 
@@ -166,7 +166,7 @@ impl<H: TransportHarness> Session<H> {
     }
 }
 
-/// A heartbeat that `number` identifies.
+/// A heartbeat that contains `number`, so that the suite can tell heartbeats apart.
 const fn heartbeat(number: u64) -> Message {
     let (term, leader_commit, sent_at) = (Term(7), LogIndex(number), Time::ZERO);
     Message::Heartbeat(Heartbeat { term, leader_commit, read_seq: number, sent_at })

@@ -1,4 +1,4 @@
-//! Runs a simulated cluster at random.
+//! Runs a simulated cluster with random requests, delays and faults.
 //!
 //! A queue orders the future events by their simulated time. All random choices depend only on the seed (see
 //! [`super::draw`]), so a seed determines the whole run. A run has three phases:
@@ -49,7 +49,7 @@ pub struct Report {
     pub recovered_in: Option<u64>,
 }
 
-/// The data that a random run needs for each node, in addition to the state of the node itself.
+/// The scheduling state of one node: its timer, its disk jobs and its faults.
 #[derive(Default)]
 struct Site {
     dice: Dice,
@@ -91,9 +91,9 @@ pub(super) struct World {
     partitions: u32,
     /// No faults occur before this time.
     calm_until: Time,
-    /// Whether an operator waits for a leader, to change the members.
+    /// Whether a membership change is scheduled for a retry, because there was no leader.
     has_operator: bool,
-    /// Whether the clients start no new requests.
+    /// Whether the run is ending. Clients then retry their open requests, but start no new ones.
     is_closing: bool,
     recording: Option<Recording>,
 }
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    /// Whether the node is up, and `incarnation` is still the number of its last start.
+    /// Whether the node is up, and has not restarted since its start number `incarnation`.
     fn is_same_process(&self, node: usize, incarnation: u64) -> bool {
         self.sites[node].incarnation == incarnation && self.cluster.node(node).is_up()
     }
@@ -258,7 +258,7 @@ impl World {
         self.act(node, Action::Gone(peer))
     }
 
-    /// Creates the cluster through its first node. Retries if the node has lost the new cluster in a crash.
+    /// Initializes the cluster on the first node. Checks again later, because a crash can undo that write.
     fn initialize(&mut self) -> Result<(), Violation> {
         if self.plan.setup.founded {
             return Ok(());
@@ -457,7 +457,7 @@ impl World {
 }
 
 impl Site {
-    /// Resets the data that belongs to the previous process.
+    /// Resets the timer, the jobs and the restart flags when the node has started again.
     const fn start(&mut self, incarnation: u64) {
         self.incarnation = incarnation;
         self.timer = None;

@@ -71,8 +71,8 @@ fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
     assert_eq!(node.sent_to(3), [vote(3, false), vote(4, true)]);
 }
 
-/// A node that has lost the last entries of its log may know how far the log reached. Such a node votes only
-/// for candidates that have all the entries that it has lost, because those entries may be committed.
+/// A node that has lost the last entries of its log may know the id of the last lost entry. Such a node votes
+/// only for candidates that have all the lost entries, because those entries may be committed.
 #[test]
 fn a_node_with_a_lost_tail_votes_only_for_candidates_that_have_it() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -152,8 +152,8 @@ fn the_leader_sends_a_lost_tail_again() {
     }
 }
 
-/// A node that knows that it has lost all log entries keeps its term and its cluster. A node forgets its term
-/// and its cluster only if the creation of its cluster was interrupted.
+/// A node keeps its term and its cluster id if it knows that it has lost all log entries. A node forgets both
+/// values only if a crash interrupted the creation of its cluster.
 #[test]
 fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
     let mut net = Network::of(3);
@@ -165,8 +165,8 @@ fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
     assert!(net.node(2).raft.hard_state().cluster_id.is_some());
 }
 
-/// If the leader has removed the entry that is damaged on a follower, a snapshot replaces the entry. The
-/// entries after the snapshot remain in the log.
+/// If a follower's damaged entry is already compacted on the leader, the leader's snapshot replaces the
+/// entry. The entries after the snapshot remain in the follower's log.
 #[test]
 fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
     let mut node = damaged_at(&[1, 1, 1, 1], 2).following_2_in(2);
@@ -178,8 +178,8 @@ fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((5, None)));
 }
 
-/// A snapshot can cover indexes at which the disk still has outdated entries, because their truncation is
-/// pending. The log must not start at such an entry, even after a power failure.
+/// A follower installs a snapshot while conflicting entries are still on its disk, because their truncation
+/// is pending. Compaction must not make the log start at such an entry, even if the power fails.
 #[test]
 fn a_snapshot_does_not_move_the_start_of_the_log_to_an_entry_that_will_be_truncated() {
     for power_fails in [false, true] {
@@ -323,8 +323,7 @@ fn leader_with_a_small_cache() -> Peer {
     Peer::with_log(&[1; 20]).with_options(options).elected()
 }
 
-/// If one of the leader's own entries is damaged, the leader does not count its own copies of that entry and
-/// of all later ones.
+/// When a leader counts copies for a commit, it ignores its own copies from its first damaged entry on.
 #[test]
 fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
     let mut node = leader_with_a_small_cache();
@@ -336,8 +335,8 @@ fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
     assert_eq!(node.commit(), 21, "both followers have the entries");
 }
 
-/// If an applied entry is damaged, an older snapshot can repair the log. The state machine keeps its newer
-/// state.
+/// If an applied entry is damaged, a received snapshot that covers the entry repairs the log. If the state
+/// machine has already applied later entries than the snapshot covers, it keeps its state.
 #[test]
 fn a_snapshot_that_repairs_the_log_does_not_reset_the_state() {
     let mut node = leader_with_a_small_cache();
@@ -424,8 +423,8 @@ fn a_node_with_a_damaged_entry_is_no_successor() {
     assert_eq!(node.hands_over_to(None), Ok(id(2)));
 }
 
-/// A node refuses to start if it has acknowledged an entry of a later term than the stored one. The node has
-/// lost that term, and may have voted in it.
+/// A node refuses to start if it has acknowledged an entry of a later term than its stored current term. The
+/// disk has lost the later term, in which the node may have voted.
 #[test]
 fn a_node_that_has_lost_its_term_does_not_start() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -464,8 +463,8 @@ fn an_operator_cannot_depose_the_only_node_that_can_lead() {
 }
 
 /// A leader finds a damaged entry that it has already applied. The only other running voter lacks this entry
-/// and cannot win an election, so the leader stays. A snapshot of the leader's state repairs its log and
-/// updates the follower.
+/// and cannot win an election, so the leader stays. The leader takes a snapshot, which replaces the damaged
+/// entry, and sends the snapshot to the follower.
 #[test]
 fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
     let mut net = led_by_the_only_complete_log();
@@ -481,8 +480,8 @@ fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
     assert_eq!((net.node(1).commit(), net.node(2).commit()), (7, 7));
 }
 
-/// A leader has a damaged entry that is not committed, and later entries. The only running follower cannot
-/// get these entries, and cannot win without the leader's vote. The leader therefore stays and serves reads.
+/// An uncommitted entry in the middle of the leader's log is damaged, so the only running follower cannot
+/// catch up. That follower cannot win without the leader's vote, so the leader stays and serves reads.
 #[test]
 fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed() {
     let small = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
@@ -549,8 +548,8 @@ fn a_damaged_entry_that_only_the_leader_has_stops_no_writes() {
     assert!(writes_within(&mut net, 10));
 }
 
-/// The leader cannot read entry 4, so it cannot replace the old entries at the end of node 2's log. Node 2 is
-/// still a possible successor, and the cluster accepts writes.
+/// The leader cannot read entry 4, so it cannot replace the conflicting entries at the end of node 2's log.
+/// Node 2 is still a possible successor, and the cluster accepts writes.
 #[test]
 fn a_successor_may_have_old_entries_after_the_damaged_one() {
     let mut net = Network::with_logs(&[&[1, 1, 1, 2, 2], &[1, 1, 1, 1, 1, 1, 1], &[1, 1, 1]]);
@@ -572,8 +571,8 @@ fn writes_within(net: &mut Network, heartbeats: usize) -> bool {
     net.commits().into_iter().max() > before
 }
 
-/// If the leader and its only running follower have lost the same entry, they exchange only a few messages at
-/// each heartbeat.
+/// If the leader and its only running follower have lost the same entry, neither can repair it. The two nodes
+/// must not retry in a tight loop: they exchange only a few messages per heartbeat.
 #[test]
 fn two_nodes_that_have_lost_the_same_entry_do_not_keep_asking() {
     let small = Options { cache_bytes: 0, ..options() };

@@ -283,8 +283,8 @@ fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes(
 
 // The following tests check reads.
 
-/// A leader serves a read after two events. A quorum has confirmed that the leader still leads, and the
-/// leader has applied all entries through the index of the read.
+/// A leader serves a read only when two conditions hold. A quorum has confirmed the leadership, and the
+/// leader has applied all entries through the read index.
 #[test]
 fn a_read_is_served_only_after_its_index_is_applied() {
     let mut cluster = Cluster::of(3);
@@ -406,7 +406,7 @@ fn messages_lost_with_a_connection_are_sent_again() {
 // The following tests check long replays after a restart, and leaders that cannot continue.
 
 /// After a restart the driver applies old entries in steps of a few MiB, so that heartbeats are not delayed.
-/// The driver starts each next step without a new event.
+/// The driver continues with the next step without waiting for an event.
 #[test]
 fn a_long_replay_is_split_into_steps() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -430,7 +430,7 @@ fn a_long_replay_is_split_into_steps() {
     assert!(turns >= 3, "{turns} turns");
 }
 
-/// One step of the driver applies at most 1024 entries, because small entries cost time too.
+/// One step of the driver applies at most 1024 entries, because even small entries take time to apply.
 #[test]
 fn a_long_replay_of_small_entries_is_split_into_steps() {
     let mut cluster = Cluster::alone(Settings::default());

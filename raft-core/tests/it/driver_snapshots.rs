@@ -143,8 +143,8 @@ fn a_snapshot_that_fails_is_reported_and_tried_again() {
     assert!(cluster.node(1).driver.raft().snapshot().last.index > LogIndex(8));
 }
 
-/// A snapshot contains everything that was applied since the newest stored snapshot. After a failed snapshot,
-/// the expected size of the next one therefore does not shrink.
+/// The driver estimates the size of the next snapshot from the newest stored one and the bytes applied since.
+/// A failed snapshot stores nothing, so it does not lower the estimate.
 #[test]
 fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -209,8 +209,8 @@ fn a_restart_without_a_snapshot_applies_everything_again() {
     }
 }
 
-/// The first snapshot takes three heartbeat intervals on each node. So each node starts its next snapshot
-/// three intervals after the previous node.
+/// The nodes stagger their snapshots. Writing the first snapshot takes three heartbeat intervals, so each
+/// node starts its second snapshot three intervals after the previous node does.
 #[test]
 fn the_members_write_their_snapshots_one_after_the_other() {
     let mut cluster = Cluster::with_settings(3, snapshots_every(1000, 1));
@@ -339,8 +339,8 @@ fn a_snapshot_that_cannot_be_stored_is_sent_again() {
     assert_eq!(cluster.node(3).commands().len(), 41);
 }
 
-/// A node stops if its state machine cannot load a received snapshot, because the node cannot follow the
-/// others without this state.
+/// A node stops if its state machine cannot load a received snapshot, because the node cannot apply later
+/// entries without the state in the snapshot.
 #[test]
 fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
     let mut cluster = Cluster::of(3);

@@ -48,7 +48,7 @@ fn a_repeated_vote_request_is_answered_only_after_the_write() {
 }
 
 /// If the power fails while a new cluster is being stored, the disk can hold the id of the cluster without
-/// its members. No other node knows this cluster yet, so an operator can create it again.
+/// its members. No other node knows this cluster yet, so an operator can create the cluster again.
 #[test]
 fn a_cluster_whose_creation_was_interrupted_can_be_created_again() {
     let configuration = voters(1..=3);
@@ -175,8 +175,8 @@ fn an_own_vote_of_an_earlier_campaign_does_not_count() {
     assert_eq!((node.role(), node.term()), (RoleName::Leader, 4));
 }
 
-/// Regression test for openraft commit 558e1b94: if a candidate's disk needs longer than the election
-/// timeout, the candidate waits for its disk. A campaign in another term would only need another write.
+/// Regression test for openraft commit 558e1b94: a candidate waits for the write of its own vote, even beyond
+/// the election timeout. A new campaign would not help, because it needs another write.
 #[test]
 fn a_candidate_whose_disk_is_slow_does_not_campaign_again() {
     let mut node = Peer::with_log(&[1]);
@@ -323,7 +323,7 @@ fn an_entry_that_is_written_twice_is_durable_after_its_last_write() {
 }
 
 /// Regression test for openraft#1960: a completed write implies that all earlier writes are complete. The
-/// node ignores reports of older or unknown writes.
+/// node ignores completions of older or unknown writes.
 #[test]
 fn completions_are_cumulative_and_never_go_back() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -342,9 +342,8 @@ fn completions_are_cumulative_and_never_go_back() {
     assert_eq!((node.raft.durable().1, node.sent()), (LogIndex(4), vec![]));
 }
 
-/// Regression test for openraft (io_ordering.md): a write never contains an entry of a term that neither this
-/// write nor an earlier one stores. A crash may leave a term without its entries, but no entry without its
-/// term.
+/// Regression test for openraft (io_ordering.md): a node stores a new current term before the entries of that
+/// term, or in the same write. A crash may leave a term without its entries, but no entry without its term.
 #[test]
 fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
     let mut net = Network::of(3);
@@ -460,12 +459,12 @@ fn a_completion_of_an_earlier_leadership_commits_nothing_in_a_later_one() {
     node.proposes_all(&["a", "b", "c"]).unwrap();
     node.receives(3, append(3, entry(2, 2), &[3], 2));
     node.receives(3, timeout_now(3));
-    // This write holds "a", "b" and "c". The next write holds the entry of term 3 that overwrote these
-    // entries.
+    // The oldest pending write holds "a", "b" and "c". The second one holds the entry of term 3 that
+    // overwrote these entries.
     node.disk_completes_one();
     assert_eq!(node.raft.durable().1, LogIndex(2));
     node.disk_completes_one();
-    // This write holds the candidate's own vote in term 4. The candidate waits for this vote.
+    // The third write holds the node's own vote in term 4, which must be durable before the node can win.
     node.disk_completes_one();
     node.receives(2, vote(4, true));
     assert_eq!((node.role(), node.log()), (RoleName::Leader, vec![1, 2, 3, 4]));
@@ -506,7 +505,7 @@ fn entries_that_are_not_durable_stay_in_memory() {
 // The following tests check the order of effects.
 
 /// Invariant (safe-when-emitted): no message that a node has sent becomes untrue if the power fails between
-/// two effects of a batch. A message that leaves before a write therefore depends only on earlier writes.
+/// two effects of a batch. A message that precedes a write in the batch must not depend on that write.
 #[test]
 fn effects_of_a_batch_leave_in_a_safe_order() {
     let mut node = Peer::with_log(&[1, 1]).elected();

@@ -13,7 +13,7 @@ use crate::support::{
     matched, member, offer, request_vote, vote,
 };
 
-/// Passes an input without new information, so that the node gets the current time.
+/// Tells `Raft` the current time, by passing an input that changes nothing else.
 fn notices(peer: &mut Peer) {
     peer.step(Input::DiskFull(false));
 }

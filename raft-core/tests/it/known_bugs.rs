@@ -165,8 +165,8 @@ fn a_snapshot_resets_the_size_of_uncommitted_entries() {
 }
 
 /// Regression test for etcd#13527, hashicorp#503 and dragonboat#223: a node with a full disk campaigns two
-/// election timeouts later than other nodes, which may have room. A cluster in which all disks are full still
-/// needs a leader, so that clients can delete data.
+/// election timeouts later than other nodes, which may have free space. The node does campaign eventually: if
+/// all disks are full, clients need a leader to delete data.
 #[test]
 fn a_node_with_a_full_disk_campaigns_last() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -178,9 +178,9 @@ fn a_node_with_a_full_disk_campaigns_last() {
     assert_eq!(node.role(), RoleName::PreCandidate);
 }
 
-/// Regression test for openraft's dynamic membership: an operator restores an old data folder that lists this
-/// node as the only voter. The node elects itself in an old term. The other nodes ignore that term, and the
-/// node then follows their leader.
+/// Regression test for openraft's dynamic membership: an operator restores an old data folder that lists node
+/// 3 as the only voter. Node 3 elects itself in an old term. The other nodes ignore that term, and node 3
+/// then follows their leader.
 #[test]
 fn a_node_with_a_restored_old_folder_does_not_disturb_the_cluster() {
     let single = voters([3]);

@@ -1,5 +1,5 @@
-//! Runs the scenarios of the labs of MIT's course 6.824 (now 6.5840). Each comment starts with the name of
-//! the lab's test.
+//! Runs the scenarios of the labs of MIT's course 6.824 (now 6.5840). The comment of each test starts with
+//! the number of the lab, such as 2A, and the name of the original test.
 
 mod lab;
 
@@ -121,7 +121,8 @@ fn a_follower_that_was_away_agrees_afterwards() {
     lab.all_agree();
 }
 
-/// 2B FailNoAgree: a leader without a quorum commits nothing. A later leader can replace its entries.
+/// 2B FailNoAgree: a leader without a quorum commits nothing. A later leader can replace the uncommitted
+/// entries.
 #[test]
 fn nothing_is_agreed_on_without_a_quorum() {
     let mut lab = Lab::of(5, 7);
@@ -152,8 +153,8 @@ fn commands_of_one_moment_are_all_agreed_on() {
     lab.all_agree();
 }
 
-/// 2B Rejoin: an isolated leader accepts commands that get lost. When this leader returns, the next leader is
-/// isolated at once. In the end, all nodes agree.
+/// 2B Rejoin: an isolated leader accepts commands that are never committed. When this leader returns, its
+/// successor is isolated at once. In the end, all nodes agree.
 #[test]
 fn a_partitioned_leader_rejoins() {
     let mut lab = Lab::of(3, 9);
@@ -174,8 +175,8 @@ fn a_partitioned_leader_rejoins() {
     lab.all_agree();
 }
 
-/// 2B Backup: the leader needs few messages to repair long logs that differ. In each of three rounds, a
-/// leader without a quorum appends fifty entries that get lost.
+/// 2B Backup: the leader needs few messages to repair long conflicting logs. In each of three rounds, a
+/// leader without a quorum appends fifty entries that are later overwritten.
 #[test]
 fn long_logs_that_differ_are_brought_in_line_quickly() {
     let mut lab = Lab::of(5, 10);
@@ -444,7 +445,7 @@ fn all_nodes_start_from_a_snapshot() {
     lab.all_agree();
 }
 
-// Lab 3A, without the service.
+// Lab 3A: the scenarios of the key/value service, run on Raft alone.
 
 /// 3A ManyPartitions: the network is partitioned at random while clients propose commands.
 #[test]

@@ -70,8 +70,7 @@ fn without_the_option_there_is_no_lease() {
 }
 
 /// Regression test for etcd/raft#99: after a leader has ordered a successor to campaign, it serves no more
-/// reads with its lease in this term. The reason is that the successor campaigns at once, and voters do not
-/// wait for the end of the lease.
+/// reads with its lease in this term. Voters elect such a successor without waiting for the end of the lease.
 #[test]
 fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
     let mut node = leader_with_lease();
@@ -169,8 +168,8 @@ fn a_forwarded_read_ends_in_any_case() {
     assert_eq!(node.outcome(without_leader), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// A follower uses an answer only for the reads of the same request, and only if it comes from the current
-/// leader. The follower never uses a request number again, even after a restart.
+/// A follower uses a read index only for the reads that it requested this index for. The index must come from
+/// the current leader. The follower never reuses a request number, even after a restart.
 #[test]
 fn an_answer_serves_only_the_reads_of_its_request() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -245,9 +244,9 @@ fn leased() -> Options {
     Options { lease: Some(Lease { max_drift_permille: DRIFT }), ..options() }
 }
 
-/// A lease must not rely on the answer of a node on which the leader's term is not durable. Such a node could
-/// crash, forget the term, and then obey an old order to campaign. Two leaders could then serve different
-/// data.
+/// A lease must not rely on the answer of a node that has not yet stored the leader's term. Such a node could
+/// crash, forget the term, and then obey an earlier leader's delayed order to campaign (TimeoutNow). Two
+/// leaders could then serve different data.
 #[test]
 fn an_order_of_an_earlier_term_cannot_make_a_lease_stale() {
     let mut net = Network::with_options(&leased(), &[&[1], &[1], &[1]]);

@@ -85,7 +85,7 @@ impl LogHarness for SimHarness {
 }
 
 /// Chooses how many of the pending writes survive a crash. The simulated log has no sectors that a crash
-/// could tear, so `Torn` has the same effect as `Coin`.
+/// could tear, so `PowerLoss::Torn` has the same effect as `PowerLoss::Coin`.
 fn survivors(pending: usize, leaves: Leaves) -> Survivors {
     match leaves {
         Leaves::Medium(PowerLoss::NothingUnsynced) => Survivors::default(),

@@ -85,7 +85,7 @@ fn a_false_alarm_at_one_node_deposes_no_leader() {
 }
 
 /// `[Ongaro §6.4.1]` If leases are on, voters wait an election timeout before they replace a leader whose
-/// process seems to have ended. The report may be wrong, and the leader's lease relies on these voters.
+/// process seems to have ended. The leader may still run, and its lease relies on these voters.
 #[test]
 fn voters_wait_for_the_end_of_a_lease_when_their_leader_ends() {
     let lease = Some(Lease { max_drift_permille: 100 });
@@ -110,7 +110,7 @@ fn voters_wait_for_the_end_of_a_lease_when_their_leader_ends() {
     assert_eq!(net.node(3).role(), RoleName::Leader);
 }
 
-/// If a suspended machine pauses all processes of a cluster, the leader stays the same when they continue.
+/// If a suspended machine pauses all processes of a cluster, the leader stays the same after the pause.
 #[test]
 fn paused_processes_keep_their_leader() {
     for pause in [ELECTION_TIMEOUT, ELECTION_TIMEOUT * 2, ELECTION_TIMEOUT * 50] {
@@ -161,8 +161,8 @@ fn the_node_with_the_longer_log_wins_although_its_first_request_was_refused() {
 }
 
 /// A follower can read the last heartbeat of a leader after it has detected the end of the leader's process.
-/// The follower then follows this leader again. The transport repeats its report, so the follower does not
-/// wait for a timeout.
+/// The follower then follows this leader again. The transport reports the ended process again, so the
+/// follower does not wait for a timeout.
 #[test]
 fn a_late_heartbeat_of_an_ended_leader_causes_no_timeout() {
     let mut net = Network::of(3);
@@ -179,7 +179,7 @@ fn a_late_heartbeat_of_an_ended_leader_causes_no_timeout() {
     assert_eq!(net.node(2).leader(), Some(3));
 }
 
-/// A leader that was paused during a write first reads whether the write is complete. Only then may the
+/// A leader that was paused during a write first checks whether the write is complete. Only then may the
 /// leader conclude that its disk hangs.
 #[test]
 fn a_paused_leader_does_not_treat_its_disk_as_stuck() {
@@ -267,7 +267,7 @@ fn a_late_heartbeat_between_pre_vote_and_vote_causes_no_timeout() {
 }
 
 /// A follower with a full disk delays its campaign, so it requests no pre-vote when the leader's process
-/// ends. The other follower repeats its own request after a heartbeat interval, and wins.
+/// ends. The other follower repeats its pre-vote request after a heartbeat interval, and wins.
 #[test]
 fn a_follower_with_a_full_disk_delays_its_next_leader_by_a_heartbeat_interval() {
     let mut net = Network::of(3);

@@ -123,7 +123,7 @@ fn a_change_whose_configuration_is_too_long_for_an_entry_is_refused() {
     assert_eq!(node.changes_members(&[put(4, Learner)]), Ok(entry(2, 3)));
 }
 
-/// `[Ongaro §4.2.1]` The leader makes a promotable learner a voter once the learner's log is nearly complete.
+/// `[Ongaro §4.2.1]` The leader makes a promotable learner a voter once the learner has nearly caught up.
 /// Other learners stay learners.
 #[test]
 fn a_promotable_learner_becomes_a_voter_when_it_has_caught_up() {

@@ -109,8 +109,9 @@ fn a_node_without_a_cluster_changes_no_members() {
 }
 
 /// Regression test for the bug in single-server changes that Ongaro reported in 2015. A new leader starts no
-/// change before it has committed an entry of its own term. Otherwise nodes 1, 4 and 5 could commit as a
-/// majority of {1, 2, 3, 4, 5}, and nodes 2 and 3 as a majority of {2, 3, 4}.
+/// change before it has committed an entry of its own term. Here the old leader adds node 5, and the new one
+/// removes node 1. Without the rule, nodes 1, 4 and 5 could commit as a majority of {1, 2, 3, 4, 5}, and
+/// nodes 2 and 3 as a majority of {2, 3, 4}.
 #[test]
 fn a_new_leader_changes_no_members_before_its_first_commit() {
     let mut net = cluster(4, 5);
@@ -222,8 +223,8 @@ fn a_learner_counts_on_neither_side_of_a_joint_change() {
     assert_eq!(node.commit(), 3, "nodes 1 and 2 are a majority before and after the change");
 }
 
-/// Regression test for etcd#11038 and etcd/raft#77: a leader that a change removes leads until the change is
-/// committed, and accepts proposals until then. The leader does not count itself among the new members.
+/// Regression test for etcd#11038 and etcd/raft#77: if a change removes the leader, the leader accepts
+/// proposals until the change is committed. The leader does not count itself among the new members.
 #[test]
 fn a_leader_that_is_removed_by_a_joint_change_leads_until_the_commit() {
     let mut net = cluster(3, 5);
@@ -468,8 +469,8 @@ fn a_new_voter_becomes_leader_only_after_it_knows_of_its_promotion() {
     assert!(node.sent_to(4).iter().any(is_order));
 }
 
-/// Regression test for raft-rs#164 and consul#7031: a leader refuses to transfer leadership to a node that
-/// the running change removes or makes a learner.
+/// Regression test for raft-rs#164 and consul#7031: a leader refuses to transfer leadership to a node that is
+/// being removed, or demoted to a learner.
 #[test]
 fn a_node_that_is_about_to_lose_its_vote_is_no_successor() {
     let mut node = Peer::member_of(&voters(1..=4), &[1]).elected();

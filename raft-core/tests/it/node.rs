@@ -371,7 +371,7 @@ async fn a_node_starts_again_from_its_snapshot_and_log() {
     );
 }
 
-/// `change_members` returns only when the configuration that follows the joint one is committed. Before that
+/// `change_members` returns only when the final configuration, after the joint one, is committed. Before that
 /// commit, a crash could restore the joint configuration.
 #[tokio::test]
 async fn a_change_of_several_members_ends_when_the_configuration_that_follows_is_committed() {
@@ -543,8 +543,8 @@ impl StateMachine for PauseCounter {
     }
 }
 
-/// A node that replays a long log must let other tasks run during the replay. Other tasks read the sockets on
-/// the same thread, so the node still answers heartbeats.
+/// A node that replays a long log must let other tasks run during the replay. The tasks that read the sockets
+/// share the node's thread, and without them the node could not answer heartbeats.
 #[tokio::test]
 async fn other_tasks_run_while_a_node_replays_a_long_log() {
     const COMMANDS: usize = 160;

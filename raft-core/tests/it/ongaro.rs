@@ -158,8 +158,8 @@ fn a_leader_emerges_between_long_logs_and_later_terms() {
     assert_eq!(net.node(3).log()[..4], [1, 2, 2, 2]);
 }
 
-/// A node adopts the term in the answer to a refused pre-vote. Otherwise a node with an early term could
-/// never win an election.
+/// A node adopts a later term from the refusal of its pre-vote request. Otherwise a node with an outdated
+/// term could never win an election.
 #[test]
 fn a_node_adopts_the_term_of_a_refused_pre_vote() {
     let mut node = Peer::with_log(&[1]);
@@ -214,8 +214,7 @@ fn a_pre_candidate_may_vote_for_another_node() {
     }
 }
 
-/// A candidate can vote for a candidate of a later term, even if the leader has just ordered the first
-/// candidate to campaign.
+/// A candidate can vote for a rival of a later term, even if its own campaign was ordered by the leader.
 #[test]
 fn a_candidate_may_vote_in_a_later_term() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -239,7 +238,7 @@ fn a_restarted_node_refuses_votes_for_an_election_timeout() {
     assert_eq!(node.sent(), [(3, vote(3, true))]);
 }
 
-/// A node that has never been in a term votes without waiting, because it cannot have answered a leader.
+/// A node that is still in term 0 votes without waiting, because it cannot have answered a leader.
 #[test]
 fn a_new_node_votes_at_once() {
     let mut node = Peer::start(2, options(), Disk::blank());
@@ -369,7 +368,7 @@ fn a_candidate_with_a_later_term_makes_the_leader_step_down() {
 // The following tests check reads, §6.4.
 
 /// `[Ongaro §6.4]` The leader confirms with a round of heartbeats that it still leads. One round serves all
-/// reads that arrived before it.
+/// reads that arrived before the round started.
 #[test]
 fn reads_that_arrive_together_share_a_round() {
     let mut net = Network::of(3);
@@ -442,8 +441,8 @@ fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(3))));
 }
 
-/// AppendEntries contain the number of the current read round, like heartbeats. Acknowledgements of entries
-/// therefore confirm reads, and a busy leader needs no extra messages.
+/// Like a heartbeat, each AppendEntries contains the number of the current read round. Acknowledgements of
+/// entries therefore confirm reads, and a busy leader needs no extra messages.
 #[test]
 fn an_acknowledgement_of_entries_confirms_a_read() {
     let mut net = Network::of(3);
@@ -520,8 +519,8 @@ fn reads_above_the_limit_are_refused() {
 // The following tests check campaigns that a leader orders, §3.10.
 
 /// Regression test for dragonboat#223: a node campaigns at once when its leader orders it to
-/// `[Ongaro §3.10]`. The node's vote requests are marked, so that voters grant them although they hear from
-/// the leader.
+/// `[Ongaro §3.10]`. The node's vote requests have the flag `forced`, so that voters grant them although they
+/// hear from the leader.
 #[test]
 fn a_node_campaigns_at_once_when_its_leader_orders_it_to() {
     let mut net = Network::of(3);

@@ -128,7 +128,7 @@ fn a_term_far_later_than_the_own_one_is_ignored() {
     assert_eq!((node.term(), node.leader()), (5 + Term::MAX_LEAP, Some(3)));
 }
 
-/// A leader ignores an answer with a corrupt term just below the limit. Later elections still work.
+/// A leader ignores an answer with a corrupt term just below the limit for terms. Later elections still work.
 #[test]
 fn a_corrupt_term_does_not_prevent_later_elections() {
     let mut net = Network::of(3);
@@ -237,7 +237,7 @@ fn a_node_follows_only_one_leader_in_a_term() {
 }
 
 /// Invariant (leader-append-only), `[Raft Figure 3]`: a leader ignores entries and heartbeats from another
-/// node of its own term.
+/// node that claims to lead the same term.
 #[test]
 fn a_leader_ignores_another_leader_of_its_own_term() {
     let mut node = Peer::with_log(&[1, 1]).elected();

@@ -27,8 +27,8 @@ fn a_leader_sends_a_command_to_all_followers_while_its_own_disk_writes() {
     assert_eq!((node.log(), node.log_on_disk()), (vec![1, 1, 2, 2, 2], vec![1, 1, 2]));
 }
 
-/// Callers can propose only commands. A proposed configuration would take effect on the followers, but not on
-/// the leader.
+/// Callers can propose only commands. If a configuration entry could be proposed like a command, it would
+/// take effect on the followers, but not on the leader.
 #[test]
 fn only_commands_can_be_proposed() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -386,8 +386,8 @@ fn a_node_stops_when_a_leader_contradicts_a_committed_entry() {
     }
 }
 
-/// Invariant (leader-append-only), `[Raft Figure 3]`: no message of its own term or of an earlier term makes
-/// a leader change its log.
+/// Invariant (leader-append-only), `[Raft Figure 3]`: a leader never changes its log because of a message of
+/// the current term or of an earlier one.
 #[test]
 fn a_leader_never_removes_or_changes_an_entry_of_its_log() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();

@@ -1,5 +1,6 @@
 //! Tests how a leader replicates its log `[Raft §5.3]`. A leader must find the last common entry quickly,
-//! limit the messages in flight and the proposals, and read old entries from disk.
+//! limit the messages in flight and the proposals, and read old entries from disk. A probe is an
+//! AppendEntries with which the leader searches for the last common entry.
 
 use std::io;
 use std::sync::Arc;
@@ -88,7 +89,7 @@ fn late_answers_do_not_lower_the_match_index() {
     for stale in [matched(2, 2), matched(2, 4), conflict(2, 1, entry(0, 0)), conflict(2, 5, entry(1, 1))] {
         node.receives(2, stale.clone());
         let progress = node.progress(2);
-        // A lower acknowledgement may mean that the follower has restarted, so the leader probes it.
+        // An acknowledgement below the match index may mean a restart, so the leader probes the follower.
         assert_eq!((progress.match_index, progress.next_index), (LogIndex(5), LogIndex(6)), "{stale:?}");
     }
     // The follower refuses entries in flight. The leader sends them again, starting after the match index.
@@ -143,7 +144,7 @@ fn a_follower_gets_all_entries_although_messages_are_reordered() {
 }
 
 /// Like `heartbeat_resp_recovers_from_probing.txt` of etcd/raft: if a probed follower lacks no entries, its
-/// answer ends the probe. The leader then sends new entries without waiting for answers.
+/// answer ends probing. The leader then sends new entries without waiting for answers.
 #[test]
 fn a_probe_of_a_complete_follower_ends_with_its_answer() {
     let mut net = Network::of(3);
@@ -165,9 +166,8 @@ fn a_commit_index_after_the_end_of_the_log_is_harmless() {
     assert_eq!((node.commit(), node.applied().len()), (1, 1));
 }
 
-/// If a follower has lost entries that it had acknowledged, the leader still counts these entries for
-/// commits. The leader reports the loss in its status, and probes the follower only once per election
-/// timeout.
+/// If a follower has lost entries that it had acknowledged, the leader does not lower the follower's match
+/// index. The leader reports the loss in its status, and probes the follower only once per election timeout.
 #[test]
 fn a_follower_that_has_lost_acknowledged_entries_is_probed_slowly() {
     let mut node = leader(options());
@@ -268,8 +268,8 @@ fn a_failed_follower_gets_one_message_per_election_timeout() {
     assert!((7..=10).contains(&first.len()), "{} probes in ten election timeouts", first.len());
 }
 
-/// Regression test for etcd/raft#54: after a follower was unreachable, the messages that were sent to it
-/// before no longer count towards the window.
+/// Regression test for etcd/raft#54: when the transport reports a follower as unreachable, the messages in
+/// flight to that follower no longer count towards the window.
 #[test]
 fn the_window_is_empty_after_a_follower_was_unreachable() {
     let mut node = leader(Options { max_inflight_messages: 2, ..options() });
@@ -446,7 +446,7 @@ fn a_leader_runs_one_read_at_a_time_for_a_follower() {
 }
 
 /// Regression test for openraft#1795: if a read returns entries that are not in the leader's log, the leader
-/// sends none of them and repeats the read. For example, the entries were overwritten during the read.
+/// sends none of them and repeats the read. The entries may have been overwritten during the read.
 #[test]
 fn a_read_that_answers_with_other_entries_is_repeated() {
     for wrong in [blocks(2, &[3, 3, 3]), blocks(3, &[2, 2]), blocks(2, &[2, 2, 2, 2, 2, 2]), Vec::new()] {
@@ -520,7 +520,7 @@ fn a_slow_state_machine_gets_a_limited_number_of_entries() {
     assert_eq!(node.last_applied(), LogIndex(12));
 }
 
-/// A vote request that a leader refuses does not change the state of its replication.
+/// A leader that refuses a vote request keeps the replication progress of its followers.
 #[test]
 fn a_vote_request_does_not_disturb_replication() {
     let mut node = leader(options());
@@ -561,8 +561,8 @@ fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
     assert_eq!((net.node(3).last(), net.node(2).wants_to_send_snapshots_to()), (net.node(2).last(), vec![]));
 }
 
-/// On a slow link, delivering a full window of messages takes longer than an election timeout, but
-/// acknowledgements continue to arrive.
+/// On a slow link, delivering a full window of messages takes longer than an election timeout. The leader
+/// sends no entry again as long as acknowledgements continue to arrive.
 #[test]
 fn a_slow_link_gets_no_entry_twice() {
     let mut node = leader(Options { max_inflight_messages: 20, ..options() });

@@ -31,7 +31,7 @@ fn a_vote_needs_a_log_that_is_at_least_as_up_to_date() {
     }
 }
 
-/// A voter compares a candidate with all entries of its own log, including those that are not durable yet.
+/// When a voter compares logs with a candidate, it includes its own entries that are not durable yet.
 #[test]
 fn a_voter_counts_entries_that_are_not_durable() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -105,7 +105,7 @@ fn figure_8_c() -> Network {
 }
 
 /// Regression test for logcabin#44, Invariant (commit-own-term): an entry of an earlier term is not committed
-/// as soon as a majority has stored it. Another leader could still overwrite the entry `[Raft §5.4.2]`.
+/// merely because a majority has stored it. Another leader could still overwrite the entry `[Raft §5.4.2]`.
 #[test]
 fn figure_8_an_entry_of_an_earlier_term_is_not_committed_by_a_majority_alone() {
     let mut net = figure_8_c();

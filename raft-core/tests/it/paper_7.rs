@@ -52,8 +52,8 @@ fn entries_that_a_snapshot_covers_are_removed() {
     assert!(node.halt().is_some(), "another term at this index contradicts a committed entry");
 }
 
-/// The option `retained_entries` keeps some entries before the snapshot. A follower that lacks only a few
-/// entries then needs no snapshot.
+/// The option `retained_entries` keeps some log entries that the snapshot covers. A follower that lacks only
+/// a few entries then needs no snapshot.
 #[test]
 fn some_entries_before_a_snapshot_are_kept() {
     let mut node = Peer::with_log(&[1]).with_options(Options { retained_entries: 2, ..options() });
@@ -99,8 +99,8 @@ fn entries_that_a_snapshot_covers_are_skipped_in_a_message() {
     assert_eq!(node.sent_to(2).last(), Some(&matched(2, 6)));
 }
 
-/// The last removed entry is committed. A node therefore stops if a leader sends another entry at the same
-/// index.
+/// The last entry that compaction has removed is committed. A node therefore stops if a leader has a
+/// different entry at that index.
 #[test]
 fn a_node_stops_when_a_leader_contradicts_the_last_entry_before_the_log() {
     let mut node = node_with_four_entries();
@@ -253,8 +253,8 @@ fn a_leader_that_compacts_its_log_sends_complete_followers_no_snapshot() {
 }
 
 /// While a follower receives a snapshot, the leader keeps all log entries after that snapshot. The follower
-/// can then continue with these entries, and needs no second snapshot. Entries before the snapshot do not
-/// count towards `max_lag_bytes`.
+/// can then continue with these entries, and needs no second snapshot. The option `max_lag_bytes` limits the
+/// kept entries, but entries that the snapshot covers do not count.
 #[test]
 fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
@@ -276,8 +276,8 @@ fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     }
 }
 
-/// A follower that takes long to install a snapshot refuses newer snapshots. The leader keeps all log entries
-/// after the first snapshot, so the follower needs no second one.
+/// While a follower slowly installs a snapshot, it refuses newer ones. The leader keeps all log entries after
+/// the first snapshot, so the follower needs no second one.
 #[test]
 fn a_peer_that_installs_a_snapshot_slowly_needs_no_other_one() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };

@@ -51,7 +51,8 @@ fn entries_after_an_installed_snapshot_are_kept() {
     assert_eq!(node.sent_to(2).last(), Some(&matched(2, 5)));
 }
 
-/// A node keeps log entries that a received snapshot covers until it has applied them.
+/// A received snapshot can cover log entries that the node has not applied yet. The node keeps these entries
+/// until they are applied.
 #[test]
 fn entries_that_are_not_applied_yet_are_kept_after_a_snapshot() {
     let tight = Options { cache_bytes: 0, max_applying_bytes: 1, max_message_bytes: 1, ..options() };
@@ -82,8 +83,7 @@ fn a_snapshot_is_accepted_only_from_the_current_leader() {
     assert_eq!(leader.role(), RoleName::Leader);
 }
 
-/// A node refuses a snapshot whose description contradicts itself, because it could not start again with such
-/// a snapshot.
+/// A node refuses a snapshot with inconsistent metadata, because the node could not restart from it.
 #[test]
 fn a_snapshot_with_a_contradictory_description_is_refused() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -172,8 +172,8 @@ fn a_snapshot_that_cannot_be_stored_changes_nothing() {
     assert_eq!(node.commit(), 6);
 }
 
-/// If a node gets and commits the entries of a snapshot during its transfer, the node does not store the
-/// snapshot.
+/// If a node gets and commits all entries that a snapshot covers while the snapshot is still in transit, the
+/// node does not store the snapshot.
 #[test]
 fn a_snapshot_is_dropped_if_its_entries_arrive_first() {
     let mut node = Peer::with_log(&[1]);
@@ -186,8 +186,8 @@ fn a_snapshot_is_dropped_if_its_entries_arrive_first() {
     assert_eq!((node.commit(), node.log()), (4, vec![1, 2, 2, 2]));
 }
 
-/// If a node gets and commits the entries of a snapshot while it stores the snapshot, the node keeps the
-/// later entries.
+/// A node can receive and commit all entries that a snapshot covers while it is still storing the snapshot.
+/// The node then keeps the entries after the snapshot.
 #[test]
 fn entries_that_arrive_while_a_snapshot_is_stored_are_kept() {
     let mut node = Peer::with_log(&[1]);
@@ -266,7 +266,7 @@ fn a_snapshot_is_acknowledged_only_when_the_log_is_reset_on_disk() {
 
 // The following tests check elections while a node installs a snapshot.
 
-/// A node that installs a snapshot compares candidates with its current log, and not with the snapshot.
+/// While a node installs a snapshot, it compares a candidate's log with its own log, not with the snapshot.
 #[test]
 fn a_vote_during_an_installation_uses_the_current_log() {
     let mut node = Peer::with_log(&[1, 2, 2]);

@@ -104,9 +104,9 @@ fn a_deposed_leader_serves_no_read() {
     assert_eq!(net.node(1).outcome(read), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// The numbers of read rounds start again in each term. If a follower gets a delayed heartbeat of an earlier
-/// term, its answer must not contain the old round. The answer belongs to the current term, and would confirm
-/// reads of that term.
+/// The heartbeat rounds that confirm reads are numbered anew in each term. If a follower gets a delayed
+/// heartbeat of an earlier term, its answer must not contain the old round number. The answer belongs to the
+/// current term, and would confirm reads of that term.
 #[test]
 fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
     let old = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 1, sent_at: Time::MAX };

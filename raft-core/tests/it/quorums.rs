@@ -229,8 +229,8 @@ fn the_model_detects_majorities_without_a_common_node() {
     assert!(!overlap(&one, &other) && !nested(&one, &other));
 }
 
-/// A node reports the version of its program after a restart. The report changes only the version of the
-/// node. It does not undo an earlier change of the node's role, and does not add a removed node again.
+/// After a restart, a node reports the newest version that its program supports. The report changes only
+/// versions: it neither restores an earlier role of the node nor adds a removed node again.
 #[test]
 fn the_report_of_a_newer_program_changes_only_the_versions() {
     let members = voters([1, 2]);

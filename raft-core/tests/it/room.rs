@@ -4,8 +4,8 @@ use raft_core::{Effect, Input, LogIndex, RoleName};
 
 use crate::support::{ELECTION_TIMEOUT, Network, Peer, append, entry, offer};
 
-/// A node that is down does not count as a node with room on its disk. Node 3 is down, so nodes 1 and 2 must
-/// store each write, and the disk of node 2 is full.
+/// A node that is down does not count as a node with room on its disk. Node 3 is down and the disk of node 2
+/// is full, so the leader reports that no majority has room for writes.
 #[test]
 fn a_node_that_is_down_has_no_room_for_writes() {
     let mut net = Network::of(3);
@@ -35,7 +35,7 @@ fn a_leader_that_was_paused_does_not_lack_room() {
 }
 
 /// A received snapshot resets the log. The reset waits for an earlier write, and that write waits for room on
-/// the disk. So the node lets the log remove the applied entries first.
+/// the disk. The node therefore first removes the applied entries from the log, to make room.
 #[test]
 fn a_received_snapshot_makes_room_for_the_writes_that_wait() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

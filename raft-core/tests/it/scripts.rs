@@ -1,5 +1,5 @@
-//! Runs the scripts in `tests/scripts` and compares their output. Each script creates nodes, runs commands on
-//! them, and shows the result.
+//! Runs the scripts in `tests/scripts` and compares their output with the output recorded in each script.
+//! Each script creates nodes, runs commands on them, and shows the result.
 //!
 //! Lines that start with `> ` are commands. The lines after them, up to the next empty line, are their
 //! output. All other paragraphs are explanations for the reader.
@@ -12,7 +12,8 @@
 //! you commit it.
 //!
 //! The output shows each message when it is *sent*, other visible effects, and each node whose state has
-//! changed. A log is shown as the terms of its entries. The entries before the bar are known to be committed.
+//! changed. A log is shown as the terms of its entries. The entries before the vertical bar are known to be
+//! committed.
 
 mod command;
 mod diff;

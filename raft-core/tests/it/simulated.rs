@@ -17,7 +17,7 @@ fn retaining_options() -> Options {
     Options { retained_entries: 100, ..options() }
 }
 
-/// If a follower has another entry at the index just before the leader's log, the leader sends a snapshot.
+/// If a follower has a conflicting entry at the leader's last compacted index, the leader sends a snapshot.
 /// The leader could never find a common entry by probing.
 #[test]
 fn a_follower_that_conflicts_before_the_leaders_log_gets_a_snapshot() {
@@ -69,8 +69,7 @@ fn a_voter_campaigns_until_its_removal_is_committed() {
     assert_eq!((node.role(), node.commit()), (RoleName::Follower, 2));
 }
 
-/// A damaged entry that a snapshot covers does not prevent a node from campaigning, because no node needs the
-/// entry.
+/// If a node's snapshot covers a damaged entry, the node can still campaign, because no node needs the entry.
 #[test]
 fn a_damaged_entry_that_a_snapshot_covers_does_not_prevent_a_campaign() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]).with_options(retaining_options()).following_2_in(2);

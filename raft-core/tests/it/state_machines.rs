@@ -37,7 +37,7 @@ enum Bug {
 /// A state machine that counts commands and sums their bytes, with one deliberate bug.
 struct Broken {
     bug: Bug,
-    /// A number that differs between all instances.
+    /// A number unique to this instance. `Bug::KnowsItsNumber` adds it to the sum, so that replicas diverge.
     number: u64,
     state: Arc<Mutex<State>>,
 }

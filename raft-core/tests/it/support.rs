@@ -29,7 +29,7 @@ use raft_core::{
 };
 
 /// The shortest election timeout. After each message of its leader, a follower refuses to vote for other
-/// nodes for the same time.
+/// nodes for this duration.
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between two heartbeats.
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(100);
@@ -252,7 +252,7 @@ pub(crate) const fn voting_answer(term: u64, least: EntryId) -> Message {
     })
 }
 
-/// The order of the leader of `term` to campaign at once. This order never expires.
+/// The TimeoutNow with which the leader of `term` orders a node to campaign at once. It never expires.
 pub(crate) const fn timeout_now(term: u64) -> Message {
     Message::TimeoutNow(TimeoutNow { term: Term(term), lapses_at: Time::MAX })
 }

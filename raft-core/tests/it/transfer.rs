@@ -150,8 +150,8 @@ fn a_single_node_stays_leader_while_its_disk_hangs() {
     assert_eq!(alone.role(), RoleName::Leader);
 }
 
-/// If all disks have little room, no node is a better leader. The leader transfers leadership only when its
-/// own writes wait, because it then cannot apply the deletes that would make room.
+/// If all disks are nearly full, no node is a better leader. The leader transfers leadership only when its
+/// own log writes stall, because it then cannot apply the delete commands that would free space.
 #[test]
 fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
     let mut net = Network::of(3);
@@ -194,7 +194,7 @@ fn a_transfer_to_a_node_that_crashes_is_given_up() {
 
 /// Regression test for dragonboat#223: an order to campaign contains the time at which it expires, by the
 /// successor's clock. If the order arrives after the leader has given up the transfer, the successor ignores
-/// it.
+/// the order.
 #[test]
 fn a_late_order_to_campaign_is_ignored() {
     let mut net = Network::of(3);
@@ -263,8 +263,8 @@ fn a_leader_with_a_full_disk_tries_its_successors_in_turn() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// If the leader's disk hangs, the leader cannot store a vote. Node 3 cannot lead, but it can vote for
-/// node 2. The leader therefore transfers leadership to node 2.
+/// The leader's disk hangs, so the leader cannot vote for a successor. Node 3 cannot lead, but its vote gives
+/// node 2 a majority. The leader therefore transfers leadership to node 2.
 #[test]
 fn a_voter_that_cannot_lead_still_votes_for_the_successor() {
     assert!(successors_of_a_stuck_leader(entry(2, 2)).contains(&id(2)));
@@ -295,8 +295,8 @@ fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
     tried
 }
 
-/// During a transfer, the leader accepts proposals until the successor has answered. The reason is that an
-/// operator may have chosen a node that does not answer.
+/// During a transfer, the leader accepts proposals until the successor has answered. Otherwise an operator
+/// who chooses an unreachable node would block writes.
 #[test]
 fn proposals_are_accepted_until_the_successor_has_answered() {
     let mut node = Peer::with_log(&[1]).elected();

@@ -35,7 +35,7 @@ fn refused(fs: &SimFs, floor: EntryId) -> OpenError {
     error
 }
 
-/// Checks that an error about lost data warns of older copies, and explains how to replace the node.
+/// Checks that an error about lost data warns against old backups, and explains how to replace the node.
 fn assert_advice(error: &OpenError) {
     let text = error.to_string();
     for part in [
@@ -271,7 +271,7 @@ fn a_file_whose_name_is_not_utf_8_is_ignored() {
     assert_eq!(std::fs::read(&foreign).unwrap(), b"mine");
 }
 
-/// Changes the format version of a stamped page, and updates the checksum of the page.
+/// Changes the format version in a segment header or metadata slot, and updates the page checksum.
 fn newer(fs: &SimFs, path: &str, page: usize) {
     let mut bytes = fs.contents(path).unwrap();
     let stamped = &mut bytes[page * 4096..(page + 1) * 4096];

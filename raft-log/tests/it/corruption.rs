@@ -22,7 +22,7 @@ struct Subject {
     fs: SimFs,
     image: Image,
     state: State,
-    /// The last entry whose batch is at or below the watermark.
+    /// The last entry that a later batch records as durable. Opening must never discard it as a torn tail.
     safe: LogIndex,
 }
 
@@ -60,7 +60,7 @@ impl Subject {
     /// through `safe` must be in the log, and reads must return only what was written.
     fn open(&self, changed: &Image, options: &LogOptions, what: &str) -> (Outcome, String) {
         let fs = self.disk(changed);
-        // An inspection always verifies everything, so it is enough to inspect the folder once.
+        // An inspection always verifies everything, so run it for only one of the `Verify` modes.
         let is_refused = (options.verify == Verify::All).then(|| inspect_damaged(&fs, what));
         let opening = match open_log(&fs, Path::new(DIR), options, &snapshot(EntryId::ZERO)) {
             Ok(opening) => {
@@ -144,7 +144,7 @@ impl Subject {
 }
 
 /// Inspects a folder. The inspection must not change the folder, and may return only entries that were
-/// written. Returns whether it reports that opening refuses the log.
+/// written. Returns whether the inspection predicts that opening fails.
 fn inspect_damaged(fs: &SimFs, what: &str) -> bool {
     let before = fs.image(DIR).unwrap();
     let Ok(log) = inspect(Path::new(DIR), fs.clone()) else { return true };
@@ -301,8 +301,8 @@ fn an_error_about_damage_names_segment_offset_index_and_both_checksums() {
     }
 }
 
-/// Writes the entries 1@1 and 2@1, and then one batch with entries of these terms from the index `first` on.
-/// Damages the header of this batch, and opens the log again. Returns its last entry.
+/// Writes the entries 1 and 2 in term 1, and then one batch that starts at `first` and has the given `terms`.
+/// Damages the header of this batch, and opens the log again. Returns the last entry of the log.
 fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
     let (fs, dir) = (SimFs::new(1), Path::new(DIR));
     let options = LogOptions { segment_bytes: 16 * 4096, ..SMALL };
@@ -331,7 +331,7 @@ fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
 }
 
 /// In both logs, term 3 starts at index 3. In the second log, the lost batch has also replaced entry 2. If
-/// the log returned the old entry 2, its node would apply another command than the other nodes.
+/// the log returned the old entry 2, its node would apply a different command from the other nodes.
 #[test]
 fn a_lost_batch_does_not_bring_back_an_entry_that_it_has_replaced() {
     assert_eq!(after_a_lost_batch(3, &[3]).unwrap(), EntryId::new(Term(3), LogIndex(3)));

@@ -89,8 +89,8 @@ struct Aftermath {
     name: String,
     fs: SimFs,
     /// The metadata slots to damage, each on its own copy of the disk. After a kill of the process, the test
-    /// damages all four slots, because the page cache may hide that a copy is not durable. After a power cut,
-    /// the test damages only one slot, because the tests simulate many power cuts.
+    /// damages all four slots, because the page cache may hide that a slot is not durable. After a power cut,
+    /// the test damages only one slot to save time, because there are many power cuts.
     slots: Range<usize>,
 }
 
@@ -142,7 +142,7 @@ fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeS
     Ok(sites)
 }
 
-/// The result of all crashes with the unchanged code, and the code locations that sync.
+/// The result of crashing all scripts with no sync omitted. On success, lists the call sites of all syncs.
 static UNCHANGED_CODE: LazyLock<Result<BTreeSet<SyncSite>, Violation>> = LazyLock::new(|| {
     let mut sites = BTreeSet::new();
     for (name, script) in SCRIPTS {
@@ -285,9 +285,9 @@ fn a_crash_during_recovery_does_no_harm() {
     }
 }
 
-/// The power fails before two batches are synced, and only the second batch survives. Opening removes it as a
-/// torn tail. Then the log writes the same first batch again, byte for byte, and the power fails again.
-/// Recovery must not accept the old second batch as the successor of the new first batch.
+/// The power fails before two batches are synced, and only the second batch survives. Opening discards that
+/// batch as a torn tail. Then the log writes the same first batch again, byte for byte, and the power fails
+/// again. Recovery must not accept the old second batch as the successor of the new first batch.
 #[test]
 fn a_batch_that_was_removed_as_a_torn_tail_never_returns() {
     use Step::{Append, Reopen, Truncate, Vote};
@@ -376,9 +376,9 @@ fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
     }
 }
 
-/// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must continue by
-/// itself. It may stop only while it is opening, or if it could not remove a file or sync a file name.
-/// Everything that it reported durable must survive.
+/// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must resume writing
+/// without being reopened. It may stop only while it is opening, or if it could not remove a file or sync a
+/// file name. Everything that it reported durable must survive.
 fn refuse_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.full_at(operation);

@@ -109,7 +109,7 @@ fn compaction_gives_room_for_the_writes_that_wait() {
     assert_eq!(told(&opening.run()), "room D5");
 }
 
-/// Like many file systems in memory, `/proc` reports a size of zero.
+/// Like many in-memory file systems, `/proc` reports a size of zero.
 #[test]
 fn a_file_system_without_a_size_is_not_full() {
     assert_eq!(StdFs.available(Path::new("/proc")).unwrap(), u64::MAX);
@@ -158,7 +158,7 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
     assert_eq!(events.collect::<Vec<_>>(), ["D1", "D2", "room D3"]);
 }
 
-/// On some file systems, every write needs new disk space. A write to a sparse or shared copy of a segment
+/// On some file systems, every write needs new disk space. A write to a sparse or reflinked segment file
 /// needs new space on any file system. After a failed sync, the kernel does not write the bytes again, so the
 /// log must repeat the write.
 #[test]

@@ -1,6 +1,6 @@
 //! The steps of the scripts that [`World`](crate::world::World) runs.
 
-/// One step of a script.
+/// One step of a script. Below, `n` is the first value of a variant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
     /// Starts a new term and votes in it.
@@ -9,29 +9,28 @@ pub(crate) enum Step {
     Append(u64, usize),
     /// Appends a configuration entry.
     Configure,
-    /// Starts a new term, whose leader replaces the given number of last entries by one entry.
+    /// Starts a new term, whose leader replaces the last `n` entries by one entry.
     Overwrite(u64),
-    /// Removes the given number of last entries.
+    /// Removes the last `n` entries.
     Truncate(u64),
-    /// Publishes a snapshot whose last entry is the given number of entries after the end of the log. The log
-    /// then starts again after the snapshot, with one new entry.
+    /// Publishes a snapshot whose last entry is `n` entries after the end of the log. The log then starts
+    /// again after the snapshot, with one new entry.
     Reset(u64),
-    /// Publishes a snapshot that covers all but the given number of last entries. The log may remove the
-    /// covered entries.
+    /// Publishes a snapshot that covers all but the last `n` entries. The log may remove the covered entries.
     Compact(u64),
     /// Runs the log until it is idle.
     Settle,
     /// Runs the log until it is idle, and then writes a mark.
     Mark,
-    /// Flips a bit in the payload of the entry that is the given number of entries before the last entry. The
-    /// batch of this entry and a later batch must be durable. Otherwise the damage looks like a torn tail.
+    /// Flips a bit in the payload of the entry that is `n` entries before the last entry. The batch of this
+    /// entry and a later batch must be durable. Otherwise the damage looks like a torn tail.
     Rot(u64),
     /// Like [`Rot`](Self::Rot), but damages the batch that contains the entry: the tables if the second value
     /// is `true`, or else the header.
     RotBatch(u64, bool),
-    /// Reads all entries, and replaces damaged ones by a fill.
+    /// Reads all entries, and repairs the damaged ones with `Write::fill`.
     Mend,
-    /// Writes the given number of last entries again by a fill, whether they are damaged or not.
+    /// Rewrites the last `n` entries with `Write::fill`, whether they are damaged or not.
     Fill(u64),
     /// Calls `SegmentedLog::prepare` the given number of times, which removes old segments and creates the
     /// next one.

@@ -1,4 +1,4 @@
-//! Tests of the log on its threads.
+//! Tests of `LogThread`, which runs the log on background threads.
 
 use std::io;
 use std::path::Path;
@@ -285,8 +285,7 @@ fn a_disk_error_is_reported_once_and_names_the_file() {
     assert_eq!(events.iter().count(), 0, "the log reports nothing after a failure");
 }
 
-/// Adapts the log on its threads to the conformance suite. The log counts as idle when all requests are
-/// answered.
+/// Adapts `LogThread` to the conformance suite. The log counts as idle when all requests are answered.
 struct Threaded {
     dir: tempfile::TempDir,
 }

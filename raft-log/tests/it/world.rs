@@ -184,7 +184,7 @@ pub(crate) struct World {
     is_full: bool,
     /// Whether the log has reported a full disk.
     reports_full: bool,
-    /// Number of segments that earlier logs on this disk could not create in advance.
+    /// Number of segments that the log failed to create in advance before it was last opened.
     failed_preparations: u64,
 }
 
@@ -255,7 +255,7 @@ impl World {
         Ok(())
     }
 
-    /// Replaces damaged entries by the same entries. The core does this after it has received them from
+    /// Replaces damaged entries by intact copies, as the core does after it has received the copies from
     /// another node.
     pub(crate) fn mend(&self, opening: &mut Opening<SimFs>) -> Checked {
         let known: Vec<_> = self.states.iter().flat_map(|state| &state.entries).collect();
@@ -450,7 +450,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a crash at this time may leave the contents `found`, and returns them.
+    /// Checks that the model allows the log contents `found` after a crash at this point, and returns them.
     pub(crate) fn judge(&self, found: State) -> Result<State, Violation> {
         let mut allowed = vec![self.states[0].clone()];
         let pending = &self.writes[self.writes.len() + 1 - self.states.len()..];
@@ -554,7 +554,7 @@ impl World {
         opening.run()
     }
 
-    /// Whether creating a segment in advance has failed, in this log or in an earlier one on this disk.
+    /// Whether creating a segment in advance has failed, before or after the log was last opened.
     pub(crate) fn gave_up_a_segment(&self) -> bool {
         self.failed_preparations + self.failed_preparations_now() > 0
     }

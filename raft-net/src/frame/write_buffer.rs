@@ -7,8 +7,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{FrameLimits, HEADER_BYTES, TooLong, checksum};
 
-/// Payloads with fewer bytes than this are copied. This costs less than an additional slice in the system
-/// call.
+/// Payloads with fewer bytes than this are copied. The copy costs less than an additional slice in the
+/// vectored write.
 const GATHER_BELOW: usize = 1024;
 
 /// Encoded frames that wait to be written. The buffer implements [`Buf`], so that one vectored write can send

@@ -19,16 +19,16 @@ use super::validity::end_of_validity;
 /// The minimum time between two checks whether the files have changed.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// The protocols that clients of HTTP negotiate.
+/// The protocols that HTTP clients can negotiate through ALPN.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// The files for TLS, in the format PEM.
+/// The files for TLS, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The certificate of the authority. A file can contain several certificates, so that the
-    /// authority can be replaced.
+    /// The certificate of the certificate authority (CA). The file can contain several certificates, so that
+    /// the old and the new CA are both trusted during a rotation.
     pub authority: PathBuf,
-    /// The certificate of this end, and its key. A client does not need them.
+    /// The certificate of this end, and its key. Optional for a client.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
@@ -74,7 +74,7 @@ pub struct Tls {
 #[derive(Debug)]
 struct Current {
     loaded: Loaded,
-    /// When the files were last changed.
+    /// The modification time of each file, to detect when the files must be reloaded.
     changed: Vec<Option<SystemTime>>,
     checked: Instant,
 }
@@ -82,10 +82,10 @@ struct Current {
 #[derive(Clone, Debug)]
 struct Loaded {
     connecting: Arc<ClientConfig>,
-    /// The configurations for accepting connections. Only the first one requires a certificate of
-    /// the caller. `None` if this end has no certificate.
+    /// The configurations for accepting connections. Only the first one requires a client certificate. `None`
+    /// if this end has no certificate.
     accepting: Option<[Arc<ServerConfig>; 2]>,
-    /// The end of the validity of this end's certificate.
+    /// When the local certificate expires.
     expires_at: Option<SystemTime>,
 }
 
@@ -100,7 +100,7 @@ impl Tls {
         Ok(Self { files, current: Mutex::new(current) })
     }
 
-    /// The end of the validity of this end's certificate, or `None` if this end has no certificate.
+    /// When the local certificate expires, or `None` if there is no local certificate.
     pub fn expires_at(&self) -> Option<SystemTime> {
         self.current().loaded.expires_at
     }
@@ -117,9 +117,9 @@ impl Tls {
         Arc::clone(if callers == Callers::Nodes { strict } else { open })
     }
 
-    /// Reads the files again if they have changed. If they cannot be used, keeps the earlier ones.
+    /// Reloads the files if they have changed. If reloading fails, keeps the earlier certificates.
     fn current(&self) -> MutexGuard<'_, Current> {
-        // A panic never leaves the state invalid.
+        // Ignore lock poisoning, because a panic never leaves the state invalid.
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.checked.elapsed() >= CHECK_EVERY {
             current.checked = Instant::now();
@@ -199,7 +199,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_file(path).map_err(failed(path, "private key"))
 }
 
-/// Creates an error that never contains a part of the file.
+/// Converts a PEM error without quoting the file, which may contain a private key.
 fn failed(path: &Path, expected: &'static str) -> impl Fn(rustls::pki_types::pem::Error) -> TlsError {
     move |error| {
         let reason = match error {

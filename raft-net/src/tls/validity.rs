@@ -1,8 +1,8 @@
-//! Reads the end of the validity of a certificate.
+//! Reads the expiry time (`notAfter`) of an X.509 certificate.
 
 use std::time::{Duration, SystemTime};
 
-/// The tags of the encoding DER that this module needs.
+/// The ASN.1 DER tags that this module needs.
 const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xa0;
 const UTC_TIME: u8 = 0x17;
@@ -57,7 +57,7 @@ fn time(tag: u8, text: &str) -> Option<SystemTime> {
 }
 
 fn days_since_1970(year: u64, month: u64, day: u64) -> Option<u64> {
-    // The year starts in March, so that the leap day is its last day.
+    // Count years from March, so that the leap day is the last day of a year.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year.checked_sub(1)?, month + 9) };
     let days = 365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day;
     days.checked_sub(719_469)

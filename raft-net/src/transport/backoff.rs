@@ -13,8 +13,8 @@ pub struct BackoffBounds {
     pub longest: Duration,
 }
 
-/// Pauses that double, with a random part (jitter). Each pause lasts at least half of its nominal length, and
-/// at most all of it. So the peers of a restarted node do not all reconnect at the same time.
+/// Exponential backoff with jitter. Each pause lasts at least half of its nominal length, and at most all of
+/// it. So the peers of a restarted node do not all reconnect at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     bounds: BackoffBounds,
@@ -27,7 +27,7 @@ impl Backoff {
         Self { bounds, next: bounds.shortest, rng }
     }
 
-    /// Returns the pause before the next attempt, and doubles the nominal length up to the longest.
+    /// Returns the pause before the next attempt, and doubles the nominal length up to `bounds.longest`.
     pub(crate) fn pause(&mut self) -> Duration {
         let nominal = self.next.min(self.bounds.longest);
         self.next = nominal.saturating_mul(2);

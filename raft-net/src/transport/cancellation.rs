@@ -1,7 +1,7 @@
 //! Cancels a task's work when the task's owner drops a [`CancelOnDrop`].
 //!
-//! An aborted task just ends. A cancelled task can still report its result, for example the end of a snapshot
-//! transfer.
+//! A task that tokio aborts ends without a result. A cancelled task can still report its result, for example
+//! the end of a snapshot transfer.
 
 use std::convert::Infallible;
 use std::future::Future;

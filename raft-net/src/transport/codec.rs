@@ -9,7 +9,7 @@
 //!
 //! postcard encodes the number of the variant, and then the fields by position. So do not add fields to a
 //! message. Add a variant at the end instead, and send it only if the protocol version of the connection
-//! allows it. Tests compare the encoded bytes.
+//! allows it. Golden tests detect any change of the encoded bytes.
 //!
 //! Invariant (checked-on-arrival): a decoded message contains valid, contiguous blocks whose payloads match
 //! their checksums. A decoded chunk matches its checksum.
@@ -40,7 +40,7 @@ use crate::frame::{Frame, FramePart, TooLong, WriteBuffer};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
-    /// The header does not belong to this protocol version.
+    /// The header cannot be decoded with this protocol version.
     #[error("{what}: cannot decode the header (expected one of this protocol version)")]
     Header {
         /// The expected kind of message.

@@ -1,5 +1,5 @@
-//! Stores what this node knows about itself, its cluster, the members, and callers that no configuration
-//! lists yet.
+//! Stores what this node knows about itself, its cluster, the members, and *callers* (nodes that have
+//! connected to this one) that no configuration lists yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::transport::handshake::{Hello, Lane, Local};
 pub(crate) struct Directory {
     local: Local,
     /// The cluster of the first member that connected while this node had no cluster. From then on, this node
-    /// refuses callers of other clusters. It reports this cluster as its own only after
+    /// refuses callers of other clusters. The node's own hellos contain this cluster id only after
     /// [`set_cluster`](Self::set_cluster).
     greeted: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
@@ -80,7 +80,7 @@ impl Directory {
         self.local.cluster_id = Some(cluster_id);
     }
 
-    /// Returns the members that the new configuration removes.
+    /// Stores the new configuration, and returns the members that it removes.
     pub(crate) fn set_configuration(&mut self, configuration: &Arc<Configuration>) -> Vec<NodeId> {
         let old = self.configuration.replace(Arc::clone(configuration));
         let members = old.iter().flat_map(|old| old.members()).map(|member| member.id);

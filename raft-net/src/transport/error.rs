@@ -9,7 +9,7 @@ use crate::transport::codec::CodecError;
 use crate::transport::handshake::Refused;
 
 /// Why a connection failed or ended. The connection is closed, and no other connection is affected. The side
-/// that opened it tries again.
+/// that opened the failed connection reconnects.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectionError {
@@ -72,8 +72,8 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether the peer closed an established connection. The operating system also does this when the peer's
-    /// process ends.
+    /// Whether the peer closed an established connection. The operating system also closes connections when
+    /// the peer's process ends.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
         match self {

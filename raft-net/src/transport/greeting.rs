@@ -15,7 +15,7 @@ use crate::transport::handshake::{Hello, Lane, Local, Refused};
 /// The node that has answered closes the connection when it joins a cluster or stops. So the answer is valid
 /// while the connection is open. Dropping this value closes the connection.
 pub struct Greeting {
-    /// The node's description of itself.
+    /// The identity and addresses of the node that has answered.
     pub hello: Hello,
     /// Why the other node would refuse messages from this one. `None` if it would accept them, or if neither
     /// node has a cluster yet.

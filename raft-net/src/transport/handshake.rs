@@ -6,12 +6,12 @@
 //! opening = oldest protocol u16 | newest protocol u16 | node id u64 | name length u16 | name
 //! ```
 //! The layout of the opening is the same in every protocol version. Its numbers are little-endian. So if two
-//! nodes have no common version, they can still report this with their names. The layout of the body depends
-//! on the protocol version.
+//! nodes have no common version, the error can still name both nodes. The layout of the body depends on the
+//! protocol version.
 //!
-//! The caller sends a [`Hello`]. The receiver replies with an [`Answer`], which contains its own hello or a
-//! [`Refusal`]. The module `rules` decides whether the receiver accepts or refuses a hello, without I/O. The
-//! module `exchange` sends and receives the frames.
+//! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
+//! which contains its own hello or a [`Refusal`]. The module `rules` decides whether the receiver accepts or
+//! refuses a hello, without I/O. The module `exchange` sends and receives the frames.
 
 pub(crate) mod exchange;
 mod refusal;
@@ -141,16 +141,16 @@ pub struct HelloBody {
     pub peer_address: String,
     /// `host:port` at which clients reach the sender.
     pub client_address: String,
-    /// Peer addresses that the sender's operator has listed. If the sender's own address is among them, they
-    /// are the first members of a new cluster. Otherwise, they are members of the cluster that the sender
-    /// should join.
+    /// The peer addresses that the sender is configured to join. If the list includes the sender's own
+    /// address, it names the first members of a new cluster. Otherwise, it names members of the cluster that
+    /// the sender should join.
     pub join: Vec<String>,
 }
 
 /// The reply to a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// The receiver's opening.
+    /// The receiver's id, name and supported protocol versions.
     pub opening: Opening,
     /// The receiver's decision.
     pub body: AnswerBody,

@@ -126,7 +126,7 @@ async fn read_messages(
     }
 }
 
-/// Logs that a connection was refused, unless the last message about the same caller was the same.
+/// Logs that a connection was refused, unless the same error was last logged for this caller.
 fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     shared.statistics.callers_refused.add(1);
     let subject = match error {

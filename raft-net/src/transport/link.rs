@@ -36,7 +36,7 @@ use crate::transport::lane_queue::{LaneQueue, Rejected};
 use crate::transport::shared::Shared;
 
 /// Number of quick attempts to reconnect after the peer has closed a connection. One attempt may not be
-/// enough, because it can still reach a process that is ending.
+/// enough, because an exiting process can still accept a connection.
 const PROMPT_DIALS: u32 = 3;
 
 /// Pause before each quick attempt. When the peer closes this connection, it usually closes its own
@@ -116,8 +116,8 @@ impl Outgoing {
             };
             self.disconnected(&error).await;
             if was_closed && error.is_refused_connection() {
-                // Report every refused attempt. After the first report, an older message of the peer can
-                // still arrive. The node then assumes that the peer is running, until the next report.
+                // Report every refused attempt. After the first report, an older message from the peer can
+                // still arrive. The node then considers the peer alive until the next report.
                 self.report_gone().await;
             }
             if prompt_dials > 0 && error.is_closed_by_peer() {
@@ -181,8 +181,8 @@ impl Outgoing {
         }
     }
 
-    /// Reports the end of a connection or a failed attempt. The node gets an event if the queue was still
-    /// open. The error is logged if it differs from the last one.
+    /// Reports the end of a connection or a failed attempt. The node gets `Unreachable` if the queue was
+    /// still open. The error is logged if it differs from the last one.
     async fn disconnected(&mut self, error: &ConnectionError) {
         let closed = self.queue.close();
         let dropped = closed.unwrap_or(0);

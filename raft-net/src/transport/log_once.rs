@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Maximum number of subjects whose last message is stored. If there are more subjects, a message can be
-/// logged again.
+/// Maximum number of subjects (node ids or hosts) whose last message is stored. If there are more subjects, a
+/// message can be logged again.
 const MAX_SUBJECTS: usize = 256;
 
 /// The last message about each subject.
@@ -25,7 +25,7 @@ impl LogOnce {
         true
     }
 
-    /// Forgets `subject`, so that its next message is new.
+    /// Forgets `subject`, so that the next message about it is logged.
     pub(crate) fn forget(&mut self, subject: &str) {
         self.last.remove(subject);
     }

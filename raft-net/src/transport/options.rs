@@ -10,8 +10,8 @@ use crate::transport::lane_queue::LaneBounds;
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The longest frame. Use the same limits on every node. The tail must have space for the largest
-    /// AppendEntries that the core sends, and for a snapshot chunk.
+    /// The longest frame. Use the same limits on every node. `tail_bytes` must be large enough for the
+    /// largest AppendEntries that the core sends, and for a snapshot chunk.
     pub limits: FrameLimits,
     /// Limits of the control lane's queue, per peer.
     pub control: LaneBounds,
@@ -23,7 +23,7 @@ pub struct Options {
     pub stall_timeout: Duration,
     /// Pauses between attempts to connect.
     pub backoff: BackoffBounds,
-    /// Seed for the random part of these pauses. The transport combines it with the node's id.
+    /// Seed for the jitter of `backoff`. The transport combines the seed with the node's id.
     pub jitter_seed: u64,
     /// Maximum number of snapshot chunks in flight to one receiver. The receiver needs memory for at most
     /// this number of chunks.
@@ -31,8 +31,8 @@ pub struct Options {
     /// Maximum number of incoming connections. Further connections wait in the backlog of the operating
     /// system. This must be at least `max_pending_handshakes` plus four for each peer.
     pub max_incoming: usize,
-    /// Maximum number of incoming connections without a completed handshake. At the limit, a new connection
-    /// closes the oldest one.
+    /// Maximum number of incoming connections without a completed handshake. At the limit, the transport
+    /// closes the oldest of them when a new one arrives.
     pub max_pending_handshakes: usize,
 }
 

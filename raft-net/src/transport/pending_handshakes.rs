@@ -1,7 +1,7 @@
 //! Limits how many incoming connections can wait for their handshake at the same time.
 //!
 //! Any program can connect and send nothing. So connections without a completed handshake have a separate
-//! limit, and cannot use up the connections that peers need. At the limit, a new connection closes the one
+//! limit, and cannot use up the connections that peers need. At the limit, a new connection evicts the one
 //! that has waited longest. The closed connection rarely belongs to a peer, because peers complete their
 //! handshakes quickly.
 
@@ -23,7 +23,7 @@ struct State {
     pending: BTreeMap<u64, CancelOnDrop>,
 }
 
-/// One pending handshake. Dropping it removes it from the set.
+/// One pending handshake. Dropping this value removes the handshake from the set.
 #[derive(Debug)]
 pub(crate) struct PendingHandshake {
     set: PendingHandshakes,

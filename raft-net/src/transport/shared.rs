@@ -73,10 +73,10 @@ pub(crate) struct IncomingConnection {
     shared: Arc<Shared>,
     key: (NodeId, Lane),
     number: u64,
-    /// The caller's cluster, if this node has none yet. The transport must report it to the node before any
-    /// message.
+    /// The caller's cluster, if this node has none yet. The transport must report this cluster to the node
+    /// before it delivers any message.
     pub greeted: Option<ClusterId>,
-    /// Cancelled when a newer connection replaces this one, or when the caller is removed.
+    /// Cancelled when a newer connection replaces this one, or when the caller leaves the configuration.
     pub cancel: CancelToken,
 }
 
@@ -187,8 +187,9 @@ impl Shared {
         self.connect_peers(&mut state);
     }
 
-    /// Sets the cluster of this node. If it has changed, closes all greeting connections, so that the callers
-    /// reconnect and get the new cluster id. Also closes the connections from nodes of other clusters.
+    /// Sets the cluster of this node. If the id has changed, closes all greeting connections, so that the
+    /// callers reconnect and get the new cluster id. Also closes the connections from nodes of other
+    /// clusters.
     pub(crate) fn set_cluster(self: &Arc<Self>, cluster_id: ClusterId) {
         let mut state = self.state();
         let news = state.directory.local().cluster_id != Some(cluster_id);

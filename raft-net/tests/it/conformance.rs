@@ -11,8 +11,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::support::{Node, Wires, local, options};
 
-/// Capacity of the event channel. The channel has space for all events that arrive between two reads of the
-/// suite.
+/// Capacity of the event channel. The channel has space for all events that arrive before the suite next
+/// drains the channel.
 const EVENTS: usize = 1 << 16;
 
 /// How long [`TransportHarness::run`] lets the nodes run. This is longer than any pause between attempts to

@@ -227,7 +227,7 @@ impl Explored {
     }
 }
 
-/// Checks that the store can create a snapshot, which survives a power cut.
+/// Checks that the store can create a snapshot, and that this snapshot survives a power cut.
 fn go_on(image: &SimFs, newest: u64) -> Result<(), String> {
     let mut store = Store::try_open(DIR, image.clone(), SMALL).map_err(|error| error.to_string())?;
     let event = store.try_create(newest + 50);

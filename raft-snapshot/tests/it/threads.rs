@@ -39,7 +39,7 @@ impl Threaded {
     }
 }
 
-/// A view that sends a message when it is written, and then waits for an answer.
+/// A view whose `write_to` notifies the test, and then blocks until the test releases it.
 struct Slow(Sender<()>, Mutex<Receiver<()>>);
 
 impl Slow {

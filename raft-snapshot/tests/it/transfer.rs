@@ -389,7 +389,7 @@ fn chunks_that_never_reached_the_disk_are_requested_again_after_a_restart() {
 
 #[test]
 fn a_chunk_of_zeros_is_requested_even_if_its_checksum_matches() {
-    // This is the only term below 2^32 for which page 1 is valid if it consists of zeros.
+    // This is the only term below 2^32 for which an all-zero page 1 has a valid checksum.
     let last = EntryId::new(Term(4198230522), LogIndex(10));
     let salt = [last.index.0, last.term.0, 1].map(u64::to_le_bytes).concat();
     assert_eq!(crc32fast::hash(&[&salt[..], &[0; 124]].concat()), 0);

@@ -81,7 +81,7 @@ impl Kvctl {
         command
     }
 
-    /// Returns the status of every node. A cluster without a leader is a result, not an error.
+    /// Returns the status of every node. Succeeds even if the cluster has no leader.
     ///
     /// # Errors
     /// `kvctl` cannot be started, or its output cannot be decoded.
@@ -113,7 +113,7 @@ impl Kvctl {
     }
 }
 
-/// The error output of a program, or else its standard output.
+/// The standard error of a program, or its standard output if the standard error is empty.
 fn output_text(output: &Output) -> String {
     let text = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
     String::from_utf8_lossy(text).trim().to_owned()

@@ -28,7 +28,7 @@ pub(crate) struct Launch<'a> {
 pub(crate) enum Goal {
     /// Every node answers and one leads.
     Leader,
-    /// The node at this position answers.
+    /// The node at this index of `Cluster::nodes` answers status requests.
     Answer(usize),
 }
 
@@ -60,7 +60,7 @@ impl<'a> Launch<'a> {
     /// Starts the node at `position`, and stores its process in the state file.
     ///
     /// # Errors
-    /// The node cannot be started, or the state file cannot be written. Call
+    /// The node cannot be started, or the state file cannot be written. The caller must then call
     /// [`abort`](Self::abort).
     pub(crate) fn start(&mut self, position: usize) -> Result<(), Failure> {
         let (kvd, peers) = (self.cluster.bin_dir.join("kvd"), self.cluster.peers());
@@ -72,7 +72,7 @@ impl<'a> Launch<'a> {
     /// Waits until `goal` is reached.
     ///
     /// # Errors
-    /// A process has ended, or the time limit has passed. Call [`abort`](Self::abort).
+    /// A process has ended, or the time limit has passed. The caller must then call [`abort`](Self::abort).
     pub(crate) fn wait(&mut self, goal: Goal) -> Result<ClusterStatus, Failure> {
         let kvctl = self.cluster.kvctl();
         loop {
@@ -92,7 +92,7 @@ impl<'a> Launch<'a> {
         }
     }
 
-    /// Fails if a process that the goal needs has ended.
+    /// Fails if the process of a node has ended, and that node must run to reach `goal`.
     fn find_ended(&mut self, goal: Goal) -> Result<(), Failure> {
         for started in &mut self.started {
             let ended = started.child.try_wait().map_err(anyhow::Error::from)?;

@@ -44,7 +44,7 @@ pub(crate) struct Started {
 }
 
 impl Node {
-    /// Plans node `number` (counted from 1) in `dir`.
+    /// Chooses the name, the addresses and the paths in `dir` of node `number` (counted from 1).
     pub(crate) fn plan(dir: &Path, number: u16, client_port: u16) -> Self {
         let name = format!("n{number}");
         let dir = dir.join(&name);
@@ -59,18 +59,18 @@ impl Node {
         }
     }
 
-    /// Whether the process of the node exists. It may be frozen.
+    /// Whether the process of the node exists. A process that SIGSTOP has frozen counts too.
     pub(crate) fn is_running(&self) -> bool {
         self.running().is_some()
     }
 
-    /// The process of the node, if it exists. It may be frozen.
+    /// The process of the node, if it exists. A process that SIGSTOP has frozen counts too.
     pub(crate) fn running(&self) -> Option<Process> {
         self.process.filter(|process| process.is_running())
     }
 
-    /// Starts the process of the node in its own process group, so that it survives the end of
-    /// xtask and Ctrl-C in the terminal.
+    /// Starts the process of the node in its own process group, so that it survives both Ctrl-C in the
+    /// terminal and the exit of xtask.
     ///
     /// # Errors
     /// The folder is not writable, or the program cannot be started.
@@ -98,7 +98,7 @@ impl Node {
         lines[lines.len().saturating_sub(count)..].to_vec()
     }
 
-    /// Returns a sentence for each port of the node that another process uses.
+    /// Returns an error message for each port of the node that another process uses.
     pub(crate) fn taken_ports(&self) -> Vec<String> {
         let own = self.process.map(|process| process.pid);
         let taken = |address: &String| {

@@ -1,8 +1,8 @@
 //! `bench`: measures puts and linearizable gets on the local cluster, and their costs.
 //!
-//! `kvctl bench` sends the requests and measures latencies. This command reads the cluster's own
-//! counters and CPU times before and after. The load generator shares the cores with the cluster,
-//! so compare results only with others from the same machine.
+//! `kvctl bench` sends the requests and measures latencies. This command reads the cluster's own counters and
+//! CPU times before and after each measurement. The load generator shares the cores with the cluster, so
+//! compare results only with others from the same machine.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -69,7 +69,7 @@ struct Counters {
 struct Measurement {
     #[serde(flatten)]
     load: Load,
-    /// The number of entries for each sync of the leader. `None` if there was no sync or the leader
+    /// The average number of entries per sync of the leader's log. `None` if there was no sync or the leader
     /// changed.
     entries_per_sync: Option<f64>,
     /// The CPU time of all nodes for each operation, in microseconds. `None` if there was no

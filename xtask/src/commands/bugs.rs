@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use crate::seeded_bugs::copy::{Copy, Planted};
 use crate::workspace;
 
-/// The maximum number of seeds for each bug. Nearly all bugs need fewer than 1000.
+/// The maximum number of simulator seeds to try for each bug. Nearly all bugs are detected within 1000.
 const SEEDS: u64 = 4000;
 
 /// The document with the results of an earlier run, relative to the workspace root.
@@ -38,7 +38,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The arguments of the run that every change must pass.
+    /// The arguments with which `cargo xtask test` checks all seeded bugs.
     pub(crate) const fn all() -> Self {
         Self { only: Vec::new(), seeds: SEEDS, table: None, quick: true }
     }
@@ -62,7 +62,7 @@ simulator then runs seeds from 0 on until a check fails. If the bug is in a stor
 /// The results for one bug.
 struct Fate<'a> {
     planted: &'a Planted,
-    /// The check that has detected the bug, and the number of seeds until then.
+    /// The simulator's check that has detected the bug, and the number of seeds that the simulator needed.
     noticed: Option<(String, u64)>,
     /// The length of the shortest path to a violation, if the exploration has found one.
     steps: Option<usize>,
@@ -70,7 +70,7 @@ struct Fate<'a> {
 
 impl Fate<'_> {
     /// Whether the expected checks have detected the bug. The simulator must detect every bug. The
-    /// exploration must detect the bugs for which the catalogue contains bounds.
+    /// exploration must detect the bugs for which the catalogue gives arguments of `explore` (`bounds`).
     const fn is_noticed(&self) -> bool {
         self.noticed.is_some() && self.planted.bug.bounds.is_some() == self.steps.is_some()
     }
@@ -102,8 +102,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns for each bug the seed that detected it when the table was created. After a change of the
-/// code, a seed may no longer detect its bug.
+/// Returns for each bug the seed that detected it when [`TABLE`] was created. After a change of the code, a
+/// seed may no longer detect its bug.
 fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
     let path = workspace::root().join(TABLE);
     let table = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -157,8 +157,7 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, plan: Vec<Range<u64>>) -> Result<
         Some(bounds) => {
             let explored = copy.program("explore", planted).arg("--quiet").args(bounds).output();
             let explored = explored.context("cannot start the exploration")?;
-            // The exploration prints a line for each step, which starts with the number of the
-            // step.
+            // The exploration prints one numbered line for each step.
             let text = String::from_utf8_lossy(&explored.stdout).into_owned();
             let number = |line: &str| line.trim_start().split_once(". ")?.0.parse::<usize>().ok();
             text.lines().filter_map(number).max()

@@ -17,7 +17,7 @@ use crate::cluster::Cluster;
 use crate::command;
 use crate::workspace;
 
-/// The time limit of all clients together, without the duration of the comparison.
+/// The time limit of all clients together. The time for comparing kvd with etcd (`--seconds`) is extra.
 const LIMIT: Duration = Duration::from_mins(7);
 /// The client port of the first node.
 const BASE_PORT: &str = "24101";
@@ -40,7 +40,7 @@ pub(crate) struct ClientArgs {
 /// A client of etcd.
 struct Client {
     name: &'static str,
-    /// The script in `xtask/clients`, or an installed program.
+    /// The program that tests this client: a script in `xtask/clients`, or an installed program.
     program: &'static str,
     /// The folders that `install.sh` must have created.
     needs: &'static [&'static str],
@@ -100,8 +100,8 @@ struct Workshop {
 /// Runs the selected clients, and prints a line with the result of each. `bin_dir` contains `kvd` and
 /// `kvctl`.
 ///
-/// A client that cannot be installed is not an error, because the machine may have no access to the
-/// registries. The last line of the output then names it.
+/// A client that cannot be installed is not an error, because the machine may have no access to the package
+/// registries. The last line of the output then names the skipped client.
 pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     let selected = args.selected()?;
     let dir = workspace::metadata(workspace::root())?.target_directory.join("clients");

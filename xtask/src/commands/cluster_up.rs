@@ -81,8 +81,8 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
             args.location.flag()
         );
     }
-    // This cluster never served a client, so its folders contain no acknowledged writes. The
-    // folders refer to the old ports and are removed.
+    // The existing cluster never served a client, so its folders contain no acknowledged writes. Remove the
+    // folders, because they refer to the old ports.
     for node in &present.nodes {
         node.remove_folder()?;
     }

@@ -1,4 +1,4 @@
-//! `lint`: runs rustfmt, clippy, rustdoc, checks of each crate's single features, and tidy.
+//! `lint`: runs rustfmt, clippy, rustdoc, a check of each cargo feature on its own, and tidy.
 
 use std::process::ExitCode;
 

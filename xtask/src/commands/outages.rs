@@ -1,8 +1,8 @@
 //! `outages`: measures how long writes stop when the leader fails.
 //!
-//! In each round, `kvctl bench` writes with 16 callers, and this command disturbs the leader
-//! meanwhile. The outage is the longest time in which no write succeeded. The node is repaired
-//! before the next round.
+//! In each round, `kvctl bench` writes with 16 callers, and this command injects a [`Fault`] into the leader
+//! meanwhile. The outage is the longest time in which no write succeeded. All nodes run again before the next
+//! round.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::thread;

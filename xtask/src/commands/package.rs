@@ -93,8 +93,8 @@ fn place_of_manual(name: &str) -> String {
 
 /// Writes the metadata of the package. Returns the name of its file.
 ///
-/// The package requires at least the C library of this machine, because the programs use that
-/// version.
+/// The package depends on this machine's version of the C library or a later one, because the programs are
+/// linked against that version.
 fn describe(tree: &Path) -> Result<String> {
     // Debian sorts 0.2.0~rc.1 before 0.2.0.
     let version = env!("CARGO_PKG_VERSION").replace('-', "~");

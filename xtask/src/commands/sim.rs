@@ -22,8 +22,8 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The default seeds. All of these seeds must pass. Together, they must reach every mark, which is a rare
-    /// state that the simulator knows.
+    /// Arguments that run the default seeds, all of which must pass. Together, the seeds must reach every
+    /// mark. A mark is a rare situation that the simulator counts to measure its coverage.
     pub(crate) fn slice() -> Self {
         Self { arguments: ["--report", "--require-marks"].map(OsString::from).to_vec() }
     }

@@ -1,5 +1,5 @@
-//! `test`: runs all tests of the workspace, a part of the simulation and all seeded bugs, and
-//! prints the total count.
+//! `test`: runs all tests of the workspace, a part of the simulation and all seeded bugs, and prints the
+//! total number of tests.
 
 use std::fmt;
 use std::io::{BufRead, BufReader};
@@ -113,8 +113,8 @@ fn counted(test: &mut Command) -> Result<(Count, bool)> {
 }
 
 impl Count {
-    /// Adds a line like `test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; …`. Ignores
-    /// other lines.
+    /// Adds the counts from a line like `test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; …`.
+    /// Ignores other lines.
     fn add(&mut self, line: &str) {
         let Some((_, result)) = line.split_once("test result: ") else { return };
         let Some((_, numbers)) = result.split_once(". ") else { return };

@@ -46,8 +46,8 @@ impl Copy {
         let folder = target.join("seeded-bugs");
 
         let manifest = read(&root.join("Cargo.toml"))?;
-        // The copy needs its own version. With the same version, cargo would use the built copy
-        // instead of the original crates.
+        // The copy needs its own package version. Otherwise cargo would reuse the build results of the copy
+        // for the original crates.
         let manifest = manifest.lines().map(|line| match line.split_once(" = ") {
             Some(("members", _)) => format!("members = {CRATES:?}"),
             Some(("version", version)) => format!("version = {}+seeded\"", version.trim_end_matches('"')),
@@ -60,8 +60,8 @@ impl Copy {
             write(&folder.join(home).join("src/seeded.rs"), &chooser(&bugs))?;
         }
 
-        // The test profile takes much less time to build than the release profile, and the programs
-        // are as fast.
+        // The test profile takes much less time to build than the release profile, and the programs run
+        // equally fast.
         let mut build =
             command::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
         build.args(["--example", "sim", "--example", "explore"]).current_dir(&folder);

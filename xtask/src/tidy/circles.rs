@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::tokens::NamePath;
 use super::{Finding, Tree};
 
-/// A module, as the names from the crate's root to it.
+/// The path of a module from the crate's root, such as `["tidy", "circles"]`.
 type Module = Vec<String>;
 
-/// The first import of one module by another: file and line.
+/// Maps each pair of importing and imported module to the file and line of the first such import.
 type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 
 /// There are no circular imports.
@@ -71,7 +71,7 @@ fn reaches(imports: &Imports<'_>, from: &Module, to: &Module) -> bool {
     false
 }
 
-/// The module of a file, given its path in `src`. The module is empty if the file is the root of the crate.
+/// The module of a file, given its path in `src`. The root of the crate has an empty module path.
 fn module(inside: &str) -> Module {
     let path = inside.trim_end_matches(".rs").trim_end_matches("/mod");
     let is_root = path == "lib" || path == "main";

@@ -45,8 +45,8 @@ pub(crate) fn workspace_members(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// A crate depends only on the crates that [`EDGES`] allows. kv-client uses only the framing of
-/// raft-net.
+/// A crate depends only on the crates that [`EDGES`] allows. kv-client uses only the message framing of
+/// raft-net, not its transport.
 pub(crate) fn crate_edges(tree: &Tree) -> Vec<Finding> {
     let ours = |name: &str| EDGES.iter().any(|(ours, _)| *ours == name);
     let mut findings = Vec::new();

@@ -6,7 +6,7 @@ use super::{Finding, Tree};
 /// The modules of raft-core that may do I/O and use a runtime.
 const SHELLS: [&str; 3] = ["node", "fs", "testing"];
 
-/// Names that no path in raft-core may contain, and what to do instead.
+/// Names that no Rust path (`a::b`) in raft-core may contain, and what to do instead.
 const NAMES: [(&str, &str); 9] = [
     ("tokio", "use it in module node"),
     ("async", "take inputs and return effects; module node waits"),

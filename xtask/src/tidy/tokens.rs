@@ -100,8 +100,8 @@ fn is_cfg_test(attribute: &Group) -> bool {
     }
 }
 
-/// Skips further attributes and one item, through its body or its semicolon. Returns the name of a
-/// `mod name;`.
+/// Skips further attributes and one item, through its body or its semicolon. If the item is `mod name;`,
+/// returns the name.
 fn skip_item(rest: &mut Peekable<IntoIter>) -> Option<String> {
     let mut words = Vec::new();
     for token in rest {

@@ -25,7 +25,7 @@ pub(crate) struct SourceFile {
     /// Path relative to the workspace root.
     pub(crate) path: String,
     pub(crate) text: String,
-    /// `None` if the file is in another language or cannot be split into tokens.
+    /// The file as Rust tokens. `None` if the file is in another language or cannot be split into tokens.
     pub(crate) rust: Option<Rust>,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Rust {
     test_modules: Vec<String>,
 }
 
-/// Tokens and paths of the same code.
+/// A piece of code in two forms: its tokens, and the Rust paths (`a::b`) in it.
 #[derive(Debug, Default)]
 pub(crate) struct Code {
     pub(crate) tokens: Vec<Token>,

@@ -93,7 +93,7 @@ pub(crate) fn unsafe_code(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The code contains no stubs, debug output, hidden panics, or output from libraries.
+/// The code contains no stubs, debug output, calls of `unwrap`, or output from libraries.
 pub(crate) fn banned_code(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust() {
@@ -129,7 +129,7 @@ fn is_program(path: &str) -> bool {
             .any(|program| inside.starts_with(program))
 }
 
-/// The repository contains no paths of a particular machine and no hosts of registries.
+/// The repository contains no paths of a particular machine and no host names of package registries.
 pub(crate) fn banned_text(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in tree.files.iter().filter(|file| file.path != "Cargo.lock") {

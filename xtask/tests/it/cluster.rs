@@ -18,8 +18,8 @@ struct TestCluster {
 
 impl TestCluster {
     fn new() -> Self {
-        // The scripts open no ports; the port numbers only keep the files of the scripts separate.
-        // The system never assigns such high ports.
+        // The fake kvd and kvctl open no ports; the port numbers only keep their files separate. The system
+        // never assigns such high ports.
         static NEXT_PORT: AtomicU16 = AtomicU16::new(62_000);
         let cluster = Self {
             folder: tempfile::tempdir().unwrap(),

@@ -1,4 +1,4 @@
-//! Tests that each rule of tidy finds a violation in a small workspace and reports its own name.
+//! Tests that tidy finds a violation of each rule in a small workspace, and names the violated rule.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -59,7 +59,6 @@ pub(crate) enum UserCommand {
     List,
 }
 
-/// Parses the name of a new user.
 fn new_name(text: &str) -> Result<String, &'static str> {
     match text.contains(':') {
         // HTTP separates the name and the password with a colon. `[RFC 7617 §2]`

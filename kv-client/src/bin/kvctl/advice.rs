@@ -1,5 +1,4 @@
-//! Finds out from the status of the nodes why no node serves requests, and what the operator can
-//! do.
+//! Uses the status of the nodes to explain why the cluster serves no requests, and to suggest a remedy.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

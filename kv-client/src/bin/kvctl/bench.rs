@@ -106,7 +106,7 @@ struct Tally {
     last_error: Option<kv_client::Error>,
 }
 
-/// Runs a benchmark with new clients, which the caller closes.
+/// Runs a benchmark. Adds the clients that it creates to `clients`, so that they can be closed later.
 pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: BenchArgs) -> Result<()> {
     let connections = args.connections.min(args.callers);
     for _ in 0..connections {
@@ -216,7 +216,7 @@ impl Tally {
         Self { micros, served_at: from, longest_gap: Duration::ZERO, errors: 0, last_error: None }
     }
 
-    /// Records that a request succeeded at `now`. The time before the measurement does not count.
+    /// Records that a request succeeded at `now`. The warm-up does not count towards the longest gap.
     fn served(&mut self, now: Instant) {
         self.longest_gap = self.longest_gap.max(now.saturating_duration_since(self.served_at));
         self.served_at = self.served_at.max(now);

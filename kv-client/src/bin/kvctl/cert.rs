@@ -22,8 +22,7 @@ const AUTHORITY_FILE: &str = "ca";
 /// The validity of the authority's certificate.
 const AUTHORITY_DAYS: u32 = 3650;
 
-/// A certificate is valid from this long before its creation, because the clocks of other machines
-/// can be slow.
+/// Certificates are backdated by this time, so that a machine with a slow clock accepts them at once.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -66,7 +65,7 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     let (common, names, usages) = match command {
         CertCommand::Node { common, mut hosts } => {
             hosts.push(NODE_NAME.to_owned());
-            // A node is also a client of the other nodes.
+            // A node also connects to other nodes, so its certificate must be valid for a TLS client too.
             (common, hosts, vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth])
         }
         CertCommand::Client { common } => (common, Vec::new(), vec![ExtendedKeyUsagePurpose::ClientAuth]),

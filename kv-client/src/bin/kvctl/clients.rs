@@ -16,8 +16,8 @@ use crate::exit::Usage;
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Creates a client for the endpoints of the command line. With `exactly_once`, the writes of the
-/// client belong to a session. A single write needs three commits with a session, and one commit
-/// without a session.
+/// client belong to a session. A single write needs three commits with a session (open, write,
+/// close), and one commit without a session.
 pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
     let options = Options {
         deadline: global.timeout,

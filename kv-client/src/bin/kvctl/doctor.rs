@@ -22,21 +22,21 @@ const SLOW_SYNC: Duration = Duration::from_millis(20);
 /// A stage of a write that takes longer than this time counts as slow.
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
-/// The task of a healthy node runs within this time after the task's timer has expired.
+/// A node counts as starved of CPU time if its task wakes up later than this after a timer expires.
 const SLOW_TASK: Duration = Duration::from_millis(20);
 
-/// The divisor of the election timeout that gives the limit for a round trip between members. A
-/// connection is slow if a round trip exceeds both this limit and [`SLOW_TASK`].
+/// A connection between members counts as slow if a round trip exceeds both [`SLOW_TASK`] and the
+/// election timeout divided by this number.
 const SLOW_CONNECTION_PART: u32 = 10;
 
-/// The election timeout if a node does not report it.
+/// The election timeout to assume for a node that does not report its own.
 const USUAL_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The largest tolerated difference between a node's clock and this machine's clock, in milliseconds.
 const CLOCK_DIFFERENCE: u64 = 1000;
 
-/// The minimum number of durations that a node must measure during this command. With fewer
-/// durations, the command uses all durations since the start of the node.
+/// The minimum number of latency samples for a quantile. If a node records fewer during this
+/// command, the command uses all samples since the start of the node.
 const ENOUGH: u64 = 10;
 
 /// The pause between two test writes.
@@ -76,7 +76,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     check_login(&before)?;
     let until = Instant::now() + Duration::from_secs(args.seconds);
     while Instant::now() < until {
-        // The status of the nodes shows why a write fails.
+        // Errors are ignored, because the status of the nodes shows why writes fail.
         drop(client.delete(PROBE).await);
         sleep(PAUSE).await;
     }
@@ -109,7 +109,7 @@ fn unreachable(asked: &[Asked]) -> Vec<Finding> {
     failed.map(finding).collect()
 }
 
-/// Combines the two statuses of each node that has answered twice.
+/// Pairs each node's status before and after the measurement. Skips nodes that did not answer both times.
 fn pairs(before: Vec<Asked>, after: Vec<Asked>, own_clock_ms: u64) -> Vec<Measured> {
     let mut seen = BTreeSet::new();
     let mut before: Vec<_> = before.into_iter().filter_map(|node| node.status.ok()).collect();
@@ -168,7 +168,7 @@ fn slow_stage(leader: &Measured) -> Option<Finding> {
     Some(Finding { node: None, problem, remedy })
 }
 
-/// Returns the problems of one node that its own status shows.
+/// Returns the problems that a node's status shows without a comparison with other nodes.
 fn of_one(node: &Measured) -> Vec<Finding> {
     let NodeStatus { note, disk, store, clock_ms, .. } = &node.after;
     let mut findings = Vec::new();
@@ -235,8 +235,8 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
     (!is_equal).then(|| list.collect::<Vec<_>>().join(", "))
 }
 
-/// Examines the connection from the leader to a member. A node without CPU time also answers late,
-/// but its connection is not the cause.
+/// Examines the connection from the leader to a member. A node that is starved of CPU time answers
+/// late even over a fast connection, so such a delay is not reported here.
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
         let problem = "the node has lost acknowledged entries, because its disk or its folder was replaced";

@@ -34,7 +34,7 @@ pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
 #[error("a condition does not hold; nothing was changed")]
 pub(crate) struct ConditionsFailed;
 
-/// The lock of the command was lost.
+/// `kvctl` has lost the lock that it held.
 #[derive(Debug, thiserror::Error)]
 #[error("the lock is lost, because it was not renewed in time")]
 pub(crate) struct LockLost;

@@ -74,7 +74,7 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
     Ok(code(status))
 }
 
-/// Waits for the lock. Prints a message if another program has it.
+/// Waits for the lock. Prints a message if the wait takes longer than [`SILENCE`].
 async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
     let taking = client.lock(args.name.as_bytes(), args.ttl);
     tokio::pin!(taking);

@@ -1,4 +1,4 @@
-//! Files that get their name only when they are complete.
+//! Writes a file under a temporary name, and renames the file when it is complete.
 
 use std::fs::{File, Permissions};
 use std::io::{self, BufWriter, Write};
@@ -10,7 +10,7 @@ use tempfile::NamedTempFile;
 /// The permissions of a new file. Only its owner can read it, because it contains the values of the store.
 const FILE_MODE: u32 = 0o600;
 
-/// A temporary file in the folder of the new one. If it is dropped, it is removed.
+/// A temporary file in the folder of the final path. Dropping this value removes the temporary file.
 pub(crate) struct NewFile {
     out: BufWriter<NamedTempFile>,
     path: PathBuf,
@@ -24,7 +24,7 @@ impl NewFile {
         Ok(Self { out: BufWriter::new(file), path: path.to_owned() })
     }
 
-    /// Makes the file durable and gives it its name. Replaces an existing file.
+    /// Makes the file durable and renames it to its final path. Replaces an existing file.
     pub(crate) fn finish(self) -> io::Result<()> {
         let file = self.out.into_inner().map_err(|error| error.into_error())?;
         file.as_file().sync_all()?;

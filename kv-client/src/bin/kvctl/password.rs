@@ -57,7 +57,7 @@ pub(crate) async fn new(user: &str) -> Result<Secret> {
     spawn_blocking(read).await?
 }
 
-/// Reads a line from the terminal without showing it.
+/// Reads a line from the terminal with echo turned off.
 fn ask(question: &str) -> Result<Secret> {
     let terminal = File::options().read(true).write(true).open("/dev/tty");
     let mut terminal = terminal
@@ -71,7 +71,7 @@ fn ask(question: &str) -> Result<Secret> {
     Ok(line(BufReader::new(&terminal))?)
 }
 
-/// Shows the input of the terminal again when it is dropped.
+/// A guard that turns the terminal's echo back on when the guard is dropped.
 struct Restored<'a> {
     terminal: &'a File,
     modes: Termios,
@@ -79,7 +79,7 @@ struct Restored<'a> {
 
 impl Drop for Restored<'_> {
     fn drop(&mut self) {
-        // The program has no other way to restore the terminal.
+        // Errors are ignored, because the program has no other way to restore the terminal.
         tcsetattr(self.terminal, OptionalActions::Now, &self.modes).ok();
         writeln!(&mut &*self.terminal).ok();
     }

@@ -17,7 +17,7 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     // The clients of a benchmark, whose sessions must be closed even after a signal.
     let mut opened = Vec::new();
     let done = match command {
-        // A signal ends this command successfully.
+        // This import handles signals itself: a signal tells it to copy the last changes and finish.
         Command::Import(args) if args.etcd.is_used() => import::follow(client, args.etcd).await,
         command => {
             let is_normal = ends_with_signal(&command);
@@ -35,7 +35,8 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     code
 }
 
-/// Whether a signal is a normal end of the command. After a signal, the outcome of a write is unknown.
+/// Whether a signal is a normal way to end the command. An interrupted write, in contrast, is an
+/// error, because its outcome is unknown.
 const fn ends_with_signal(command: &Command) -> bool {
     matches!(
         command,

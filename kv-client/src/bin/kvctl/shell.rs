@@ -25,7 +25,7 @@ use crate::exit::Kind;
 use crate::signals::{Signals, Stopped};
 use crate::{clients, run, words};
 
-/// The bytes that end the terminal mode for pasted text. The line editor has started this mode.
+/// The escape sequence that turns off bracketed paste mode, which the line editor turns on.
 const END_OF_PASTE_MODE: &str = "\x1b[?2004l";
 
 const DETAILS: &str = "\
@@ -99,8 +99,8 @@ impl Shell {
         }
     }
 
-    /// Ends the program when SIGTERM arrives. The program cannot interrupt the line editor while it
-    /// waits for input, so this task restores the terminal itself.
+    /// Ends the program when SIGTERM arrives. A line editor that waits for input cannot be
+    /// interrupted, so the task that handles the signal must restore the terminal.
     fn exit_when_terminated(&self, runtime: &Runtime) -> Result<()> {
         let _context = runtime.enter();
         let mut signals = Signals::new().context("cannot watch for signals")?;
@@ -125,7 +125,7 @@ impl Shell {
         let Line { timeout, output, action } = match Line::try_parse_from(words) {
             Ok(line) => line,
             Err(error) => {
-                // The shell ignores errors of closed output, as `kvctl` does for single commands.
+                // Printing fails if the output is closed. As outside the shell, `kvctl` ignores that error.
                 _ = error.print();
                 return ControlFlow::Continue(if error.use_stderr() { Kind::Usage.into() } else { 0 });
             }

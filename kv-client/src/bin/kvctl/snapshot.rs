@@ -24,8 +24,8 @@ use crate::clients::connector;
 use crate::new_file::NewFile;
 use crate::progress;
 
-/// The node must send the next bytes within this time. Before it sends the first bytes, the node
-/// measures the length of the whole state.
+/// The maximum wait for the next bytes of the backup. The limit is long, because the node measures
+/// the length of its whole state before it sends the first bytes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
@@ -58,7 +58,7 @@ async fn request(connector: &dyn Connector, global: &Global, endpoint: &str) -> 
     let stream =
         timeout(global.timeout, connector.connect(endpoint)).await.context("cannot connect in time")??;
     let (mut requests, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // The task ends when the response was read, or when it is dropped.
+    // The connection's task ends when the response has been read or dropped.
     tokio::spawn(connection);
     let mut request = Request::get("/snapshot").header(HOST, endpoint);
     if let Some(Credentials::Password { user, password }) = &global.login.credentials {

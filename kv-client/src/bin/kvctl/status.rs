@@ -92,7 +92,7 @@ fn of_one_cluster(rows: &[Row]) -> u8 {
     Kind::Other.into()
 }
 
-/// Fails if no node has sent its status because the user must log in first.
+/// Fails if all status requests have failed, and at least one node has refused the user or the credentials.
 pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
     let is_login = |error: &&NodeError| {
         matches!(
@@ -153,7 +153,7 @@ fn rows(asked: Vec<Asked>) -> Vec<Row> {
     rows
 }
 
-/// Compares the hashes of all nodes at equal indexes.
+/// Finds the log indexes at which the state hashes of the nodes differ.
 fn mismatches<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Vec<Mismatch> {
     let mut by_index: BTreeMap<u64, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
     for status in statuses {

@@ -48,8 +48,8 @@ pub(crate) struct TxnArgs {
 pub(crate) async fn txn(client: &Client, output: Option<Format>, args: TxnArgs) -> Result<()> {
     let split = |steps: &[String]| steps.iter().map(|step| words(step)).collect::<Result<Vec<_>, _>>();
     let (conditions, then, or_else) = (split(&args.conditions)?, split(&args.then)?, split(&args.or_else)?);
-    // The operations borrow the ends of their key ranges from this list, because the words do not
-    // contain these ends.
+    // The end key of a `--prefix` range is computed, so an operation cannot borrow it from the
+    // parsed words. This list owns the end keys.
     let ends: Vec<_> = then.iter().chain(&or_else).map(|words| end(words)).collect();
     let (then_ends, else_ends) = ends.split_at(then.len());
     let transaction = Transaction {

@@ -59,8 +59,7 @@ fn file(path: &Path) -> Result<Vec<u8>> {
     File::open(path).map_err(Into::into).and_then(bounded).with_context(|| path.display().to_string())
 }
 
-/// Reads a value. Fails if the value exceeds the maximum length, and then reads only one additional
-/// byte.
+/// Reads a value. Fails if the value is too long, after reading at most one byte beyond the maximum.
 fn bounded(input: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut bytes)?;

@@ -17,7 +17,7 @@ use crate::format::{self, Format};
 use crate::jsonl::Pair;
 use crate::value::Key;
 
-/// The maximum length of a value in a variable. Linux refuses variables of 128 KiB.
+/// The maximum length of a value in `KV_VALUE`. Linux refuses environment variables of 128 KiB or more.
 const VARIABLE_BYTES: usize = 100_000;
 
 #[derive(Debug, Args)]
@@ -123,7 +123,7 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
     let mut input = shell.stdin.take().expect("it is piped");
     let status = tokio::select! {
         status = shell.wait() => status?,
-        // The command does not have to read its input.
+        // Write errors are ignored, because the command does not have to read its input.
         _ = async move { input.write_all(value).await } => shell.wait().await?,
     };
     if !status.success() {

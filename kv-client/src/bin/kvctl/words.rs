@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::mem::take;
 use std::os::unix::ffi::OsStringExt;
 
-/// Splits text byte by byte. See the module documentation.
+/// A tokenizer that takes text one byte at a time, and returns the words of each complete command.
 #[derive(Debug, Default)]
 pub(crate) struct Splitter {
     /// The complete words of the current command.
@@ -51,8 +51,8 @@ impl Splitter {
         None
     }
 
-    /// Takes a byte after a backslash. The backslash removes a line end. In double quotes, a
-    /// backslash before most characters stays in the word.
+    /// Takes a byte after a backslash. A backslash before a line end joins the two lines. In double
+    /// quotes, a backslash before most characters stays in the word.
     fn push_escaped(&mut self, byte: u8) {
         if byte == b'\n' {
             return;

@@ -51,7 +51,7 @@ async fn live(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
             }
         }
         if rng.below(4) == 0 {
-            // `forget` prevents the guard of the lock from ending the lease.
+            // Leaking the guard simulates a crash: the lease is not revoked, and must expire.
             std::mem::forget(lock);
             return recorder.calls;
         }

@@ -50,8 +50,8 @@ impl Owner {
         let mut lease = Lease { owner, id, ttl, renewed, left: renewed, revoked: None, missing: None };
         self.set_keys(id).await;
         for _ in 0..self.rng.below(MAX_RENEWALS) {
-            // Some renewals arrive after half of the time to live, when the store already contains
-            // a deadline of the lease.
+            // Some renewals arrive after half of the time to live, to test renewals after the
+            // leader has written the lease's deadline to the log.
             sleep(ttl * (2 + self.rng.below(5) as u32) / 10).await;
             self.renew(&mut lease).await;
             if lease.missing.is_some() || self.recorder.shared.is_stopped() {
@@ -74,7 +74,7 @@ impl Owner {
         match client.renew_lease(lease.id).await {
             Ok(_ttl) => lease.renewed = began,
             Err(Error::Rejected(_)) => lease.missing = Some(self.recorder.shared.now()),
-            // After another error, the next renewal may be successful.
+            // After any other error, the lease may still exist, so the next renewal may succeed.
             Err(_) => {}
         }
     }

@@ -11,10 +11,9 @@ use super::{PATIENCE, Shared, compacted};
 use crate::cluster::NODES;
 use crate::record::{Received, Watched};
 
-/// The prefixes of the watched keys, by the first node of the watcher.
+/// The prefix that each watcher watches, indexed by the node to which the watcher connects first.
 const PREFIXES: [&str; NODES] = ["", "l", "", "r", ""];
-/// The keys that the last write of the run sets. At least one of them has the prefix of each
-/// watcher.
+/// The keys that the last write of the run sets. Each watcher watches at least one of these keys.
 pub(super) const LAST_KEYS: [&[u8]; 2] = [b"l-last", b"r-last"];
 /// The longest time between two checks that the run has ended.
 const CHECK: Duration = Duration::from_millis(200);

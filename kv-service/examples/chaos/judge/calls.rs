@@ -13,13 +13,14 @@
 //!    store, its revision is higher.
 //!
 //! A run is strictly serializable if such an order exists. The judge does not need to check (2) for
-//! calls with the same revision. The call that has created the revision comes first, because no
-//! later change has the same revision. The order of the other calls does not affect their answers.
+//! calls with the same revision. The call that has created the revision comes first, because by (2)
+//! no call with that revision can have ended before the creating call began. The order of the other
+//! calls does not affect their answers.
 //!
 //! Exactly one call has created each revision. If no answer contains the revision, a write with an
 //! unknown outcome must have created it. Each change writes a value that no other call writes, so
-//! only one call can explain the revision. The judge uses each such call only once, and never a
-//! write that was not applied.
+//! only one call can explain the revision. Each such call may explain only one revision. A write
+//! that was reported as not applied may explain none.
 //!
 //! Some revisions are not created by a recorded call: the end of a lease deletes keys, and each
 //! candidate for a lock creates a key.
@@ -131,7 +132,7 @@ struct Replay<'a> {
     keys: Pairs,
     calls: &'a [Call],
     returned: Returned<'a>,
-    /// The writes with an unknown outcome that have not explained a revision yet.
+    /// The writes with an unknown outcome that the judge has not yet matched to a revision.
     unknown: Vec<&'a Call>,
 }
 

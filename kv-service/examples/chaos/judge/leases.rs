@@ -1,13 +1,12 @@
 //! Decides whether each lease has ended at the correct time.
 //!
 //! The history of the store contains no times, but the answers to calls show when a revision was
-//! created. If an answer contains the revision, the revision existed when the call ended. If an
-//! answer contains an earlier revision, the later revision did not exist when the call began.
+//! created. If an answer contains revision `r`, then `r` existed when the call ended. If an answer
+//! contains a revision before `r`, then `r` did not exist when the call began.
 //!
 //! 1. **Not too early.** A lease exists for its time to live after each renewal.
-//! 2. **Not too late.** A lease that is not renewed ends after its time to live. Each new leader
-//!    can extend the lease by the same time. Time in which the cluster does not serve requests does
-//!    not count.
+//! 2. **Not too late.** A lease that is not renewed ends after its time to live. Each new leader can extend
+//!    the lease by one more time to live. Time in which the cluster does not serve requests does not count.
 //! 3. **Completely.** No key is added to a lease that has ended. (The module `calls` verifies that
 //!    all keys of a lease are deleted at the same revision.)
 
@@ -131,15 +130,14 @@ impl<'a> Clock<'a> {
         Self { returned: Returned::of(calls), begun, service }
     }
 
-    /// Returns the latest known time at which `revision` did not exist yet, and the call that shows
-    /// this time.
+    /// Returns the latest known time at which `revision` did not exist yet, and the call that proves it.
     fn last_before(&self, revision: u64) -> Option<(Duration, &'a Call)> {
         let at = self.begun.partition_point(|(earlier, _)| *earlier < revision).checked_sub(1)?;
         Some((self.begun[at].1.began, self.begun[at].1))
     }
 
-    /// Returns the total time of service and the highest term, after the last write that ended
-    /// before `time`.
+    /// Returns for how long the cluster had served requests, and the highest term, as of the last
+    /// write that ended before `time`.
     fn at(&self, time: Duration) -> (Duration, u64) {
         let at = self.service.partition_point(|(ended, ..)| *ended <= time).saturating_sub(1);
         (self.service[at].1, self.service[at].2)
@@ -149,7 +147,7 @@ impl<'a> Clock<'a> {
         self.at(to).0.saturating_sub(self.at(from).0)
     }
 
-    /// Returns the difference of the terms, which is at least the number of leader changes.
+    /// Returns how far the term rose between `from` and `to`: an upper bound on the number of leader changes.
     fn leaders(&self, from: Duration, to: Duration) -> u32 {
         u32::try_from(self.at(to).1.saturating_sub(self.at(from).1)).unwrap_or(u32::MAX)
     }

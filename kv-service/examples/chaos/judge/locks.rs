@@ -66,7 +66,7 @@ fn check(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
     let Outcome::Answered { revision, result, .. } = &call.outcome else { return Ok(()) };
     let transaction = call.transaction();
     let Some((key, token)) = fence(&transaction).filter(|_| result.succeeded) else { return Ok(()) };
-    // The conditions of a write refer to the revision before the revision that the write creates.
+    // A write that creates revision `r` evaluates its conditions at revision `r - 1`.
     let seen = revision - u64::from(call.has_changed());
     let mut present = candidates.iter().filter(|candidate| candidate.token <= seen && seen < candidate.end);
     let holder = present.next();

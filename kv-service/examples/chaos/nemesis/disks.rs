@@ -112,8 +112,8 @@ impl Nemesis {
         files.sort();
         let path = &files[self.below(files.len())];
         let mut bytes = fs::read(path)?;
-        // Only bytes that are not 0 are changed, because most zeros belong to reserved space of the
-        // log.
+        // Only bytes that are not 0 are changed, because most zeros belong to preallocated log
+        // space, which holds no data.
         let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         if !used.is_empty() {
             let at = self.pick(&used);
@@ -151,9 +151,9 @@ impl Nemesis {
 }
 
 impl Cluster {
-    /// Simulates a power cut of a killed node. Unmounting writes the cache of the kernel to the
-    /// disk, so this method then restores an earlier copy of the disk. The copy is complete if two
-    /// copies in a row are equal, because then no write was in progress.
+    /// Discards the unsynced writes of a killed node, as a power cut does. Unmounting flushes the
+    /// page cache, so the method copies the disk image first and restores the copy afterwards. It
+    /// copies until two copies in a row are equal, which shows that no write was in progress.
     fn lose_cache(&mut self, node: usize) -> Result<()> {
         let folder = self.folder(node);
         let image = sandbox::image(&folder);

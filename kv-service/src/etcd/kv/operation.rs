@@ -57,7 +57,7 @@ fn operation(operation: &RequestOp) -> Result<Operation<'_>, Status> {
     match &operation.request {
         Some(Request::RequestRange(request)) if request.revision < 0 => {
             // Outside of transactions, a negative revision means the current one. In a transaction,
-            // etcd treats a negative revision like any other old revision.
+            // etcd treats a negative revision as an old revision, so the node reads revision 1.
             query(&RangeRequest { revision: 1, ..request.clone() }).map(Operation::Read)
         }
         Some(Request::RequestRange(request)) => query(request).map(Operation::Read),
@@ -69,8 +69,8 @@ fn operation(operation: &RequestOp) -> Result<Operation<'_>, Status> {
     }
 }
 
-/// Converts a comparison. If the request contains no constant, the comparison uses 0 or an empty
-/// value.
+/// Converts a comparison. If the request contains no operand to compare with, the comparison uses 0
+/// or an empty value.
 fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
     let number = match compare.target_union {
         Some(

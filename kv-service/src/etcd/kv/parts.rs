@@ -15,7 +15,7 @@ const MOST: usize = 10_000;
 /// decoder refuses a greater depth.
 const DEEPEST: usize = 100;
 
-/// The field of an operation that contains a nested transaction.
+/// The number of the Protobuf field in which an operation holds a nested transaction.
 const NESTED: u32 = 4;
 
 /// Whether an encoded transaction has too many comparisons and operations.

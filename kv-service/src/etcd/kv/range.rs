@@ -99,7 +99,7 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
         let count = if query.total { total } else { kvs.len() as i64 };
         return Ok(Found::Whole(RangeResponse { kvs, more, count, ..head }));
     }
-    // The copy can contain later changes, so the response has the revision of the copy.
+    // The store may have changed since the first read, so the response has the revision of the copy.
     let store = call.api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
     let rights = store.access().rights(call.api.user);
     let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
@@ -204,19 +204,19 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
 struct Pages {
     store: Store,
     query: Arc<RangeQuery>,
-    /// `None` after the last page.
+    /// The position of the next page, or `None` after the last page.
     rest: Option<Rest>,
     /// The maximum number of keys on all further pages together.
     left: usize,
 }
 
-/// The keys that follow.
+/// The keys of the range that were not read yet.
 #[derive(Clone)]
 enum Rest {
     /// All keys after this one, in ascending order.
     After(Vec<u8>),
-    /// The keys from this position on, if the client has requested another order than that of the
-    /// keys.
+    /// All keys in the requested order, and the position of the next one. Used for every order
+    /// other than ascending by key.
     Keys(Arc<[Bytes]>, usize),
 }
 

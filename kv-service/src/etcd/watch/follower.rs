@@ -46,9 +46,9 @@ pub(super) struct Follower {
     pub(super) held: Vec<Event>,
     /// Whether the last response contained only a part of the changes of its revision.
     pub(super) is_within_revision: bool,
-    /// The right to send a response on the stream.
+    /// The lock that a watch must hold to send a response on the stream.
     pub(super) turn: Arc<AsyncMutex<()>>,
-    /// The guard of `turn`, if this watch will send the next response.
+    /// The guard of `turn`, while this watch holds the lock for its next response.
     pub(super) kept_turn: Option<OwnedMutexGuard<()>>,
 }
 
@@ -125,8 +125,8 @@ impl Follower {
                         Some(turn) => turn,
                         None if answered.data.is_empty() => self.turn().await,
                         None => {
-                            // Another watch has the right to send. These changes count as unread by
-                            // the client, and could prevent that watch from reading its next
+                            // Another watch holds the lock. The changes just read count as unread
+                            // by the client, and could prevent that watch from reading its next
                             // changes. So this watch drops its changes, and reads them again later.
                             drop(answered.data);
                             self.kept_turn = Some(self.turn().await);
@@ -145,7 +145,7 @@ impl Follower {
                     self.cancel("", oldest.cast_signed());
                     return Ok(self.watch_id);
                 }
-                // The client logs in again, and then continues its watches.
+                // After this error, the client logs in again and resumes its watches.
                 Err(Refusal::Access(AccessError::LoggedOut)) => {
                     return Err(Status::new(Code::Unavailable, "the user must log in again"));
                 }
@@ -224,7 +224,7 @@ impl Follower {
     }
 
     fn cancel(&self, reason: &str, compact_revision: i64) {
-        // When etcd cancels a watch by itself, the response contains no revision.
+        // When etcd cancels a watch without a request from the client, the response contains no revision.
         let header = Some(self.api.header(0, self.api.service.observe().borrow().term.0));
         self.answers.send(&WatchResponse {
             header,

@@ -157,8 +157,8 @@ impl Changes {
     /// Removes at most `most` compacted changes from memory, and passes each of them to `released`.
     pub(super) fn release(&mut self, most: usize, mut released: impl FnMut(Change)) {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(most);
-        // The versions are rarely in the processor's cache. In this separate pass, the processor
-        // loads many of them at the same time.
+        // The versions are rarely in the processor's cache. Summing their sizes in a separate pass
+        // lets the processor overlap the cache misses.
         self.bytes -=
             positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum::<u64>();
         for change in positions.filter_map(|_| self.changes.pop()) {
@@ -190,7 +190,7 @@ impl Changes {
         if start == end { NOWHERE } else { self.first_after(start + 1..end, key) - 1 }
     }
 
-    /// Returns the first of these positions of one revision whose key is greater than `key`.
+    /// Returns the first position in the range whose key is after `key`. The range is within one revision.
     fn first_after(&self, Range { mut start, mut end }: Range<u64>, key: &[u8]) -> u64 {
         while start < end {
             let middle = start.midpoint(end);

@@ -1,7 +1,7 @@
 //! The leases, and the keys that belong to them.
 //!
-//! The store does not measure the time since the last renewal of a lease. The leader measures it,
-//! and proposes a command that ends the lease.
+//! The store does not measure the time since the last renewal of a lease. The leader measures this
+//! time, and proposes a command that ends the lease.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ pub struct LeaseList(OrdMap<u64, Lease>);
 
 impl LeaseList {
     /// Returns the leases that are different in the list `later`, each with its id and its new
-    /// state. `None` means that the lease has ended. The time depends on the number of differences,
-    /// and not on the number of leases.
+    /// state. `None` means that the lease has ended. The running time depends on the number of
+    /// differences, and not on the number of leases.
     pub fn changes_to(&self, later: &Self) -> impl Iterator<Item = (u64, Option<Lease>)> {
         self.0.diff(&later.0).map(|change| match change {
             DiffItem::Add(id, lease) | DiffItem::Update { new: (id, lease), .. } => (*id, Some(*lease)),

@@ -20,7 +20,7 @@ use slots::{Keyed, Slots, WIDTH};
 /// less than [`WIDTH`], so that the next insertion does not split the node again.
 const MERGED: usize = WIDTH * 3 / 4;
 
-/// The first and the last key of a range.
+/// The lower and the upper bound of a range of keys.
 pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 /// One version for each key.
@@ -140,7 +140,7 @@ impl Node {
         }
     }
 
-    /// Returns the rank of `key` under this node. The result is an error if the key does not exist.
+    /// Returns the rank of `key` under this node. For a missing key, `Err` holds the rank it would have.
     fn rank(&self, key: &[u8]) -> Result<usize, usize> {
         match self {
             Self::Leaf(versions) => versions.search(key),

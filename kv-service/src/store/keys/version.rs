@@ -15,12 +15,12 @@ pub(in crate::store) struct Version(ThinArc<Header, u8>);
 
 #[derive(Debug)]
 struct Header {
-    /// 0 in a tombstone.
+    /// The revision that created the key, or 0 in a tombstone.
     create_revision: u64,
     mod_revision: u64,
     lease: u64,
-    /// [`KeyMeta::version`], little-endian. 48 bits count 100,000 changes of one key per second for
-    /// 89 years.
+    /// [`KeyMeta::version`], little-endian. 48 bits are enough for 100,000 changes of one key per
+    /// second for 89 years.
     version: [u8; 6],
     key_bytes: u16,
 }
@@ -94,7 +94,7 @@ impl Version {
     }
 
     /// The part of the state hash for this version: the XXH3-128 hash of the fixed part of the
-    /// encoded [`KeyValue`]. Its seed is the XXH3-64 hash of the key and the value.
+    /// encoded [`KeyValue`]. The seed of this hash is the XXH3-64 hash of the key and the value.
     pub(super) fn hash(&self) -> u128 {
         let head = self.meta().layout_head(self.key().len(), self.value().len());
         xxh3_128_with_seed(&head, xxh3_64(&self.0.slice))

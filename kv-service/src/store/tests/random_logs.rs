@@ -228,8 +228,8 @@ fn reply(applied: &Applied) -> model::Reply {
     model::Reply { outcome, results, revision }
 }
 
-/// All properties in which two stores could differ, except for the memory of the history. Entries
-/// release this memory in steps, and a restore releases it at once.
+/// All properties in which two stores could differ, except for the memory of the history. Applying
+/// entries releases this memory in steps, and a restore releases it at once.
 fn all_of(store: &Store) -> (super::super::Checkpoint, super::super::Stats, Vec<u8>) {
     let stats = super::super::Stats { history_bytes: 0, history_written: 0, ..store.stats() };
     (store.checkpoint(), stats, snapshot(store))

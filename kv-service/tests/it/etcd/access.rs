@@ -80,7 +80,8 @@ async fn users_and_roles_work_as_in_etcd() {
     let root = log_in(&grpc, "root", "root's").await.unwrap();
     put(&root, "b1").await.unwrap();
 
-    // After this error, clients log in again and continue their watches.
+    // A password change ends the user's watch with gRPC code 14 (unavailable). After that code,
+    // etcd clients log in again and resume their watches.
     let request = WatchCreateRequest { key: "a1".into(), ..WatchCreateRequest::default() };
     watch.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
     assert!(!watch.expect().await.canceled);

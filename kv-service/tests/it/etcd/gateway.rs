@@ -110,7 +110,8 @@ async fn a_node_reports_its_version_and_health() {
     assert_eq!(get("/livez").await, (200, "ok\n".to_owned()));
 }
 
-/// A page of another site can send calls, although it cannot read the answers.
+/// A web page from another origin can make a browser send calls, even though the page cannot read
+/// the answers.
 #[tokio::test]
 async fn calls_from_pages_in_browsers_are_refused() {
     let (cluster, _) = start().await;
@@ -129,7 +130,7 @@ async fn calls_from_pages_in_browsers_are_refused() {
         stream.read_to_string(&mut answer).await.unwrap();
         let head = answer.to_lowercase();
         assert!(head.starts_with(&format!("http/1.1 {status}")), "{request}: {answer:.300}");
-        // gRPC has its own status: 7 means that the client may not do this.
+        // gRPC reports the refusal in its own header: status 7 is `PERMISSION_DENIED`.
         assert_eq!(head.contains("grpc-status: 7"), request.contains("null"), "{answer:.300}");
     }
 }

@@ -41,7 +41,7 @@ async fn watches_whose_client_does_not_read_need_little_memory() {
     for _ in 0..20 {
         revision = put(&grpc, "key", vec![b'v'; VALUE_BYTES]).await;
     }
-    // The changes for all watches together have a size of 100 MB.
+    // Buffering the changes for all watches would take 100 MB.
     let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
     assert!(more < 40 << 20, "{more} bytes more");
     let (mut seen, mut complete) = ([0; WATCHES], 0);

@@ -1,5 +1,4 @@
-//! Tests clients that use as many resources of a node as they can. Other clients must not notice
-//! them.
+//! Tests clients that use as many resources of a node as they can. Other clients must not be affected.
 
 use std::time::{Duration, Instant};
 
@@ -39,7 +38,7 @@ async fn unread_changes_need_little_memory_and_delay_no_other_call() {
         put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     }
     let more = cluster.nodes[at].memory("VmRSS").saturating_sub(before);
-    // The changes for all watches together have a size of 450 MB.
+    // Buffering the changes for all watches would take 450 MB.
     assert!(more < 150 << 20, "{more} bytes more");
     let found: RangeResponse = rude.call("etcdserverpb.KV/Range", get("key")).await.unwrap();
     assert_eq!(found.kvs[0].value.len(), MEGABYTE);
@@ -63,7 +62,8 @@ async fn many_unread_reads_need_little_memory() {
         let rude = rude.clone();
         reads.spawn(async move { rude.begin::<_, RangeResponse>("etcdserverpb.KV/Range", get("key")).await });
     }
-    // The head of a response arrives with its first bytes, so most of these calls wait.
+    // The node sends response headers only with the first bytes of the body. The client reads no
+    // bodies, so the node stops answering, and most of these calls wait.
     let mut begun = Vec::new();
     let all = async {
         while let Some(read) = reads.join_next().await {

@@ -27,7 +27,7 @@ impl Inputs {
         items[self.below(items.len())].clone()
     }
 
-    /// Changes some bytes. Half of the results are unchanged.
+    /// Changes some bytes at random. Half of the calls return the input unchanged.
     pub(super) fn mutate(&mut self, bytes: impl Into<Vec<u8>>) -> Vec<u8> {
         let mut bytes = bytes.into();
         while !bytes.is_empty() && self.below(2) == 0 {

@@ -1,12 +1,12 @@
-//! Calculates the next configuration for a change of the members. A change of one member takes effect
-//! directly. A change of several members may first need a joint configuration. `[Raft §6]`,
+//! Calculates the next configuration for a change of the members. A change of one member needs no joint
+//! configuration. A change of several members may first need a joint configuration. `[Raft §6]`,
 //! `[Ongaro §4.1, §4.3]`
 //!
 //! Invariant (overlap): each quorum of a configuration and each quorum of the next one have a voter in
 //! common.
 //!
-//! Invariant (nested): of two successive configurations, one contains all members of the other. So one list
-//! always contains all nodes that a leader must reach.
+//! Invariant (nested): of two successive configurations, one contains all members of the other. So the larger
+//! configuration contains all nodes that a leader must reach.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub enum MemberChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// The members already are as requested.
+    /// The change would have no effect on the configuration.
     #[error("the members already are as requested")]
     Unchanged,
     /// No member has this id.
@@ -82,7 +82,7 @@ pub enum ChangeError {
         /// The maximum length in bytes.
         limit: usize,
     },
-    /// Another member has the same name, the name is empty, or a text is too long.
+    /// Another member has the same name, the name is empty, or a name or address is too long.
     #[error("node {id}: its name is taken or empty, or a text is longer than 65535 bytes")]
     BadText {
         /// The member.
@@ -121,7 +121,7 @@ impl Configuration {
     pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
         if found > limit {
-            // The next configuration contains each of these members, even those that leave.
+            // Each change names one member, and a joint configuration lists even the members that leave.
             return Err(ChangeError::TooManyMembers { found, limit });
         }
         let requested = self.requested(changes)?;

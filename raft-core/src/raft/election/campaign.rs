@@ -27,7 +27,7 @@ pub(crate) struct Campaign {
 }
 
 impl Campaign {
-    /// Starts a campaign, and asks all other voters.
+    /// Starts a campaign, and sends `request` to all other voters.
     pub(in crate::raft) fn begin(server: &mut Server, request: RequestVote) -> Self {
         let ask_again_at = server.now + server.options.heartbeat_interval;
         let campaign = Self { request, answers: Vec::new(), ask_again_at };

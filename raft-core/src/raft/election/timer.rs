@@ -1,6 +1,6 @@
 //! The election timer: how long a node waits for a leader before it campaigns. `[Raft §5.2]`
 //!
-//! The timer expires twice. When it expires for the first time, the node waits for one more heartbeat
+//! The timer runs in two stages. When it expires for the first time, the node waits for one more heartbeat
 //! interval. When it expires for the second time, the node campaigns. After a process was suspended, its
 //! timer can have expired although the leader is alive. During the additional interval, the node processes
 //! the messages that have arrived meanwhile.

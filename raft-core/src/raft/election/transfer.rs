@@ -3,10 +3,10 @@
 //! A leader transfers leadership when an operator requests this. The leader also transfers leadership when
 //! its disk hangs or is full, when it has lost entries, or when it is no longer a voter.
 //!
-//! First the successor answers that it can lead. The leader then refuses proposals, sends all missing entries
-//! to the successor, and orders it to campaign. The leader continues to lead until the successor has won. If
-//! the successor has not won within an election timeout, the leader gives up the transfer and accepts
-//! proposals again.
+//! First the successor confirms in a heartbeat response that it can lead. The leader then refuses proposals,
+//! sends all missing entries to the successor, and orders it to campaign. The leader continues to lead until
+//! the successor has won. If the successor has not won within an election timeout, the leader gives up the
+//! transfer and accepts proposals again.
 
 use crate::error::TransferError;
 use crate::membership::quorum::VoteResult;
@@ -17,8 +17,8 @@ use crate::raft::{Raft, Server};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// The number of election timeouts after a failed transfer during which the leader does not choose the same
-/// successor by itself. The leader refuses proposals during a transfer, so failed transfers must be rare.
+/// After a failed transfer, automatic transfers avoid the same successor for this many election timeouts. The
+/// leader refuses proposals during a transfer, so failed transfers must be rare.
 const PASSED_OVER: u32 = 10;
 
 /// A transfer of leadership that has not ended yet.
@@ -61,8 +61,8 @@ impl Leader {
     }
 
     /// The voter with the highest match index, among those that could win an election now. A successor that
-    /// loses its election would make this leader step down without replacing it. Voters with room on their
-    /// disks come first.
+    /// loses its election would still make this leader step down, and the cluster would have no leader.
+    /// Voters with room on their disks are preferred.
     fn best_successor(&self, server: &Server, is_welcome: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.configurations.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
@@ -83,7 +83,7 @@ impl Leader {
             Some(voter) => voter.is_heard(server) && voter.votes_from.is_some_and(|least| last >= least),
             None => id == server.id && server.votes_from().is_some_and(|least| last >= least),
         };
-        // The successor counts votes by the newest configuration in its own log.
+        // The successor counts votes according to the newest configuration in its own log.
         let (_, members) = server.configurations.at(last.index);
         members.is_some_and(|members| members.quorum().vote(|id| Some(votes(id))) == VoteResult::Won)
     }
@@ -156,7 +156,7 @@ impl Leader {
             return;
         }
         // A node with little room on its disk can still apply commands that delete data. So a leader that
-        // cannot continue accepts such a node as its successor.
+        // must give up leadership accepts such a node as its successor.
         let is_welcome = |progress: &Progress| {
             server.now >= progress.passed_over_until && (must_leave || !progress.disk_is_full)
         };
@@ -167,8 +167,8 @@ impl Leader {
     }
 
     fn must_leave(&self, server: &Server) -> bool {
-        // The disk must hang at two heartbeats in a row. If this process was suspended, the disk may have
-        // completed its writes, and the node has not processed the report yet.
+        // A hang counts only if the leader sees it at two heartbeats in a row. After this process was
+        // suspended, writes can seem pending only because the node has not processed their completion yet.
         let disk_hangs = self.disk_hung && server.disk_hangs();
         let is_whole = server.damage.is_whole(server.terms.last());
         let is_removed = server.configurations.latest_index() <= server.commit_index && !server.is_voter();
@@ -177,16 +177,16 @@ impl Leader {
 }
 
 impl Progress {
-    /// The last entry that the leader can send to the peer: the last one of its log, or the one before the
-    /// next damaged entry.
+    /// The last entry that the leader can send to the peer: the last one of the leader's log, or the one
+    /// before the next damaged entry.
     fn last_sendable(&self, server: &Server) -> LogIndex {
         let hole = server.damage.next_hole(self.match_index.next());
         hole.map_or(server.terms.last().index, LogIndex::prev)
     }
 
     /// The last entry of the peer's log after the leader has sent all entries that it can send. The result is
-    /// usually the last of these entries. If damage limits what the leader can send, the peer may keep an old
-    /// entry that is more up-to-date.
+    /// usually the last of these entries. If damage limits what the leader can send, the peer's log may
+    /// already end with a more up-to-date entry, which is then the result.
     fn last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);
         let sent = server.terms.term_at(index).map(|term| EntryId::new(term, index));

@@ -10,8 +10,8 @@ use crate::raft::message::{
 use crate::snapshot::{SnapshotInfo, SnapshotMeta};
 
 impl Block {
-    /// A configuration contributes its content and not its bytes, because the bytes contain names and
-    /// addresses.
+    /// A configuration contributes its decoded content, because its bytes also contain names and addresses,
+    /// which do not influence `Raft`.
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         mixer.list(self.entries(), |mixer, entry| {
             mixer.entry(entry.id);

@@ -70,9 +70,9 @@ impl Cache {
         Some(found)
     }
 
-    /// The position of the first block that ends at `index` or later. This is usually one of the newest
-    /// blocks, which are in the CPU cache. A binary search would also read older blocks from the slower main
-    /// memory.
+    /// The position of the first block that ends at `index` or later. The search tries the newest blocks
+    /// first: they usually contain `index`, and are in the CPU cache. A binary search would cause cache
+    /// misses on older blocks.
     fn block_of(&self, index: LogIndex) -> usize {
         let end = self.blocks.len();
         let newest = end.saturating_sub(4);

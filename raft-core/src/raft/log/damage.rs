@@ -24,8 +24,8 @@ pub(crate) struct Damage {
     /// The damaged entries. Their index and term are still known.
     holes: BTreeSet<LogIndex>,
     floor: VoteFloor,
-    /// The copies of damaged entries that are not durable yet. Each element contains the id of the write, the
-    /// first entry and the last entry (inclusive).
+    /// The fills that are not durable yet. Each element contains the id of the write, the first entry and the
+    /// last entry (inclusive).
     filling: VecDeque<(WriteId, LogIndex, LogIndex)>,
 }
 
@@ -35,8 +35,8 @@ impl Damage {
     }
 
     /// The first lost entry: the first damaged one, or the first one that is missing at the end of the log.
-    /// `last` is the last entry of the log. If the node does not know whether entries are missing after
-    /// `last`, such entries count as lost.
+    /// `last` is the last entry of the log. If the floor is unknown, the node assumes that entries are
+    /// missing after `last`.
     pub(crate) fn first_hole(&self, last: EntryId) -> Option<LogIndex> {
         let missing = self.floor_above(last) != Some(last);
         self.holes.first().copied().or_else(|| missing.then(|| last.index.next()))
@@ -73,8 +73,8 @@ impl Damage {
         self.holes.insert(index);
     }
 
-    /// Returns the parts of `block` that replace damaged entries, for the caller to add to write `id`. The
-    /// log already contains all entries of `block`, possibly damaged.
+    /// Returns the parts of `block` that replace damaged entries, for the caller to add to the write `id`.
+    /// The log already contains all entries of `block`, possibly damaged.
     pub(crate) fn fill(&mut self, block: &Block, id: WriteId) -> Vec<Block> {
         let mut fills = Vec::new();
         let mut from = block.first_index();
@@ -100,12 +100,12 @@ impl Damage {
         self.filling.iter().any(|(_, first, last)| (*first..=*last).contains(&hole))
     }
 
-    /// Whether copies of damaged entries are still being written.
+    /// Whether any fill is not durable yet.
     pub(crate) fn is_filling(&self) -> bool {
         !self.filling.is_empty()
     }
 
-    /// Removes the damaged entries that durable writes have replaced. Returns whether there were any.
+    /// Forgets the holes whose fills are now durable. Returns whether there were any.
     pub(crate) fn filled(&mut self, is_durable: impl Fn(WriteId) -> bool) -> bool {
         let before = self.holes.len();
         while let Some((_, first, last)) = self.filling.pop_front_if(|(id, ..)| is_durable(*id)) {
@@ -114,8 +114,8 @@ impl Damage {
         self.holes.len() < before
     }
 
-    /// The log has removed the entry at `from` and all entries after it. Damage to the removed entries no
-    /// longer matters, nor do copies of them.
+    /// The log has removed the entry at `from` and all entries after it. This method forgets the holes and
+    /// the pending fills in the removed part.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         drop(self.holes.split_off(&from));
         self.filling.retain(|(_, first, _)| *first < from);

@@ -14,7 +14,7 @@ const MARK_BYTES: u64 = 1 << 20;
 pub(crate) struct LogSizes {
     /// The bytes of all entries that were appended, without those that were truncated later.
     total: u64,
-    /// Some indexes in ascending order, each with the value of `total` after its entry was appended.
+    /// Sampled indexes in ascending order, each with the value of `total` after its entry was appended.
     marks: VecDeque<(LogIndex, u64)>,
 }
 

@@ -22,7 +22,7 @@ use crate::types::{EntryId, HardState, LogIndex, WriteId};
 #[derive(Clone, Debug)]
 pub(crate) struct Writes {
     open: Option<Write>,
-    /// Until the open write is durable, the disk and the memory can have different entries after this one.
+    /// Set if the open write truncates or resets the log: disk and memory can differ after this index.
     open_cut: Option<LogIndex>,
     /// The last write that was closed.
     last_closed: WriteId,
@@ -42,7 +42,7 @@ struct Pending {
     id: WriteId,
     submitted_at: Time,
     hard_state: Option<HardState>,
-    /// Until this write is durable, the disk and the memory can have different entries after this one.
+    /// Set if this write truncates or resets the log: disk and memory can differ after this index.
     cut: Option<LogIndex>,
     /// The last entry of the log when this write is durable. `None` if the write does not change the log.
     last: Option<LogIndex>,
@@ -70,7 +70,7 @@ impl Writes {
         self.open.get_or_insert_with(|| Write { id, ..Write::default() })
     }
 
-    /// Adds a new term, vote or cluster to the open write.
+    /// Adds a new term, vote or cluster id to the open write.
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         let open = self.open();
         open.hard_state = Some(hard_state);
@@ -82,8 +82,8 @@ impl Writes {
         self.open().append.push(block);
     }
 
-    /// Adds copies of damaged entries to the open write. The log already contains entries with the same index
-    /// and term.
+    /// Adds intact replacements for damaged entries to the open write. The log already contains entries with
+    /// the same index and term.
     pub(crate) fn fill(&mut self, block: Block) {
         self.open().fill.push(block);
     }
@@ -96,7 +96,7 @@ impl Writes {
     /// Removes the entry at `from` and all entries after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let open = self.open();
-        // A fill (a copy of damaged entries) may replace only entries that are still in the log.
+        // A fill (the repair of damaged entries) may rewrite only entries that are still in the log.
         open.fill =
             open.fill.drain(..).filter_map(|block| kept(&block, block.first_index(), from.prev())).collect();
         while let Some(block) = open.append.pop() {
@@ -116,7 +116,7 @@ impl Writes {
         self.cut(from.prev());
     }
 
-    /// The log has removed the entries through `through`, so the open write needs no copies of these entries.
+    /// The log has removed the entries through `through`, so the open write need not repair any of them.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         if let Some(open) = &mut self.open {
             open.fill = open
@@ -192,10 +192,10 @@ impl Writes {
         self.hard_state_write
     }
 
-    /// Since when the disk has worked on the oldest pending write. `None` if no write is pending.
+    /// When the disk started to work on the oldest pending write. `None` if no write is pending.
     ///
-    /// A write that was submitted during an earlier sync has to wait for that sync. The time of waiting does
-    /// not count, because it does not mean that the disk hangs.
+    /// A write that was submitted during an earlier sync has to wait for that sync. That wait does not count,
+    /// because queueing does not mean that the disk hangs.
     pub(crate) fn stalled_since(&self) -> Option<Time> {
         self.pending.front().map(|write| write.submitted_at.max(self.completed_at))
     }

@@ -5,8 +5,8 @@
 //! the request. The follower refuses the reads after an election timeout, and their callers can retry.
 //!
 //! Invariant (request-once): a node never uses the id of a request twice, not even after a restart. Otherwise
-//! the late answer to an old request could serve newer reads. These reads would miss entries that were
-//! committed between the two requests. The first id after each start is random.
+//! the late answer to an old request could give newer reads an outdated read index. These reads would miss
+//! entries that were committed between the two requests. The first id after each start is random.
 
 #[cfg(feature = "testing")]
 mod fingerprint;

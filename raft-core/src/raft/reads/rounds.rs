@@ -1,9 +1,9 @@
 //! Read rounds: a leader proves that it still leads, without writing to the log. `[Ongaro §6.4]`
 //!
-//! Each message of the leader contains the number of the newest round, and each answer repeats it. When a
-//! quorum has repeated this number or a higher one, no later leader had been elected when the round began.
-//! These answers therefore confirm all reads that arrived before the round began. Only one round is under way
-//! at a time, so the number of messages does not grow with the number of reads.
+//! Each message of the leader contains the number of the newest round, and each answer repeats it. If a
+//! quorum repeats the number of a round or a higher one, no newer leader existed when that round began. These
+//! answers therefore confirm all reads that arrived before the round began. Only one round is under way at a
+//! time, so the number of messages does not grow with the number of reads.
 //!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
 //! committed. Before that commit, the leader may not know which entries are committed. So the read waits

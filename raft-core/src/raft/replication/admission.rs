@@ -1,4 +1,4 @@
-//! Counts the bytes of a leader's uncommitted entries. The leader refuses proposals while there are too many.
+//! Counts the bytes of a leader's uncommitted entries. The leader refuses proposals above a limit.
 
 #[cfg(feature = "testing")]
 mod fingerprint;

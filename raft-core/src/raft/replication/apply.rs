@@ -28,7 +28,7 @@ pub(in crate::raft) struct Applying {
 }
 
 impl Applying {
-    /// The state machine has applied all entries through `applied`.
+    /// Starts with a state machine that has applied all entries through `applied`.
     pub(in crate::raft) const fn new(applied: LogIndex) -> Self {
         Self { next: applied.next(), under_way: VecDeque::new(), bytes: 0, fetching: false }
     }
@@ -66,7 +66,7 @@ impl Server {
         }
     }
 
-    /// Whether more entries are ready to be applied. Returns false while the node reads entries from the log.
+    /// Whether more entries are ready to be applied. False while the log store is still reading them.
     pub(in crate::raft) fn has_more_to_apply(&self) -> bool {
         self.applying.next <= self.commit_index.min(self.intact_through()) && !self.applying.fetching
     }

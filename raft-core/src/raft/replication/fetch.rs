@@ -1,7 +1,7 @@
 //! Reads entries from this node's log when the cache no longer contains them.
 //!
-//! The log can change during a read. The node therefore uses the entries that it has read only if their terms
-//! are still those of the log.
+//! The log can change during a read. The node therefore uses the entries that it has read only if the log
+//! still has the same terms at their indexes.
 
 use crate::block::Block;
 use crate::error::{Halt, ReadFailureText};
@@ -54,7 +54,8 @@ impl Server {
         self.fetches.retain(|_, fetch| *fetch == Fetch::Apply);
     }
 
-    /// The last entry that a read from `from` on can return. The read ends before the next damaged entry.
+    /// The last entry that a read can return if it starts at `from`. The read ends before the next damaged
+    /// entry.
     pub(in crate::raft) fn readable_from(&self, from: LogIndex) -> LogIndex {
         let durable = self.writes.durable_last();
         self.damage.next_hole(from).map_or(durable, |hole| durable.min(hole.prev()))

@@ -2,8 +2,8 @@
 //! have no answer yet.
 //!
 //! Invariant (progress): within a term, `match_index` never decreases, and only an acknowledgement of this
-//! term raises it. `next_index` is after `match_index`, except while the leader sends entries again that the
-//! peer has lost.
+//! term raises it. `next_index` is after `match_index`, except while the leader resends entries that the peer
+//! has lost.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -86,8 +86,8 @@ pub(crate) struct Progress {
     /// The peer votes only for candidates whose last entry is at least as up-to-date as this entry. `None` if
     /// the peer could not vote when it last answered a heartbeat.
     pub(crate) votes_from: Option<EntryId>,
-    /// After a failed transfer of leadership to the peer, the leader does not choose it again by itself
-    /// before this time.
+    /// After a failed transfer of leadership to the peer, automatic transfers avoid this peer until this
+    /// time.
     pub(crate) passed_over_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
     pub(crate) knows_commit: bool,
@@ -96,7 +96,7 @@ pub(crate) struct Progress {
     pub(crate) received: LogIndex,
     /// The number of snapshot transfers to the peer that have failed since the last success.
     pub(crate) failed_snapshots: u32,
-    /// The id of the read of the leader's log that fetches entries for the peer.
+    /// The id of the pending log read, while the leader loads entries for the peer from its disk.
     pub(crate) fetching: Option<u64>,
 }
 
@@ -184,7 +184,7 @@ impl Progress {
         !self.knows_commit && self.is_idle()
     }
 
-    /// Makes the leader probe the peer again, after the last entry that is known to match.
+    /// Makes the leader probe the peer again, starting from the last entry that is known to match.
     pub(crate) fn probe(&mut self) {
         self.next_index = self.match_index.next();
         self.state = ProgressState::Probe { retry_at: None };
@@ -239,8 +239,8 @@ impl Progress {
         news
     }
 
-    /// Restarts the time limit for the next acknowledgement. On a slow link, the whole window can need
-    /// longer than this limit, although no message is lost.
+    /// Restarts the time limit for the next acknowledgement. On a slow link, delivering all unanswered
+    /// messages can take longer than this limit, although no message is lost.
     pub(crate) fn advanced(&mut self, now: Time) {
         if let ProgressState::Replicate(inflights) = &mut self.state
             && let Some(next) = inflights.sent.front_mut()
@@ -282,7 +282,7 @@ impl Inflights {
         self.sent.len() >= max_messages || (self.bytes >= max_bytes && !self.sent.is_empty())
     }
 
-    /// Since when the leader waits for the next acknowledgement.
+    /// When the leader started to wait for the next acknowledgement.
     pub(crate) fn waiting_since(&self) -> Option<Time> {
         self.sent.front().map(|message| message.since)
     }

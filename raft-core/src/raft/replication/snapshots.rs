@@ -2,8 +2,8 @@
 //! log. `[Raft §7]`
 //!
 //! Invariant (publish-before-reset): a node removes its log only after the snapshot that replaces it is
-//! published. If the node crashes after the publication, it finds the snapshot, and a log without the
-//! snapshot's last entry. The log store then removes this log when it opens, see
+//! *published* (durable, and the newest one in the store). A crash between the two steps leaves a log that
+//! lacks the snapshot's last entry. The log store removes such a log at the next start, see
 //! [`Recovered`](crate::storage::Recovered).
 
 #[cfg(feature = "testing")]
@@ -27,8 +27,8 @@ use crate::types::{LogIndex, NodeId, Term};
 pub(in crate::raft) enum Installing {
     /// The chunks are arriving.
     Receiving(SnapshotInfo),
-    /// The snapshot is complete. The node publishes the snapshot when the term of the leader that has sent it
-    /// is durable.
+    /// The snapshot is complete. The node publishes the snapshot once the sender's term (the second field) is
+    /// durable on this node.
     Received(SnapshotInfo, Term),
     /// The snapshot store is publishing the snapshot.
     Publishing,

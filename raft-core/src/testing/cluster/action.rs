@@ -33,13 +33,13 @@ pub enum Action {
     FailSnapshot,
     /// The state machine finishes loading a snapshot.
     Restore,
-    /// A snapshot transfer from the node at this place continues.
+    /// The node receives the next step of a snapshot transfer. The number is the place of the sender.
     Transfer(usize, TransferStep),
-    /// The sender of a snapshot to the node at this place learns whether the transfer was successful.
+    /// The node learns whether its snapshot transfer has succeeded. The number is the place of the receiver.
     EndTransfer(usize),
-    /// The transport reports that messages to the node at this place can be lost.
+    /// The transport reports that messages to a peer may have been lost. The number is the peer's place.
     Unreachable(usize),
-    /// The transport reports that the process of the node at this place has ended.
+    /// The transport reports that the process of a peer has ended. The number is the peer's place.
     Gone(usize),
     /// An operator creates the cluster.
     Initialize,
@@ -49,14 +49,14 @@ pub enum Action {
     Read(ReadProof),
     /// An operator changes the members.
     ChangeMembers(Vec<MemberChange>),
-    /// An operator transfers leadership to the node at this place. With `None`, the leader chooses its
-    /// successor.
+    /// An operator transfers leadership. The number is the place of the successor. With `None`, the leader
+    /// chooses its successor.
     TransferLeadership(Option<usize>),
     /// An operator requests a snapshot.
     TriggerSnapshot,
     /// The power fails.
     Crash(Loss),
-    /// The power fails after this many further effects of the node.
+    /// The power fails after the node has passed this many more requests to its stores and its transport.
     CrashAfter(u32, Loss),
     /// The node starts with the data on its disks. The number is the random seed of its election timeouts.
     Restart(u64),
@@ -93,7 +93,7 @@ pub struct Delivery {
     pub from: usize,
     /// The kind of the message.
     pub kind: &'static str,
-    /// A hash of the message without its clock readings and its read round.
+    /// A hash of the message without its timestamps and its `read_seq`, which can differ in a replay.
     pub content: u64,
     /// A hash of the whole message.
     pub digest: u64,
@@ -102,7 +102,7 @@ pub struct Delivery {
 /// The next step of a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferStep {
-    /// The offer arrives.
+    /// The sender's offer, which describes the snapshot, arrives at the receiver.
     Offer,
     /// Up to this many missing chunks arrive.
     Chunks(u64),
@@ -124,11 +124,11 @@ pub struct Loss {
 pub struct Command {
     /// The number of the client. 0 stands for a client without a session.
     pub client: u16,
-    /// The number of the command. A repeated command has the same number.
+    /// The sequence number of the command in the client's session. A retry has the same number.
     pub seq: u32,
     /// The number of padding bytes in the command.
     pub padding: u16,
-    /// The number of further proposals with the same content that the client sends at once.
+    /// The number of extra copies of the command that the client proposes in the same step.
     pub more: u8,
 }
 

@@ -13,7 +13,7 @@ pub const REFUSED: u64 = 0;
 /// An application under test. [`Setup::application`](super::Setup::application) adds it to each
 /// node.
 ///
-/// All nodes of a cluster share one value of this type. Their processes can use it to compare what they see.
+/// All nodes of a cluster share one instance, so the application can compare observations across nodes.
 pub trait Application: Debug + Send + Sync {
     /// Starts the application in the process of a node.
     fn start(&self) -> Started;
@@ -39,9 +39,9 @@ pub trait Service: Send {
     /// command to open a session.
     fn encode(&mut self, view: View, command: Command, first: Option<LogIndex>) -> Vec<u8>;
 
-    /// Runs after each step of the node. `ended` contains the service's own requests that have
-    /// ended, and whether they were successful. Adds new requests to `requests`. The node receives
-    /// them at its next step.
+    /// Runs after each step of the node. `ended` contains the number of each completed request of the
+    /// service, and whether it succeeded. The service adds new requests to `requests`, which the node
+    /// receives at its next step.
     ///
     /// # Errors
     /// Describes a broken rule of the application. The run ends.
@@ -52,14 +52,14 @@ pub trait Service: Send {
         requests: &mut Vec<Request>,
     ) -> Result<(), String>;
 
-    /// Whether the service sends no more requests until a client does.
+    /// Whether the service has nothing more to send until the next client request arrives.
     fn is_idle(&self) -> bool;
 }
 
 /// What a service knows about its node.
 #[derive(Clone, Copy, Debug)]
 pub struct View {
-    /// The true time, which only checks may use.
+    /// The global time of the simulation. Only checks may use it, because a real node cannot know it.
     pub true_time: Time,
     /// The time that the clock of the node shows.
     pub now: Time,
@@ -69,12 +69,12 @@ pub struct View {
     pub leads: bool,
 }
 
-/// A request of a service to its node. The service chooses the number, and gets it back with the
-/// result.
+/// A request of a service to its node. The `u64` is an id that the service chooses. [`Service::step`]
+/// receives this id with the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Proposes a command.
     Propose(u64, Vec<u8>),
-    /// Waits until the node has applied all entries that were committed before.
+    /// Waits until the node has applied all entries that were committed before this request.
     Read(u64),
 }

@@ -40,7 +40,7 @@ pub(in crate::testing) struct Checker {
     views: Vec<View>,
     /// The candidate for which each node voted in each term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
-    /// The nodes that were ordered to campaign, with the term of the leader that gave the order.
+    /// The nodes to which a leader has sent `TimeoutNow`, each with the term of that leader.
     orders: BTreeSet<(NodeId, Term)>,
     /// The snapshots of all nodes, by the index of their last entry.
     snapshots: BTreeMap<LogIndex, SnapshotInfo>,
@@ -73,7 +73,8 @@ struct View {
     replaced: Option<Arc<Configuration>>,
     /// The number of times that the node has started within its current term.
     starts: u32,
-    /// The highest term that had to be durable before the node could send one of its messages.
+    /// The highest term in which the node has sent a message that requires a durable term. The node must not
+    /// restart in an earlier term.
     promised: Term,
 }
 
@@ -97,9 +98,9 @@ impl Checker {
         let Some(running) = &node.running else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
             node.with_disk(LogImage::recovered);
-        // A power failure can leave only a part of the write that creates a cluster. The node then ignores
-        // this part, and starts without a term. If the node has already sent messages in term 1, this is a
-        // violation, which the check of `promised` below detects.
+        // A power failure can tear the write that creates a cluster, so that term 1 survives without an
+        // entry. The node then starts in term 0. Losing term 1 is a violation only if the node has sent
+        // messages in it, which the check of `promised` below detects.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
         if is_empty && hard_state.current_term == Term(1) && hard_state.voted_for.is_none() {
             hard_state = HardState::default();
@@ -187,8 +188,8 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks the writes of a node since the last call. The cluster also calls this if a power failure has
-    /// interrupted the node's action, because some of these writes can survive.
+    /// Checks the writes of a node since the last call. The check also runs if a power failure has
+    /// interrupted the node's step, because some of these writes can survive.
     pub(super) fn observe_writes(&mut self, place: usize, running: &Running) -> Result<(), Violation> {
         let raft = running.driver.raft();
         let leads = self.views[place].leads && raft.role() == RoleName::Leader;
@@ -277,7 +278,8 @@ impl Checker {
     /// previous configuration, if the leader has appended a new one in the same step.
     fn check_election_quorum(&self, place: usize, leader: &Raft) -> Result<(), Violation> {
         let (id, term) = (leader.id(), leader.hard_state().current_term);
-        // The only voter of a cluster sends no vote requests, so the checker does not know its vote.
+        // A candidate always votes for itself. A sole voter sends no vote requests, so `votes` lacks its
+        // vote.
         let votes_for_it = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
         let mut in_force = leader.configuration().into_iter().chain(&self.views[place].replaced);
         if in_force.any(|members| is_quorum(members.quorum(), votes_for_it)) {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use crate::time::Time;
 
-/// A clock whose rate is constant between two changes.
+/// A clock that advances at a constant rate from its last jump or change of rate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock {
-    /// The true time of the last change, and the time that the clock showed then.
+    /// The true (global) time of the last jump or change of rate, and the time that the clock showed then.
     since: (Time, Time),
     /// The rate of the clock, in thousandths of the true rate.
     permille: u32,

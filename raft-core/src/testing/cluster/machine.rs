@@ -43,8 +43,8 @@ impl SimMachine {
         Self { applied: LogIndex::ZERO, state: 0, sessions: Vec::new(), application, history }
     }
 
-    /// Executes a command and returns the reply. A repeated command gets the first reply, or [`REFUSED`] if
-    /// the client has sent a later command.
+    /// Executes a command and returns the reply. A retry gets the original reply. A command gets [`REFUSED`]
+    /// if the machine has already executed a later command of the same client.
     fn execute(&mut self, Command { client, seq, .. }: Command) -> u64 {
         if client == 0 {
             return self.state;
@@ -105,7 +105,7 @@ impl StateMachine for SimMachine {
         Ok(())
     }
 
-    /// About one in 32 entries takes long, so that nodes often use their background thread.
+    /// Reports about one in 32 entries as expensive, so that nodes often apply entries in the background.
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
         let command = EntryRef { payload: split(entry).1, ..*entry };
         let own = if entry.crc.is_multiple_of(32) { LONG_COST } else { 1 };

@@ -26,8 +26,8 @@ pub const fn kind(message: &Message) -> &'static str {
     }
 }
 
-/// A hash that identifies `message` without its clock readings and its read round. The clock readings and the
-/// read round change whenever an earlier action of the run changes.
+/// A hash of `message` without its timestamps and its read round (`read_seq`). These fields can change when
+/// earlier actions are removed from a run, and a replay must still find the message.
 pub(super) fn content(message: &Message) -> u64 {
     let mut hash = TraceHash::default();
     hash.write(facts(message).as_bytes());

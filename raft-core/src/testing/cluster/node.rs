@@ -24,7 +24,7 @@ use crate::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// A node that runs, or the data on its disks while it is down.
+/// A simulated node. Its clock and disks also exist while the node is down.
 pub(in crate::testing) struct SimNode {
     pub(super) id: NodeId,
     pub(super) clock: Clock,
@@ -51,7 +51,7 @@ pub(super) struct Running {
     pub(super) restoring: Option<StateJob<SimMachine>>,
     /// The inputs that wait because the process is paused. `None` if the process is not paused.
     pub(super) paused: Option<Vec<Waiting>>,
-    /// The data that survives the planned crash of this process.
+    /// The data that survives the crash that [`Action::CrashAfter`] has scheduled, if there is one.
     pub(super) planned_crash: Option<Loss>,
     pub(super) disk_failed: bool,
     /// The requests that the node has not answered.
@@ -267,8 +267,8 @@ impl SimNode {
             || entry.index <= self.snapshot_on_disk()
     }
 
-    /// Whether `entry` is on disk, or was lost from it. A lost entry still counts for a commit, because the
-    /// node votes only for candidates that have the entry.
+    /// Whether `entry` is on disk, or was durable until damage removed it. A lost entry still counts for a
+    /// commit, because the node votes only for candidates that have the entry.
     pub(super) fn counts_for(&self, entry: EntryId) -> bool {
         self.disk_holds(entry) || self.with_disk(|image| image.has_lost(entry))
     }

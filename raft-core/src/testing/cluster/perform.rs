@@ -146,8 +146,8 @@ impl Cluster {
     fn lose_tail(&mut self, node: usize, count: u64, known: bool) -> bool {
         let was_running = self.crash(node, Loss::default());
         if self.setup.stores.is_some() {
-            // A real log keeps the places of damaged entries, so the simulator damages an entry instead of
-            // removing the end of the log.
+            // Damage does not shorten a real log, which keeps the indexes of damaged entries. The simulator
+            // therefore damages an entry instead of removing the end of the log.
             return self.damage(node, count.saturating_sub(1)) || was_running;
         }
         let lost = self.nodes[node].log_image.lose_tail(count, known);

@@ -4,8 +4,8 @@
 //! [`SimSnapshots`] then only queue the requests of the driver. The real stores process these requests when
 //! the cluster performs an action on a disk. The driver receives the events of the real stores.
 //!
-//! [`SimLog`] also holds the data that must be durable. After a power failure, the real log must recover a
-//! state that the contract of [`LogStore`] allows.
+//! [`SimLog`] also serves as the model of what the real log must contain. After a power failure, the real log
+//! must recover a state that the contract of [`LogStore`] allows.
 
 use std::io::Read;
 use std::sync::mpsc::{self, Receiver};
@@ -45,16 +45,16 @@ pub struct OpenedStores {
     pub snapshots: Box<dyn Stepped<dyn SnapshotStore>>,
 }
 
-/// A store that works only when the simulator calls it.
+/// A store without a background thread. It processes requests only when the simulator runs it.
 pub trait Stepped<S: ?Sized>: Send {
-    /// The store.
+    /// The store, to which the simulator submits requests.
     fn store(&mut self) -> &mut S;
 
     /// Processes the requests that the store has received, until none is left or the disk is full.
     fn run(&mut self);
 
-    /// Does the work of a store that has been idle for a long time. After this call, the store must detect
-    /// damage to all durable data.
+    /// Does the background work that the store otherwise starts only after a long idle time. After this call,
+    /// the store must be able to detect damage to any durable data.
     fn idle(&mut self) {}
 }
 
@@ -78,7 +78,7 @@ struct State {
     /// The stores, which are also open while the node is down. If they fail to open, the node does not start.
     stores: Result<OpenedStores, StoreError>,
     events: Events,
-    /// The last write of this process that the log has received.
+    /// The last write that was passed to the real log since the stores were opened.
     submitted: WriteId,
     /// The last entry of the newest snapshot that the store has reported or recovered.
     published: EntryId,
@@ -277,15 +277,15 @@ impl State {
     fn restart(&mut self, leaves: Leaves) {
         self.disks = self.disks.after(leaves);
         (self.stores, self.events) = opened(self.open, self.id, &self.disks);
-        // The stores must be able to open on a full disk. Afterwards the node starts with free space.
+        // The size limits end only now, to test that the stores can open on a full disk.
         self.disks.log.set_capacity(None);
         self.disks.snapshots.set_capacity(None);
         (self.submitted, self.is_troubled) = (WriteId(0), false);
     }
 
-    /// Chooses at random which data survives a power failure. In one of six cases only the process ends, and
-    /// the cache survives. The cache never survives after a disk has failed. The cache can then contain names
-    /// that no later sync makes durable, and no store can detect this.
+    /// Chooses at random which data survives a crash. In one of six cases only the process ends, and the page
+    /// cache survives. That case is excluded after a disk fault: the cache can then contain directory entries
+    /// that no later sync makes durable, which no store can detect.
     fn draw_leaves(&mut self) -> Leaves {
         let choice = self.dice.next_u64();
         match self.dice.below(6) {

@@ -14,7 +14,7 @@ pub(super) struct Serving {
     service: Box<dyn Service>,
     /// The requests that the node has not received.
     new: Vec<Request>,
-    /// The numbers of the requests that the node has not answered.
+    /// For each unanswered request: its ticket, and the number that the service has given it.
     waiting: BTreeMap<Ticket, u64>,
     /// The answered requests, and whether they were successful.
     ended: Vec<(u64, bool)>,
@@ -46,7 +46,7 @@ impl Cluster {
         number.is_some()
     }
 
-    /// What the service of a running node knows about it.
+    /// The state of a node as its service sees it. `None` if the node is down.
     fn view(&self, node: usize) -> Option<View> {
         let (now, raft) = (self.nodes[node].clock.read(self.now), self.nodes[node].raft()?);
         let term = raft.hard_state().current_term;
@@ -82,7 +82,7 @@ impl Cluster {
         stepped.map_err(|what| Violation::new(Rule::Application, format!("{}: {what}", name(id))))
     }
 
-    /// Whether the service of a member still sends requests by itself.
+    /// Whether the service of any member will send more requests even if no client request arrives.
     pub(in crate::testing) fn has_busy_service(&self) -> bool {
         let running = |place: usize| self.nodes[place].running.as_ref()?.serving.as_ref();
         self.members().into_iter().filter_map(running).any(|serving| !serving.service.is_idle())

@@ -12,7 +12,7 @@ pub(super) struct Transfer {
     pub(super) state: TransferState,
     /// Whether no chunk has arrived yet.
     pub(super) fresh: bool,
-    /// The number of times that the sender had started when the transfer began.
+    /// The sender's `incarnation` when the transfer began. It shows whether the sender has restarted since.
     pub(super) sender: u64,
 }
 
@@ -27,7 +27,7 @@ pub(in crate::testing) enum TransferState {
     Ended { complete: bool },
 }
 
-/// The transfers by link, which is the place of the sender and the place of the receiver.
+/// The current transfers, keyed by the positions of the sender and the receiver in the cluster.
 #[derive(Default)]
 pub(super) struct Transfers {
     pub(super) by_link: BTreeMap<(usize, usize), Transfer>,

@@ -18,7 +18,7 @@ pub(super) enum Outgoing {
     Refuse { transfer: TransferId },
 }
 
-/// Collects the effects of a node until the cluster takes them after the flush.
+/// Collects what a node sends. The cluster takes these effects after it has flushed the node's driver.
 #[derive(Clone)]
 pub(super) struct NodeTransport {
     outgoing: Arc<Mutex<Vec<Outgoing>>>,

@@ -17,7 +17,7 @@ pub(super) enum Action {
 /// An event on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Event {
-    /// The message with this number arrives.
+    /// A message arrives. The number is its index in `Model::messages`.
     Deliver(u32),
     /// The election timeout has passed, and the timer fires.
     Timeout,
@@ -36,6 +36,6 @@ pub(super) enum Event {
     Propose,
     /// A client reads. The entry at this index was committed before the read began.
     Read(LogIndex),
-    /// An operator requests the change of the members with this number.
+    /// An operator requests a membership change. The number is its index in `Model::changes`.
     ChangeMembers(u8),
 }

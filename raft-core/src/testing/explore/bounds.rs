@@ -3,15 +3,15 @@
 /// The events that an exploration allows, and how often they can happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// The number of voters at the start, at most 5. With `changes` it is at most 4, because a spare node can
-    /// join.
+    /// The number of voters at the start, at most 5. If `changes` is not 0, the maximum is 4, because one
+    /// more node can join.
     pub nodes: u8,
     /// The number of terms after the first one.
     pub terms: u8,
     /// The number of commands that each log can have.
     pub entries: u8,
-    /// The maximum number of messages in flight. This maximum must not exceed 6. If an event would exceed
-    /// this maximum, the search also tries the loss of each message.
+    /// The maximum number of messages in flight, at most 6. If an event would exceed this maximum, the search
+    /// tries to make room by losing each message in turn.
     pub messages: u8,
     /// The total number of crashes.
     pub crashes: u8,
@@ -28,7 +28,7 @@ pub struct Bounds {
     pub late_timers: bool,
     /// Whether leaders send heartbeats.
     pub heartbeats: bool,
-    /// Whether pre-votes are messages in flight. Otherwise the voters answer pre-votes at once.
+    /// Whether pre-vote messages can be delayed or lost like others. Otherwise voters answer them at once.
     pub questions: bool,
     /// The terms of the entries in the log of each voter at the start. If this is empty, every log is `[1]`.
     /// All voters start in the highest of these terms. The logs must be possible in a cluster that has

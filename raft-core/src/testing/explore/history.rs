@@ -8,7 +8,7 @@ use crate::testing::rules::quorum::check_commit;
 use crate::testing::rules::{self, Content, Violation, history};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// The leaders and committed entries so far, and the number of events that the bounds limit.
+/// The leaders and committed entries so far, and the counts of crashes, reads and duplicated messages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     pub(super) permanent: history::History,
@@ -18,8 +18,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Checks a node after an event. `members` is the state of the same node, before or after the event,
-    /// whose configuration determines the quorum for new commits.
+    /// Checks a node after an event. `members` is either `before` or `after`. Its configuration determines
+    /// the quorum for newly committed entries.
     pub(super) fn observe<'a>(
         &mut self,
         [before, after]: [&Node; 2],
@@ -37,9 +37,9 @@ impl History {
         let checked = if is_changed { LogIndex::ZERO } else { before.commit() };
         if self.permanent.advance(raft, before.commit(), checked, others.clone().filter_map(Node::raft))? {
             let commit = usize::try_from(after.commit().0).expect("explored logs are short");
-            // If the leader has appended a configuration in this step, two quorums count. The previous quorum
-            // must have the entries through the previous configuration. The new quorum must have all
-            // committed entries.
+            // If the leader has appended a configuration in this step, both configurations are checked. A
+            // quorum of the old one must have the committed entries through the old configuration entry. A
+            // quorum of the new one must have all committed entries.
             let [earlier, later] = [members, after].map(configured_at);
             let length = if earlier < later { earlier.min(commit) } else { commit };
             check_quorum(after, length, members, others.clone())?;
@@ -64,7 +64,7 @@ impl History {
     }
 }
 
-/// The number of log entries through the newest configuration.
+/// The log index of the newest configuration entry, or 0 if there is none.
 fn configured_at(node: &Node) -> usize {
     let entry = node.log.iter().rposition(|tag| tag.kind == EntryKind::Configuration);
     entry.map_or(0, |place| place + 1)
@@ -98,8 +98,8 @@ fn check_quorum<'a>(
         let view = own.or_else(|| others.clone().find(|other| other.id == id));
         view.is_some_and(|view| view.log_on_disk.get(..length) == leader.log.get(..length))
     };
-    // Only a leader can be the first to commit an entry. For any other node the check has no configuration,
-    // and fails.
+    // Only a leader can be the first to commit an entry. For any other node, `in_force` becomes `None`, so
+    // that `check_commit` fails.
     let in_force = members.raft().and_then(Raft::configuration);
     let in_force =
         in_force.map(|members| &**members).filter(|_| leader.leads() && length <= leader.log.len());

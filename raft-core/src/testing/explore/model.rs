@@ -61,7 +61,7 @@ impl Model {
     }
 
     /// The first state. The cluster has no leader. Each voter has the log that [`Bounds::logs`] specifies, or
-    /// a log with only the first configuration. The spare node has an empty log.
+    /// a log with only the first configuration. The spare node, which can join later, has an empty log.
     pub(super) fn initial(&mut self) -> Result<State, Violation> {
         let voters = usize::from(self.bounds.nodes);
         let configuration = founder(voters, 0);
@@ -70,8 +70,8 @@ impl Model {
             false => self.bounds.logs.clone(),
         };
         let current_term = Term(logs.iter().flatten().max().copied().unwrap_or_default());
-        // The first node with an entry of the last term counts as the leader of this term. All nodes have
-        // voted for it.
+        // The first node with an entry of the highest term counts as the former leader of that term. All
+        // voters have voted for this node.
         let leader = logs.iter().position(|log| current_term > Term(1) && log.contains(&current_term.0));
         let cluster_id = Some(configuration.cluster_id());
         let hard_state = HardState { cluster_id, current_term, voted_for: leader.map(node_id) };
@@ -272,8 +272,8 @@ impl Model {
         (smallest ^ (smallest >> 64)) as u64
     }
 
-    /// The sum of the fingerprints of all nodes, all messages and the history. Each of these fingerprints
-    /// includes the ids of the nodes, so their order does not matter.
+    /// The sum of the fingerprints of all nodes, all messages and the history. A sum ignores the order of the
+    /// nodes, which is safe because the fingerprints include the node ids.
     fn fingerprint_under(&self, state: &State, renaming: usize) -> u128 {
         let nodes = state.nodes().iter().map(|node| self.nodes.print(*node, renaming));
         let messages = state.messages().iter().map(|message| self.messages.print(*message, renaming));

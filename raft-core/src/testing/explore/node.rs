@@ -29,8 +29,8 @@ use crate::types::{HardState, LogIndex, NodeId, Term};
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3600);
 const HEARTBEAT: Duration = Duration::from_nanos(1);
 
-/// Identifies an entry at a given index. The payload is not necessary, because all commands have the same
-/// one.
+/// Distinguishes entries that have the same index. A tag omits the payload, because all commands in the
+/// exploration are empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag {
     pub(super) term: Term,
@@ -152,15 +152,15 @@ impl Node {
         Ok((node.with_logs(), sent))
     }
 
-    /// Delivers a message. A vote request arrives after the election timeout, because a follower refuses
-    /// earlier ones. Such refusals matter only for stable leadership and leases, which the exploration does
-    /// not cover.
+    /// Delivers a message. Before a vote request, the clock advances past the election timeout, because a
+    /// follower that has recently heard from a leader refuses to vote. Such refusals matter only for stable
+    /// leadership and leases, which the exploration does not cover.
     fn deliver(&mut self, envelope: &Envelope, sent: &mut Vec<Envelope>) -> Result<(), Violation> {
         if matches!(envelope.message, Message::RequestVote(_)) && !self.leads() {
             self.clock = self.clock + ELECTION_TIMEOUT * 2;
         }
         let (from, mut message) = (envelope.from, envelope.message.clone());
-        // An order to campaign never expires here.
+        // `TimeoutNow` never expires in the exploration.
         if let Message::TimeoutNow(order) = &mut message {
             order.lapses_at = Time::MAX;
         }
@@ -320,7 +320,7 @@ impl Node {
         self.queue.len()
     }
 
-    /// Whether a crash can leave only the hard state of this pending write.
+    /// Whether a crash can tear the pending write at index `place`, so that only its hard state survives.
     pub(super) fn can_tear(&self, place: usize) -> bool {
         let torn = |write: &Write| {
             write.hard_state.is_some() && (!write.append.is_empty() || write.truncate_from.is_some())

@@ -6,7 +6,7 @@ pub(super) const MESSAGES: usize = 6;
 /// Marks an unused place for a node or a message.
 const NONE: u32 = u32::MAX;
 
-/// The numbers of the node states, the messages in flight and the history.
+/// A state of the cluster. Each number is an index into the model's table of nodes, messages or histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct State {
     nodes: [u32; NODES],

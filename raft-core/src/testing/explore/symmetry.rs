@@ -1,7 +1,7 @@
 //! Detects states that differ only in the ids of the nodes. Such states have the same future, so the search
 //! continues from only one of them.
 //!
-//! The fingerprint of a state is the smallest fingerprint that the state has after any renaming of the first
+//! The fingerprint of a state is the smallest one over all renamings (permutations of the ids) of the initial
 //! voters. Renamed states have the same future, because [`Raft`](crate::Raft) treats all peers alike. `Raft`
 //! uses the order of the ids only to iterate over the peers.
 
@@ -17,8 +17,8 @@ use crate::types::NodeId;
 pub(super) struct Renaming {
     /// The new id of each node, by its old id. The first element is unused, because no node has id 0.
     ids: Vec<u64>,
-    /// For each start of each node: the number of the start, and the id of its first request for reads. A
-    /// renamed request id contains the number of the start and the position of the request, but not the node.
+    /// For each start of each node: the node's start count, and the id of its first read request. Request ids
+    /// depend on the node, so a renaming replaces each by the start count and the offset from that first id.
     first_requests: Vec<(u64, u64)>,
 }
 
@@ -37,8 +37,8 @@ impl Naming for Renaming {
     }
 }
 
-/// All renamings of the nodes 1 to `voters`. Later nodes, through `nodes`, keep their ids. The first renaming
-/// keeps all ids.
+/// All permutations of the ids `1..=voters`. The remaining ids up to `nodes` do not change. The first
+/// permutation is the identity.
 pub(super) fn renamings(voters: u64, nodes: u64, lives: u64) -> Vec<Renaming> {
     let mut orders = vec![vec![]];
     for id in 1..=voters {

@@ -1,4 +1,4 @@
-//! Stores each node state, message and history once, under a number.
+//! Interns node states, messages and histories: stores each value once, and identifies it by a number.
 //!
 //! A cluster of three nodes has hundreds of millions of states, but each node has only thousands. The state
 //! of a cluster therefore consists of a few numbers, and the search computes each reaction of a node only

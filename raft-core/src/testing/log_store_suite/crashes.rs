@@ -1,5 +1,5 @@
-//! Crashes the store at every operation, with different outcomes, and checks the log that the store then
-//! recovers.
+//! Crashes the store at every I/O operation, and varies which unsynced writes survive. Checks the log that
+//! the store then recovers.
 
 use super::script::{append, block, scripts, with_vote};
 use super::session::Session;

@@ -48,8 +48,8 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
 /// from another copy.
 fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
-    // The log gets durable writes after the damaged entry. Without them, the store could conclude that a
-    // crash has interrupted the write of this entry.
+    // Adds durable writes after the entry that will be damaged. Otherwise the store could mistake the damage
+    // for a torn write at the end of the log.
     for first in [6, 11, 16] {
         session.write(append([block(1, first, first + 4)]))?;
     }
@@ -77,8 +77,8 @@ fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     if is_named { mend(session, index) } else { Ok(()) }
 }
 
-/// Fills a damaged entry, as `Raft` does when it receives the entry from another node. The fill also contains
-/// intact entries. Neither later writes nor a restart may undo the fill.
+/// Repairs a damaged entry with `Write::fill`, as `Raft` does when it receives a copy from another node. The
+/// fill also contains entries that need no repair. Neither later writes nor a restart may undo the repair.
 fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     let through = (index + 2).min(20);
     session.submit(fill([block(1, index, through)]));

@@ -6,7 +6,7 @@ use super::{Checked, LogHarness, LogSentence};
 use crate::storage::LogEvent;
 use crate::testing::suite::Crash;
 
-/// This many writes, with ten entries each, need more space than most stores allocate in advance.
+/// The number of writes to submit on a full disk. Together they need more space than most stores preallocate.
 const WRITES: u64 = 60;
 
 /// Returns the sentences of the contract that the harness cannot test.

@@ -26,16 +26,16 @@ impl<H: LogHarness> Session<H> {
         log.ok_or_else(|| self.convict(recovered, &allowed))
     }
 
-    /// Returns the log that the store has recovered, if `log` was on the disk before. If `log` lacks the last
-    /// entry of the newest snapshot, the store must have replaced it by an empty one.
+    /// Returns the recovered log, if `recovered` is a correct result of opening `log`. A log that lacks the
+    /// last entry of the newest snapshot must be recovered as an empty log.
     fn matching(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
         let mut log = log.clone();
         log.start_after(self.floor.last);
         self.equal(&log, recovered)
     }
 
-    /// Returns the log that the store has recovered, if it equals `log`. The store can have removed compacted
-    /// entries.
+    /// Returns the recovered log, if `recovered` describes `log`. Entries that the store was allowed to
+    /// compact may be missing.
     fn equal(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
         let base = recovered.base.index;
         let log = without(log, base).filter(|_| base <= self.may_drop.max(log.base().index))?;

@@ -29,8 +29,8 @@ fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
     session.expect_read(18, 20, usize::MAX)
 }
 
-/// The answer to a read that races with a truncation can contain the old entries or the new ones. The term
-/// and the payload of an entry must belong together.
+/// The answer to a read that races with a truncation can contain the old entries or the new ones. No entry
+/// may combine an old term with a new payload, or the reverse.
 fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
     session.write(with_vote(2, 1, append([block(1, 1, 12)])))?;
     let old = session.durable.clone();

@@ -16,7 +16,8 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
     compaction(Session::open("recovery after compaction", fresh())?)
 }
 
-/// Opens the store twice, because the first opening must not change the log.
+/// Completes all writes, and reopens the store twice. The second recovery checks that the first has not
+/// changed the log.
 fn settle_and_reopen<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.settle()?;
     session.expect_contents()?;

@@ -1,4 +1,4 @@
-//! A store under test, with the log that the store must have.
+//! A store under test, with a model of the log that the store must contain.
 
 use std::collections::VecDeque;
 
@@ -29,7 +29,7 @@ pub(super) struct Session<H: LogHarness> {
     pub(super) floor: SnapshotMeta,
     /// The store may have removed the entries through this index.
     pub(super) may_drop: LogIndex,
-    /// Whether the store has reported a full disk, and no free space since then.
+    /// Whether the store's latest report on disk space says that the disk is full.
     pub(super) reports_full: bool,
     last_id: WriteId,
     last_durable: WriteId,
@@ -215,8 +215,8 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// Reads the first entry of the model. If the store has already compacted its log past this entry,
-    /// compacts the model in the same way.
+    /// Asks the store for the entry with which the model starts. If the store has already compacted this
+    /// entry, compacts the model to the same index.
     fn learn_base(&mut self) -> Checked {
         let first = self.durable.base().index.next();
         if first > self.may_drop {
@@ -258,7 +258,7 @@ impl<H: LogHarness> Session<H> {
         self.harness.close(store);
     }
 
-    /// Opens the closed store. If this fails, the store breaks `sentence`.
+    /// Opens the closed store. Reports a failure to open as a violation of `sentence`.
     pub(super) fn open_again(&mut self, sentence: LogSentence) -> Checked<Recovered> {
         let opened = self.harness.open(&self.floor);
         let (store, recovered) =

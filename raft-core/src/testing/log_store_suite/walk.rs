@@ -86,7 +86,7 @@ impl<H: LogHarness> Walk<H> {
         self.session.submit(with_vote(term, 0, truncate(from, blocks)));
     }
 
-    /// Fills an entry that is intact. Such a fill must not change the log.
+    /// Submits a repair (`Write::fill`) for an undamaged entry. The log must not change.
     fn fill(&mut self) {
         let entries = entries_of(self.session.submitted.blocks());
         if entries.is_empty() {
@@ -129,8 +129,8 @@ impl<H: LogHarness> Walk<H> {
         }
     }
 
-    /// Replaces the log by an empty log that starts after a later entry, as a node does when it has received
-    /// a snapshot.
+    /// Replaces the log by an empty log that starts after the current end, as a node does when it has
+    /// received a snapshot.
     fn reset(&mut self) -> Checked {
         self.session.settle()?;
         let base = EntryId::new(Term(self.term()), LogIndex(self.last() + 1 + self.dice.below(30)));

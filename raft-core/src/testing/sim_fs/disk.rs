@@ -44,7 +44,7 @@ impl Disk {
         Ok(self.files[&node].cached())
     }
 
-    /// The number of effects that a power failure can undo now.
+    /// The number of unsynced sectors, file lengths and name changes, each of which a power failure can undo.
     pub(super) fn unsynced(&self) -> usize {
         let of = |file: &FileData| usize::from(file.length_is_unsynced()) + file.dirty_sectors();
         self.named_files().map(|(_, file)| of(file)).sum::<usize>() + self.names.pending()
@@ -100,7 +100,7 @@ impl Disk {
         self.named_files().map(|(_, file)| file.cached().len()).sum()
     }
 
-    /// The maximum length of `node` in bytes, which is never less than the current length.
+    /// The length in bytes to which the file `node` can grow before the disk is full.
     pub(super) fn room_for(&self, node: Node) -> usize {
         let Some(capacity) = self.faults.capacity else { return usize::MAX };
         self.files[&node].cached().len() + capacity.saturating_sub(self.used())

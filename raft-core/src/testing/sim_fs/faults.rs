@@ -60,7 +60,7 @@ pub(super) enum Fate {
 #[derive(Default)]
 pub(super) struct Faults {
     pub(super) crash_at: Option<u64>,
-    /// Whether a write that the crash interrupts first writes some of its bytes.
+    /// Whether an interrupted write leaves some of its bytes in the cache when the process crashes.
     pub(super) cuts_write: bool,
     pub(super) fail_at: BTreeSet<u64>,
     pub(super) full_at: BTreeSet<u64>,

@@ -113,7 +113,7 @@ impl FileData {
     }
 }
 
-/// Copies the first `bytes` bytes of a sector, at most through the end of the shorter image.
+/// Copies the first `bytes` bytes of a sector. Stops early at the end of `from` or `to`.
 fn copy_sector(sector: usize, from: &[u8], to: &mut [u8], bytes: usize) {
     let start = sector * SECTOR_BYTES;
     let end = (start + bytes).min(from.len()).min(to.len());

@@ -22,7 +22,7 @@ struct Change {
     entry: Entry,
     removed: Option<PathBuf>,
     added: Option<PathBuf>,
-    /// The folders of this change that were not synced since the change.
+    /// The folders that must still be synced before this change is durable.
     waits_for: BTreeSet<PathBuf>,
 }
 

@@ -3,8 +3,9 @@
 use super::file_data::SECTOR_BYTES;
 use crate::testing::draw::{draw, draw_below};
 
-/// The unsynced effects that survive a power failure. The effects are numbered from 0: for each file its
-/// length and then its sectors, and after all files the changes of names, oldest first.
+/// The unsynced effects that survive a power failure. An effect is a changed file length, sector or name.
+/// Effects are numbered from 0: first the length and the sectors of each file, then the name changes, oldest
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PowerLoss {
@@ -14,7 +15,7 @@ pub enum PowerLoss {
     EverythingUnsynced,
     /// Each effect survives with a probability of one half. The number is the random seed.
     Coin(u64),
-    /// The same as `Coin`, but only the first bytes of some sectors survive.
+    /// The same as `Coin`, but some surviving sectors are torn: only their first bytes are written.
     Torn(u64),
     /// All effects except this one survive.
     AllBut(usize),
@@ -34,8 +35,8 @@ const SAMPLES: u64 = 16;
 const SINGLED_OUT: usize = 32;
 
 impl PowerLoss {
-    /// The choices that a test should try if a power failure can undo this many effects. There are at most 82
-    /// choices.
+    /// The power failures that a test should try on a disk with `effects` unsynced effects. There are at most
+    /// 82 choices.
     #[must_use]
     pub fn choices(effects: usize, seed: u64) -> Vec<Self> {
         let torn = |count| (0..count).map(move |number| Self::Torn(draw(seed, 2, number)));

@@ -14,7 +14,7 @@ use crate::types::{EntryId, HardState, LogIndex, Term};
 /// previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogImage {
-    /// Term, vote and cluster.
+    /// The current term, the vote and the cluster id.
     pub hard_state: HardState,
     base: EntryId,
     blocks: VecDeque<Block>,
@@ -23,8 +23,8 @@ pub struct LogImage {
     lost: Option<LostTail>,
 }
 
-/// Durable entries that damage has removed from the end of the log. The log forgets the lost entries when its
-/// last entry is equal to or later than the last lost one.
+/// Durable entries that damage has removed from the end of the log. The log keeps this record until it is
+/// again at least as up-to-date as before the loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct LostTail {
     /// The last lost entry, or `None` if the log cannot determine it.
@@ -41,8 +41,8 @@ pub enum Part {
     Nothing,
     /// Only the hard state.
     HardState,
-    /// The hard state, the reset, the truncation, and this many appended entries. Fills survive only if all
-    /// appended entries do.
+    /// The hard state, the reset, the truncation, and this many appended entries. The repairs in
+    /// [`Write::fill`] survive only if all appended entries do.
     Entries(usize),
 }
 
@@ -64,7 +64,7 @@ impl LogImage {
         self.blocks.iter()
     }
 
-    /// The term of the entry at `index`. The base also has a term.
+    /// The term of the entry at `index`, if that entry is in the log or is the [`base`](Self::base).
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.base.index {
@@ -128,8 +128,8 @@ impl LogImage {
         parts.map(|part| (with_fills(0), part)).chain(fills).map(after).collect()
     }
 
-    /// If the log lacks the last entry of the newest snapshot, replaces it by an empty log that starts after
-    /// this entry. Every log store does this when it opens. Returns whether the log has changed.
+    /// If the log lacks `snapshot`, the last entry of the newest snapshot, empties the log so that it starts
+    /// after that entry. Every log store does this when it opens. Returns whether the log has changed.
     pub fn start_after(&mut self, snapshot: EntryId) -> bool {
         let lacks = self.base.index < snapshot.index && self.term_at(snapshot.index) != Some(snapshot.term);
         if lacks {
@@ -159,7 +159,7 @@ impl LogImage {
             && found.floor == expected.floor
     }
 
-    /// Forgets the lost entries, if the last entry of the log is equal to or later than the last lost one.
+    /// Clears `lost` once the log is again at least as up-to-date as before the loss.
     fn make_up_for_lost(&mut self) {
         let last = self.last();
         if self.lost.take_if(|lost| lost.floor.is_some_and(|floor| last >= floor)).is_some() {

@@ -25,7 +25,7 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checke
 }
 
 /// Crashes the store while it creates or receives a snapshot. After the crash, the store must have the old
-/// snapshot or the new one, and must continue to work.
+/// snapshot or the new one, and must still be able to receive and create snapshots.
 ///
 /// Returns whether the store reported the new snapshot before the crash, or `None` if the harness does not
 /// support crashes.

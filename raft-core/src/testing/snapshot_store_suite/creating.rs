@@ -35,7 +35,7 @@ fn in_turn<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.expect_serves(SnapshotSentence::Served)
 }
 
-/// Two nodes must create the same bytes from the same state. One of them has created another snapshot before.
+/// Two stores must create the same bytes from the same state, even if only one has an earlier snapshot.
 fn the_same_everywhere<H: SnapshotHarness>(mut one: Session<H>, mut other: Session<H>) -> Checked {
     other.create(4)?;
     one.create(12)?;

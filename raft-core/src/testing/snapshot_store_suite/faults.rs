@@ -1,4 +1,4 @@
-//! Tests the store with states that cannot be written, failed syncs and damaged files.
+//! Tests the store with failed syncs, damaged files, and state machines that fail to write their state.
 
 use super::session::{Published, Session, state};
 use super::{Checked, SnapshotHarness, SnapshotSentence};

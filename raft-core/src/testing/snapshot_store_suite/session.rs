@@ -9,7 +9,7 @@ use crate::testing::draw::draw;
 use crate::testing::suite::{Crash, snapshot};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// A frozen state. If `fails` is set, writing it fails after half of the bytes.
+/// The state of a state machine, for a snapshot. If `fails` is set, `write_to` fails after half of the bytes.
 pub(super) struct State {
     pub(super) bytes: Vec<u8>,
     pub(super) fails: bool,
@@ -186,7 +186,7 @@ impl<H: SnapshotHarness> Session<H> {
         self.expect_serves(SnapshotSentence::NothingLost)
     }
 
-    /// Checks that the store serves the newest published snapshot. A difference breaks `sentence`.
+    /// Checks that the store serves the newest published snapshot. If not, reports a violation of `sentence`.
     pub(super) fn expect_serves(&mut self, sentence: SnapshotSentence) -> Checked {
         self.difference().map_or(Ok(()), |found| Err(self.failure(sentence, found)))
     }
@@ -222,7 +222,7 @@ impl<H: SnapshotHarness> Session<H> {
         }
     }
 
-    /// The newest snapshot, read through its source.
+    /// The newest snapshot, read in chunks through [`SnapshotStore::source`].
     pub(super) fn shipment(&mut self) -> Checked<Shipment> {
         let shipment = ship(self.store()).ok().flatten();
         let shipment =

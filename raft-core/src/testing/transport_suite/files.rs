@@ -60,7 +60,7 @@ pub(super) enum Failing {
     Finish,
 }
 
-/// Shares the progress of a sink that the transport owns.
+/// A handle through which the suite observes a sink after passing the sink to the transport.
 pub(super) type Look = Arc<Mutex<Received>>;
 
 impl Sink {

@@ -47,8 +47,9 @@ impl<H: TransportHarness> Session<H> {
         }
     }
 
-    /// Checks that both nodes learn the result exactly once. The receiver learns the result only if it has
-    /// accepted the offer, with the sink that `look` observes. Returns whether the transfer was complete.
+    /// Checks that both nodes learn the result exactly once. `look` is `None` if the receiver has not
+    /// accepted the offer; then only the sender must learn the result. Returns whether the transfer was
+    /// complete.
     fn ends(&mut self, offer: &SnapshotOffer, look: Option<&Look>) -> Checked<bool> {
         let (sent, received) = (ends(&self.told(1), 2, offer), ends(&self.told(2), 1, offer));
         if sent.len() != 1 || received.len() != usize::from(look.is_some()) {

@@ -1,5 +1,5 @@
-//! Simulates clients. Each client has one request at a time, follows hints to the leader, and repeats a
-//! command with the same number.
+//! Simulates clients. Each client has one request at a time, and follows redirects to the leader. A retried
+//! command keeps its sequence number.
 
 use super::plan::ClientsPlan;
 use crate::raft::input::Ticket;

@@ -56,8 +56,8 @@ impl Plan {
         }
     }
 
-    /// Delays orders to campaign, so that the orders can arrive at voters that have lost a newer term in a
-    /// power failure.
+    /// Delays `TimeoutNow` messages, so that they can reach a voter after a power failure has reverted the
+    /// voter to an earlier term.
     fn concentrate_on_forgotten_terms(&mut self, timeout: Duration) {
         self.network.ordered = false;
         self.network.late_permille = 200;
@@ -86,7 +86,7 @@ impl Plan {
 
     /// Changes the members often. Some of the leaders that do this are cut off, or have just been elected.
     ///
-    /// The number of voters is even. In this case, two different changes of one voter can lead to
+    /// The number of voters is even. Two competing changes that each add or remove one voter can then lead to
     /// configurations whose quorums do not overlap.
     fn concentrate_on_members(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[2, 4, 4, 4, 6]);

@@ -11,7 +11,7 @@ use crate::testing::cluster::{Action, Command, Rule, Violation, node_id};
 use crate::time::Time;
 use crate::types::Term;
 
-/// If a harmless event wrongly causes an election, the election happens within this many election timeouts.
+/// The number of election timeouts for which a check watches for an unwanted election.
 const WATCHED: u32 = 4;
 
 /// A transfer of leadership ends within this many election timeouts.
@@ -36,8 +36,8 @@ impl World {
         self.hang_all_disks()
     }
 
-    /// A member does not hear the leader for a while. This member must not replace the leader, neither during
-    /// this time nor afterwards. Its pre-votes fail, because the other members hear the leader.
+    /// A member receives nothing from the leader for a while. This member must not depose the leader, then or
+    /// later. The member's pre-votes fail, because the other members still hear from the leader.
     /// `[Ongaro §4.2.3, §9.6]`
     fn isolate_follower(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
@@ -71,8 +71,8 @@ impl World {
         self.must_keep(before, timeout * WATCHED, "all processes paused for a while")
     }
 
-    /// The successor in a transfer pauses, and continues after the leader has given up the transfer. The
-    /// successor must not replace the leader then.
+    /// The target of a leadership transfer pauses, and resumes after the leader has aborted the transfer. The
+    /// outdated `TimeoutNow` must not make the target depose the leader.
     fn delay_transfer(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         let leader = before.leader;
@@ -195,7 +195,7 @@ impl World {
         members.all(follows).then_some(Leadership { leader, term })
     }
 
-    /// Each undamaged member, except the leader, without which the other undamaged nodes are still a quorum.
+    /// The undamaged members other than the leader that a quorum of undamaged nodes does not depend on.
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {

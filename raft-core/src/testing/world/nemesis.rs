@@ -19,8 +19,8 @@ macro_rules! faults {
         }
 
         impl Fault {
-            /// All kinds of faults, each with a number. The number is the maximum time between two faults of
-            /// this kind, in election timeouts, if a plan makes the kind as frequent as possible.
+            /// All kinds of faults, each with its base interval in election timeouts. A plan scales this
+            /// interval by a random factor to get the time between two faults of the kind.
             pub(super) const ALL: &[(Self, u32)] = &[$((Self::$name, $timeouts),)*];
         }
     };
@@ -158,7 +158,7 @@ impl World {
         self.reconnect_in(lasts);
     }
 
-    /// Ends the current partition after this time, unless another partition replaces it before.
+    /// Ends the current partition after `lasts`, unless another partition has replaced it by then.
     fn reconnect_in(&mut self, lasts: Duration) {
         self.partitions += 1;
         self.schedule_in(lasts, Event::Reconnect { partition: self.partitions });

@@ -82,7 +82,7 @@ impl Network {
         }
     }
 
-    /// The arrival time of the last message on all links that keep messages in order.
+    /// The time by which all messages sent so far on ordered links have arrived.
     pub(super) fn last_arrival(&self) -> Time {
         self.links.iter().map(|link| link.last).max().unwrap_or_default()
     }

@@ -43,8 +43,8 @@ impl World {
         Ok(())
     }
 
-    /// Requests a few changes at once. Does nothing unless undamaged nodes form a quorum during the change
-    /// and after it.
+    /// Requests up to three membership changes at once. Does nothing unless the undamaged nodes form a quorum
+    /// both during and after the change.
     fn change_members_at(&mut self, node: usize) -> Result<(), Violation> {
         // A paused node would handle the request later, when the undamaged nodes may not form a quorum any
         // more.

@@ -23,7 +23,7 @@ impl World {
         let mut recovered_in = None;
         if self.is_core(&core) {
             recovered_in = Some(self.await_service(&core)?);
-            // Sometimes the other nodes are repaired only later, and then lack many entries.
+            // Sometimes delays the repair of the other nodes, so that they fall far behind.
             let longer = self.plan.election_timeout() * self.dice.pick(&[0, 0, 0, 2, 10]);
             self.run_until(self.now + longer, |_| false)?;
             self.heal_all()?;
@@ -114,8 +114,8 @@ impl World {
         }
         nodes.retain(|&node| self.can_serve(node));
         let promotable = self.cluster.promotable();
-        // Learners that are about to become voters must be included. If the cluster may not exist yet, its
-        // first node must be included too, because it can be the only member.
+        // The quorum must include learners that are about to become voters. If the run began without a
+        // cluster, the quorum must also include the first node, which may be the only initialized one.
         nodes.sort_by_key(|node| !promotable.contains(node) && (self.plan.setup.founded || *node != 0));
         let least = (1..=nodes.len()).find(|&count| self.is_core(&nodes[..count])).unwrap_or(nodes.len());
         let more = if self.dice.chance(250) { self.dice.place(nodes.len() - least + 1) } else { 0 };
@@ -140,8 +140,8 @@ impl World {
     fn heal_node(&mut self, node: usize) -> Result<(), Violation> {
         let site = &mut self.sites[node];
         (site.stalled_until, site.is_stuck, site.is_abandoned) = (self.now, false, false);
-        // Forgets the jobs in progress, because some of them wait for a slow disk. The next action schedules
-        // them again.
+        // Marks the disk jobs as not started, because some of them wait for a slow disk. The next action
+        // schedules these jobs again, with the delays of a healthy disk.
         site.busy.fill(false);
         if self.cluster.node(node).is_gone {
             return Ok(());
@@ -222,7 +222,7 @@ impl World {
         Err(self.not_recovered(start, self.unsettled().unwrap_or_default()))
     }
 
-    /// The first condition that the cluster does not meet yet. `None` if no request and no change is in
+    /// Describes why the cluster has not converged yet. `None` if no request and no membership change is in
     /// progress, and every member has applied all entries that a client can know of.
     fn unsettled(&self) -> Option<&'static str> {
         let checker = &self.cluster.checker;

@@ -30,7 +30,7 @@ pub(super) struct NetworkPlan {
     pub(super) duplicate_permille: u64,
     /// Whether the messages of a link arrive in order, as on one connection.
     pub(super) ordered: bool,
-    /// The part of the lost messages that the transport reports to the sender.
+    /// The probability that the transport reports a lost message to the sender.
     pub(super) reported_permille: u64,
 }
 
@@ -52,9 +52,9 @@ pub(super) struct ClientsPlan {
     /// The time that a client waits for an answer.
     pub(super) patience: Duration,
     pub(super) read_permille: u64,
-    /// The part of the reads that use a lease.
+    /// The probability that a read uses a lease.
     pub(super) lease_permille: u64,
-    /// The part of the commands that a client sends without a session, and sometimes several times at once.
+    /// The probability that a client sends a command without a session, possibly in several copies at once.
     pub(super) burst_permille: u64,
     pub(super) max_padding: u64,
 }
@@ -167,8 +167,8 @@ fn draw_setup(dice: &mut Dice, timeout: Duration) -> Setup {
     }
 }
 
-/// Chooses options that are often very small. Small limits fill the windows, empty the caches and compact the
-/// logs all the time. Large limits allow other problems to appear.
+/// Chooses the options of the nodes, often with very small limits. These limits cause frequent full
+/// replication windows, cache misses and log compactions. Other runs get large limits, to find other bugs.
 fn draw_options(dice: &mut Dice, timeout: Duration) -> Options {
     Options {
         election_timeout: timeout,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use crate::testing::cluster::{Action, Sent};
 use crate::time::Time;
 
-/// A future event. `incarnation` counts the starts of the node: the event has no effect after a further
-/// start. `writes` is the number of writes that a job of the disk covers.
+/// A future event. `incarnation` is the node's start count when the event was scheduled. The event has no
+/// effect if the node has restarted since. `writes` is the number of writes that a sync makes durable.
 pub(super) enum Event {
     Deliver(Box<Sent>),
     Timer { node: usize, incarnation: u64 },

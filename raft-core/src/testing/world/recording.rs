@@ -38,7 +38,7 @@ impl fmt::Display for Step {
 pub struct Recording {
     /// The actions, in order.
     pub steps: Vec<Step>,
-    /// The trace hash after each action.
+    /// The trace hash after each action: a hash of all actions and their results up to that point.
     pub traces: Vec<u64>,
 }
 

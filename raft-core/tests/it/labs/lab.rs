@@ -8,10 +8,10 @@ use raft_core::{EntryId, LogIndex, RoleName};
 
 use crate::support::Network;
 
-/// The maximum number of turns in which a cluster with a quorum must commit a command.
+/// The maximum number of turns (see [`Lab::turn`]) in which a cluster with a quorum must commit a command.
 const PATIENCE: u64 = 40_000;
 
-/// The number of turns after which a client proposes its command again, because the first one may be lost.
+/// The number of turns that a client waits for its command to be applied before it proposes again.
 const ANSWER: u64 = 2_000;
 
 pub(super) struct Lab {

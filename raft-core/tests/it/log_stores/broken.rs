@@ -42,7 +42,7 @@ pub(super) enum Bug {
 pub(super) struct BrokenLog {
     log: SimLog,
     bug: Bug,
-    /// The writes and reads since the last run.
+    /// The writes and reads that were submitted since the harness last ran the store.
     writes: Vec<Write>,
     reads: Vec<ReadRequest>,
     votes: Vec<HardState>,
@@ -114,7 +114,7 @@ impl BrokenHarness {
         }
     }
 
-    /// Replaces errors about damaged entries with the unverified entries.
+    /// Implements `Bug::IgnoresChecksums`: a read of damaged entries returns them instead of an error.
     fn twist_reads(&self, store: &mut BrokenLog, events: &mut [LogEvent]) {
         let asked = mem::take(&mut store.reads);
         if self.bug != Bug::IgnoresChecksums {
@@ -186,8 +186,8 @@ impl LogHarness for BrokenHarness {
             (Bug::WritesEntriesBeforeVote, _, [earlier @ .., last]) if !last.append.is_empty() => {
                 self.inner.image.hard_state = replay(&[completed, earlier]).hard_state;
             }
-            // Drops the first surviving write. This bug can be added only if the next write truncates the log
-            // before the gap, because the log must stay contiguous.
+            // Drops the first write that survived the crash. The log must stay contiguous, so the bug applies
+            // only if the next write truncates far enough to leave no gap.
             (Bug::SkipsAWriteInCrash, _, [first, others @ ..])
                 if first.truncate_from.is_some()
                     && others

@@ -5,10 +5,10 @@ use raft_core::configuration::MemberRole::{self, Learner, Promotable, Voter};
 
 use crate::support::{id, member};
 
-/// One command of a script. [`Command::parse`] shows the text of each command.
+/// One command of a script. [`Command::parse`] defines the syntax of each command.
 #[derive(Debug, PartialEq)]
 pub(super) enum Command {
-    /// Creates the nodes. The voters have these logs, and there are `spare` new nodes without a log.
+    /// Creates one voter for each of `logs`, and `spare` additional nodes without a log.
     Nodes {
         logs: Vec<Vec<u64>>,
         spare: u64,

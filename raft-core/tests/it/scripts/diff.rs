@@ -30,8 +30,8 @@ pub(super) fn of(old: &str, new: &str) -> String {
     shown.map(|(_, (mark, line))| format!("{mark} {line}\n")).collect()
 }
 
-/// For each pair of positions: the number of lines that the rests of both texts have in common, in the same
-/// order.
+/// Returns a table in which `[i][j]` is the length of the longest common subsequence of `old[i..]` and
+/// `new[j..]`.
 fn common_after(old: &[&str], new: &[&str]) -> Vec<Vec<usize>> {
     let mut common = vec![vec![0; new.len() + 1]; old.len() + 1];
     for at in (0..old.len()).rev() {

@@ -39,7 +39,7 @@ pub(super) struct Picture {
 
 #[derive(Clone, Debug, Default)]
 struct Lane {
-    /// The state that the picture has shown last in this lane. This state is empty after a caption.
+    /// The node state that was drawn last in this lane. A caption clears it, so that it is drawn again.
     look: Look,
     /// The vertical position at which the current colour of the lane begins.
     top: i32,

@@ -34,7 +34,7 @@ pub(super) fn message(effect: &Effect) -> Option<(u64, String)> {
     Some((to.get(), format!("{}: {}", kind(message), summary(message))))
 }
 
-/// The role and the log of a node, and its members.
+/// Returns two texts: one with the role and the log of a node, and one with the members that it knows.
 pub(super) fn standing(peer: &Peer) -> (String, String) {
     let term = peer.term();
     let role = match (peer.role(), peer.leader()) {

@@ -1,4 +1,4 @@
-//! The nodes of a script, and the state of each node that the output has shown last.
+//! Runs the commands of a script on its nodes, and tracks which node states the output has already shown.
 
 use raft_core::{Effect, Message, Options, RoleName};
 
@@ -7,7 +7,7 @@ use super::picture::{Flight, Look, Picture};
 use super::show;
 use crate::support::{Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, options, voters};
 
-/// The maximum number of heartbeats before a cluster must have settled.
+/// The maximum number of heartbeats that `Command::Settle` waits for the nodes to stop changing.
 const MOST_HEARTBEATS: usize = 50;
 
 pub(super) struct Stage {

@@ -32,7 +32,7 @@ pub(super) enum Bug {
 pub(super) struct BrokenStore {
     store: SimSnapshots,
     bug: Bug,
-    /// A received snapshot that was not published.
+    /// A received snapshot that the store wrongly reports as its latest one before it is published.
     unpublished: Arc<Mutex<Option<SnapshotInfo>>>,
     /// Whether a failed write has removed all snapshots.
     lost: bool,

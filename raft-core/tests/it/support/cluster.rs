@@ -30,7 +30,7 @@ pub(crate) struct Machine {
     now: Time,
     pub(crate) log_stalls: bool,
     pub(crate) snapshots_stall: bool,
-    /// Whether a [`StateJob`] waits in `job` until the test runs it.
+    /// If true, a [`StateJob`] does not run at once, but waits in `job` until the test runs it.
     pub(crate) restoring_stalls: bool,
     pub(crate) job: Option<StateJob<Ledger>>,
     last_ticket: u64,
@@ -188,7 +188,7 @@ impl Machine {
     pub(crate) fn timer_fires(&mut self) {
         self.now = self.now.max(self.driver.next_deadline());
         self.takes(Event::Tick);
-        // The election timer fires twice. The node campaigns only at the second time, one heartbeat interval
+        // The election timer fires twice. The node campaigns only the second time, one heartbeat interval
         // after the first.
         if self.role() != RoleName::Leader && self.driver.next_deadline() <= self.now + HEARTBEAT {
             self.now = self.now.max(self.driver.next_deadline());
@@ -313,7 +313,7 @@ impl Cluster {
         }
     }
 
-    /// Repairs all links and reports the peers as unreachable, so that leaders send lost entries again.
+    /// Repairs all links. Reports that the peers were unreachable, so that leaders send lost entries again.
     pub(crate) fn heal(&mut self) {
         for peer in std::mem::take(&mut self.isolated) {
             self.set_links(peer, true);

@@ -13,7 +13,7 @@ pub(crate) const POISON: &str = "poison";
 /// `Ledger` returns no reply for this command, and so violates the contract of [`StateMachine`].
 pub(crate) const MUTE: &str = "mute";
 
-/// This command costs as much as 256 others.
+/// `Ledger` reports that this command takes 256 times as long to apply as any other.
 pub(crate) const COSTLY: &str = "costly";
 
 /// Records all commands in order. The reply to an entry is the number of commands applied so far.

@@ -162,7 +162,7 @@ impl Network {
         }
     }
 
-    /// Repairs all links and reports the peers as unreachable, so that leaders send lost entries again.
+    /// Repairs all links. Reports that the peers were unreachable, so that leaders send lost entries again.
     pub(crate) fn heal(&mut self) {
         for (from, to) in std::mem::take(&mut self.cut) {
             if from != to {
@@ -194,7 +194,7 @@ impl Network {
     }
 
     /// Makes node `number` the leader. The node campaigns after an election timeout. If other nodes are in a
-    /// later term, the node only learns that term in its first campaign, and then campaigns again.
+    /// later term, its first campaign fails. The node then campaigns again with the term that it has learned.
     #[track_caller]
     pub(crate) fn elect(&mut self, number: u64) {
         for _ in 0..2 {

@@ -16,7 +16,7 @@ use raft_core::{
 
 use super::{Disk, ELECTION_TIMEOUT, id, options, voters};
 
-/// One node.
+/// One node under test: a [`Raft`] with a simulated disk, clock and state machine.
 #[derive(Clone)]
 pub(crate) struct Peer {
     pub(crate) raft: Raft,

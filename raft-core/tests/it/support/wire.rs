@@ -23,7 +23,7 @@ struct Queued {
     refused: Vec<TransferId>,
     cluster: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
-    /// Peers that have connected to this node. The node can answer them even if they are no members of its
+    /// Peers that have connected to this node. The node can answer them even if they are not members of its
     /// configuration.
     introduced: BTreeSet<u64>,
     /// Peers whose queues are full.

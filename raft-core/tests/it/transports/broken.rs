@@ -35,9 +35,9 @@ pub(super) enum Bug {
 pub(super) struct BrokenTransport {
     wire: Wire,
     bug: Bug,
-    /// Whether any queue has been full.
+    /// Whether any queue has been full. `Bug::OneLane` then refuses all messages.
     full: bool,
-    /// Whether a transfer is running.
+    /// Whether a snapshot transfer is running. Only `Bug::SecondWaits` uses this flag.
     busy: bool,
 }
 

@@ -76,7 +76,7 @@ async fn introduce(mut stream: FramedStream, hello: &Hello) -> Result<Dialed, Co
 
 /// The decision of the receiver to accept a hello.
 pub(crate) struct Welcome<T> {
-    /// The value that `judge` returns for this connection.
+    /// The receiver's state for this connection. [`answer`] passes it on in [`Answered::admitted`].
     pub admitted: T,
     /// The receiver's own hello.
     pub hello: HelloBody,
@@ -90,7 +90,7 @@ pub(crate) struct Answered<T> {
     pub stream: FramedStream,
     /// The peer's hello.
     pub caller: Hello,
-    /// The value that `judge` has returned for this connection.
+    /// This node's state for the connection, from [`Welcome::admitted`].
     pub admitted: T,
     /// Only for greetings: why this node would refuse Raft messages of the caller.
     pub objection: Option<Refused>,
@@ -151,8 +151,8 @@ fn check_protocol(sender: &Opening, receiver: &Opening) -> Result<(), Refusal> {
     }
 }
 
-/// Checks that the expected node of the same cluster has answered. The receiver should have checked this
-/// already.
+/// Checks that the expected node of the same cluster has answered. This check is defensive, because any other
+/// node should have refused the hello.
 fn check_answer(hello: &HelloBody, answering: NodeId, answer: &HelloBody) -> Result<(), Refusal> {
     let Some(meant) = hello.receiver else { return Ok(()) };
     if meant != answering {

@@ -64,7 +64,7 @@ pub enum Refusal {
         /// The receiver's cluster.
         receiver: ClusterId,
     },
-    /// Another node than the expected one answers at this address.
+    /// The node at this address is not the one that the sender expects.
     #[error(
         "the sender expects {}, but another node answers at this address. If the expected node has moved, correct its \
          address. If its data folder was replaced, {LOST_FOLDER}. {NEW_MEMBER}",

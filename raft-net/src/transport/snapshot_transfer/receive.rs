@@ -20,8 +20,8 @@ use crate::transport::shared::Shared;
 /// The receiver sends `Working` this many times in each stall timeout.
 const WORKING_PER_STALL: u32 = 4;
 
-/// Receives an offer from `from`, asks the node, and receives the snapshot if the node accepts. An error
-/// means that the connection failed before the node accepted.
+/// Receives an offer from `from`, reports it to the local node, and receives the snapshot if the node
+/// accepts. An error means that the connection failed before the node accepted.
 pub(crate) async fn receive_snapshot(
     shared: &Arc<Shared>,
     from: NodeId,
@@ -45,7 +45,7 @@ pub(crate) async fn receive_snapshot(
             receiving.wait_for_close().await;
             Ok(())
         }
-        // The node may have accepted the offer at the same moment. In this case, it must get the final event.
+        // If the node accepted the offer just as the connection ended, it must still get `SnapshotReceived`.
         Err(error) => {
             decided.close();
             match decided.try_recv() {

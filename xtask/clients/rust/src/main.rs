@@ -1,5 +1,5 @@
-//! Uses the Rust library etcd-client, which speaks gRPC, with each node. KV_ENDPOINTS contains the
-//! client addresses of the nodes.
+//! Tests each node through the Rust library etcd-client, which uses gRPC. KV_ENDPOINTS contains the client
+//! addresses of the nodes.
 
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, DeleteOptions, Error, EventType, GetOptions, PutOptions, Txn,

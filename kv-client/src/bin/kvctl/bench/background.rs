@@ -1,4 +1,4 @@
-//! The watches, leases and sessions that exist during a benchmark.
+//! Background load for a benchmark: watches, leases and sessions that stay open during the measurement.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use tokio::task::JoinSet;
 use crate::cli::Global;
 use crate::clients;
 
-/// The time to live of the leases.
 const TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
@@ -31,8 +30,8 @@ pub(super) struct BackgroundArgs {
 }
 
 impl BackgroundArgs {
-    /// Returns a task for each watch and each lease. A task ends only with an error. `key` returns the keys
-    /// of the benchmark in ascending order.
+    /// Returns a task for each watch and each lease. A task ends only with an error. `key(n)`
+    /// returns key number `n` of the benchmark; the keys sort in the order of their numbers.
     pub(super) async fn start(
         &self,
         client: &Client,

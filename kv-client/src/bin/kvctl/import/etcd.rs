@@ -4,8 +4,8 @@
 //! Leases keep their ids, so the clients can renew them at the new cluster after the switch. Until
 //! then, `leases` renews each lease that exists in etcd.
 //!
-//! The new cluster starts with a revision far after that of etcd. So a client that continues a watch
-//! of etcd learns that its revision was compacted, and reads the keys again.
+//! The new cluster starts with a revision far after that of etcd. A client may resume a watch at a revision
+//! that it got from etcd. That client learns that its revision was compacted, and reads the keys again.
 
 mod leases;
 mod source;
@@ -31,7 +31,7 @@ use source::Source;
 const CHANGES_AT_ONCE: usize = 100;
 const BYTES_AT_ONCE: usize = 1 << 20;
 
-/// The maximum length of the value of a candidate for a lock or an election.
+/// A key whose value is longer than this does not count as a candidate; see [`is_candidate`].
 const CANDIDATE_BYTES: usize = 4 << 10;
 
 /// The pause between two checks for leases that have ended in etcd.
@@ -95,7 +95,7 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
     let mut leases = interval(LEASE_CHECK);
     leases.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_over = false;
-    // After the signal, the loop continues until all changes have arrived.
+    // After the signal, the loop continues until all changes from before the signal have arrived.
     while !(is_over && position.is_complete()) {
         tokio::select! {
             changes = mirror.source.next(&mut position) => mirror.apply(changes?).await?,
@@ -263,7 +263,7 @@ impl Mirror<'_> {
 
 /// Whether a key may be a candidate for a lock or an election. The oldest candidate wins, so
 /// candidates need different create revisions, in the same order as in etcd. Libraries name
-/// candidates in different ways, but all of them use a lease and a short value.
+/// candidates in different ways, but all candidates have a lease and a short value.
 fn is_candidate(pair: &KeyValue) -> bool {
     pair.lease != 0 && pair.value.len() <= CANDIDATE_BYTES
 }
@@ -275,7 +275,7 @@ fn are_rivals(one: &KeyValue, other: &KeyValue) -> bool {
     is_candidate(one) && is_candidate(other) && one.lease != other.lease && name(one) == name(other)
 }
 
-/// Returns the operation that repeats a change of etcd.
+/// Returns the operation that makes the same change in the new cluster.
 fn operation(is_put: bool, pair: &KeyValue) -> Operation<'_> {
     if !is_put {
         return Operation::Delete(Delete { keys: Keys::One(&pair.key), previous: false });

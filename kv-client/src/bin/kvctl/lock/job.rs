@@ -1,9 +1,10 @@
-//! A command that does not outlive `kvctl`, because another machine gets the lock after the end of
-//! `kvctl`.
+//! Runs the command of `kvctl lock`. The command must not outlive `kvctl`, because another machine
+//! can get the lock once `kvctl` has exited.
 //!
-//! A variable with a random name marks the command and the programs that it starts. A process group cannot
-//! serve this purpose, because only the group of `kvctl` can use the terminal. A separate process, the
-//! watchdog, sends the signals. So the command also ends if `kvctl` is killed.
+//! An environment variable with a random name marks the command and the programs that it starts. A
+//! process group cannot serve this purpose, because only the group of `kvctl` can use the terminal.
+//! A separate process, the watchdog, stops the marked processes with signals. So the command also
+//! ends if `kvctl` is killed.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -11,8 +12,8 @@ use std::process::{self, ExitStatus, Stdio};
 
 use tokio::process::{Child, Command};
 
-/// `$0` is the name of the variable. The first line of the input is the id of the command. The next line
-/// sends SIGTERM, and the end of the input sends SIGKILL.
+/// The shell script of the watchdog. `$0` is the name of the marker variable. The script reads the command's
+/// process id from its input. It then sends SIGTERM for each further line, and SIGKILL at end of input.
 const WATCHDOG: &str = r#"
     others() { grep -ls "$0" /proc/[0-9]*/environ | cut -d/ -f3 | grep -vx "$job"; }
     read -r job
@@ -45,7 +46,7 @@ impl Job {
         Ok(status)
     }
 
-    /// Asks the command to end, and waits for it.
+    /// Sends SIGTERM through the watchdog, and waits until the command exits.
     pub(super) async fn terminate(&mut self) -> io::Result<ExitStatus> {
         self.tell("")?;
         self.child.wait().await
@@ -58,7 +59,8 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
-        // `wait` first closes the input. The caller releases the lock only after the signals were sent.
+        // `wait` closes the watchdog's input, so the watchdog sends SIGKILL and exits. Waiting for
+        // that exit ensures that the caller releases the lock only after the signals were sent.
         drop(self.watchdog.wait());
     }
 }

@@ -154,7 +154,7 @@ struct Newcomer {
 }
 
 impl Newcomer {
-    /// Creates the value for a member that an earlier attempt has already added.
+    /// Describes a member that an earlier run of the command has already added.
     fn found(member: &MemberStatus) -> Self {
         let (name, id) = (member.name.clone(), member.node_id.clone());
         Self { name, id, role: counts_for(member.role), index: None }
@@ -204,7 +204,7 @@ async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Re
     Ok(Newcomer { name, id, role, index })
 }
 
-/// Returns the role that a new node must request to replace a member with this role.
+/// Returns the role to request for the node that replaces a member with this role.
 const fn counts_for(role: MemberRole) -> WishedRole {
     match role {
         MemberRole::Learner | MemberRole::Demoting | MemberRole::Leaving => WishedRole::Learner,

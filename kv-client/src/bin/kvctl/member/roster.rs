@@ -13,14 +13,14 @@ use crate::status;
 /// The pause before the next search for a leader.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The members of the cluster. See the module documentation.
+/// The members of the cluster, as the leader knows them.
 #[derive(Debug)]
 pub(crate) struct Roster {
     /// The status of the leader.
     pub(crate) leader: NodeStatus,
 }
 
-/// No node has led within the time limit.
+/// No leader was found within the time limit.
 #[derive(Debug, thiserror::Error)]
 #[error("found no leader within {within:?}")]
 pub(crate) struct NoLeader {
@@ -81,7 +81,7 @@ impl Roster {
     }
 }
 
-/// Whether the current change removes this member.
+/// Whether the membership change in progress removes this member.
 pub(crate) const fn is_about_to_go(member: &MemberStatus) -> bool {
     matches!(member.role, MemberRole::Outgoing | MemberRole::Leaving)
 }

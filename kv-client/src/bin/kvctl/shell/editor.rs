@@ -14,7 +14,7 @@ use super::{Shell, history};
 /// The maximum number of entries in the history.
 const MOST_ENTRIES: usize = 1000;
 
-/// Reads commands. See the module documentation.
+/// A line editor with completion and a history of commands.
 pub(super) struct Editor {
     editor: rustyline::Editor<LineHelper, DefaultHistory>,
     prompt: String,
@@ -57,8 +57,8 @@ impl Editor {
     }
 }
 
-/// Returns the file of the history if the last access to it succeeded. Otherwise prints the error
-/// and returns `None`.
+/// Returns `path` if `done`, the result of an access to the history file, is `Ok`. Otherwise prints
+/// the error and returns `None`.
 fn unless_failed(path: PathBuf, done: rustyline::Result<()>) -> Option<PathBuf> {
     match done {
         Ok(()) => Some(path),

@@ -38,7 +38,7 @@ impl<T: Keyed> Slots<T> {
         slots
     }
 
-    /// Returns the position of `key`, or else the position at which it belongs.
+    /// Returns the position of `key`, or `Err` with the position at which to insert it.
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             return Err(if key < &self.prefix[..] { 0 } else { self.len() });
@@ -77,7 +77,7 @@ impl<T: Keyed> Slots<T> {
         right
     }
 
-    /// Appends the items of the next node. They must fit.
+    /// Appends the items of the next node. Both nodes together must have at most [`WIDTH`] items.
     pub(super) fn append(&mut self, right: Self) {
         self.items.extend(right.items);
         self.compute_heads();
@@ -95,7 +95,7 @@ impl<T: Keyed> Slots<T> {
 }
 
 /// Returns the first four bytes as a number, with zeros for missing bytes. If the heads of two keys
-/// differ, they have the same order as the keys.
+/// differ, comparing the heads gives the same result as comparing the keys.
 fn head(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(std::array::from_fn(|at| bytes.get(at).copied().unwrap_or(0)))
 }

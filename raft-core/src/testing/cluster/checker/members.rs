@@ -88,7 +88,7 @@ impl Checker {
     }
 
     /// The previous configuration of the leader at `place`, if the leader has appended a new configuration
-    /// after the entry at `index` in this step. The leader can have committed the entry with a quorum of the
+    /// after the entry at `index` in this step. The leader may have committed that entry with a quorum of the
     /// previous configuration.
     pub(super) fn replaced(&self, place: usize, index: LogIndex) -> Option<Arc<Configuration>> {
         let view = &self.views[place];

@@ -38,9 +38,9 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks that a node requests forced votes only if the leader of the previous term has ordered it to
-    /// campaign. Voters grant forced votes although they hear a leader, so a forced request without this
-    /// order could break a lease. `[Ongaro §3.10, §6.4.1]`
+    /// Checks that a node requests forced votes only if the leader of the previous term has sent it
+    /// `TimeoutNow`. Voters grant forced votes even if they have heard from a leader recently, so any other
+    /// forced request could break a lease. `[Ongaro §3.10, §6.4.1]`
     fn check_forced_vote(&self, node: NodeId, request: &RequestVote) -> Result<(), Violation> {
         if !request.forced || self.orders.contains(&(node, Term(request.term.0 - 1))) {
             return Ok(());
@@ -94,7 +94,7 @@ impl Sender for SimNode {
 
     fn has_on_disk(&self, index: LogIndex) -> bool {
         let Some(running) = &self.running else { return false };
-        // A node that can know of a damaged entry must not acknowledge this entry or later ones.
+        // A node that has found a damaged entry at startup must not acknowledge that entry or later ones.
         if !self.latent_damage
             && self.first_damaged(self.snapshot_on_disk()).is_some_and(|hole| hole <= index)
         {

@@ -92,8 +92,8 @@ fn nodes_with_equal_fingerprints_react_in_the_same_way() {
     assert!(compared.iter().all(|compared| *compared > 10_000), "{compared:?} reactions compared");
 }
 
-/// With `late_timers`, a node can campaign while a write is pending. For example, a vote request with a
-/// higher term causes a write. If the node refuses its vote, the timer continues.
+/// With `late_timers`, a node can campaign while a write is pending. For example, a node refuses a vote
+/// request with a higher term. The node writes the new term, but does not reset its election timer.
 #[test]
 fn a_late_timer_starts_a_campaign_although_a_write_has_just_begun() {
     let campaigns = |late_timers| {

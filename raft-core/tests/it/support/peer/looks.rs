@@ -17,8 +17,8 @@ impl Peer {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Like [`sent`](Self::sent), but with fixed clocks and last entries in answers to heartbeats, so that a
-    /// test can compare the messages.
+    /// Like [`sent`](Self::sent), but sets `clock` and `votes_from` in answers to heartbeats to zero, so that
+    /// a test can compare the messages with constants.
     pub(crate) fn said(&mut self) -> Vec<(u64, Message)> {
         let mut sent = self.sent();
         for (_, message) in &mut sent {
@@ -35,7 +35,7 @@ impl Peer {
         !self.outbox.is_empty()
     }
 
-    /// Returns messages to the front of the outbox, from which [`sent`](Self::sent) has taken them.
+    /// Puts messages that [`sent`](Self::sent) has taken back at the front of the outbox.
     pub(crate) fn puts_back(&mut self, messages: Vec<(u64, Message)>) {
         self.outbox.splice(0..0, messages);
     }

@@ -51,7 +51,7 @@ impl Peer {
         self.pending_reads.iter().copied().collect()
     }
 
-    /// Answers the oldest pending read with `answer`, or with the entries on disk.
+    /// Answers the oldest pending read with `answer`, or with the entries on disk if `answer` is `None`.
     pub(crate) fn read_is_answered(&mut self, answer: Option<Vec<Block>>) {
         let request = self.pending_reads.pop_front().expect("a read waits");
         let answer = answer.map_or_else(|| self.disk.log.read(&request), Ok);
@@ -73,8 +73,8 @@ impl Peer {
     /// messages that were not delivered.
     pub(crate) fn restarts(&mut self) {
         let floor = self.disk.snapshot.last;
-        // If the log lacks the last entry of the snapshot, a log store replaces the log by an empty one at
-        // opening. The new log starts after that entry.
+        // Mimics the recovery of a log store: if the log lacks the last entry of the snapshot, an empty log
+        // replaces it. The new log starts after that entry.
         if self.disk.log.base().index < floor.index && self.disk.log.term_at(floor.index) != Some(floor.term)
         {
             self.disk.log.apply(&Write { reset: Some(floor), ..Write::default() });
@@ -96,7 +96,7 @@ impl Peer {
         self.time_passes(ELECTION_TIMEOUT);
     }
 
-    /// Publishes a snapshot of all applied entries.
+    /// Takes a snapshot of all applied entries, and publishes it: it becomes the newest snapshot on disk.
     pub(crate) fn takes_snapshot(&mut self) {
         let last = *self.applied.last().expect("something was applied");
         let meta = self.raft.snapshot_meta(last);

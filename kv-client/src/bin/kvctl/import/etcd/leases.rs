@@ -48,7 +48,7 @@ impl Leases {
         lock(&self.known).remove(&id);
     }
 
-    /// Ends all leases that do not exist in etcd any more.
+    /// Revokes each copied lease that is not in `existing`, the set of leases that etcd still has.
     pub(super) async fn end_others(&self, existing: &BTreeSet<i64>) {
         let ended: Vec<_> = lock(&self.known).keys().filter(|id| !existing.contains(id)).copied().collect();
         for id in ended {
@@ -82,7 +82,7 @@ async fn renew(client: Client, known: Known) {
         let mut renewed: JoinSet<_> = renewed.collect();
         while let Some(Ok((id, renewed))) = renewed.join_next().await {
             match renewed {
-                // The next write with this lease creates the lease again.
+                // The import grants the lease again when it next copies a key of this lease.
                 Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => drop(lock(&known).remove(&id)),
                 // The next check tries again.
                 Err(_) => {}

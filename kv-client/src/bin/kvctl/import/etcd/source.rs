@@ -45,7 +45,7 @@ pub(super) struct Source {
     args: EtcdArgs,
     connector: Arc<dyn Connector>,
     grpc: Grpc,
-    /// The number of keys that one call reads.
+    /// The number of keys that one call reads. Each timeout halves this number.
     page_keys: i64,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Source {
 pub(super) struct Position {
     watch: Call<WatchRequest, WatchResponse>,
     last: i64,
-    /// The revision at which the watch is complete.
+    /// The last revision that the watch must receive. `None` until [`Source::finish`] is called.
     until: Option<i64>,
 }
 
@@ -110,7 +110,7 @@ impl Source {
             Ok(Ok(answer)) => return Ok(Some(answer)),
             Ok(Err(error)) if !is_temporary(&error) => return Err(error).context("etcd"),
             Ok(Err(_)) => sleep(PAUSE).await,
-            // A long page needs more time on a slow network.
+            // The page may be too large for a slow network, so the next call requests fewer keys.
             Err(_elapsed) => self.page_keys = (self.page_keys / 2).max(1),
         }
         self.grpc = any_server(&self.args, &*self.connector).await?;
@@ -194,7 +194,7 @@ impl Source {
         Ok(self.page(&[], 0).await?.header.context("etcd sends no revision")?.revision)
     }
 
-    /// Determines the revision at which the watch is complete.
+    /// Makes etcd's current revision the last revision that the watch must receive.
     pub(super) async fn finish(&mut self, position: &mut Position) -> Result<()> {
         position.until = Some(self.revision().await?);
         position.request_progress();
