@@ -16,6 +16,8 @@ pub struct Options {
     /// This time should be longer than the slowest expected commit, so that the client does not
     /// repeat requests under load. If a node sends nothing at all, the client tries another node
     /// earlier.
+    ///
+    /// A write without a session cannot be repeated, so it waits for the leader until the `deadline`.
     pub attempt_timeout: Duration,
     /// The time limit for a new connection, including the handshake.
     pub connect_timeout: Duration,

@@ -48,6 +48,7 @@ impl Client {
                     continue;
                 }
             };
+            let limit = if connected.is_ok() && self.stays(trial) { trial.limit } else { limit };
             let began = Instant::now();
             let answered = match connected {
                 Ok(connection) => ask(&connection, trial.user, body, tail, limit).await,
@@ -91,6 +92,13 @@ impl Client {
             }
             self.turn(trial, &node, failure, is_known).await;
         }
+    }
+
+    /// Whether the call waits for a reply until its own time limit. A write that cannot be repeated gains
+    /// nothing from a shorter attempt. The exception is a follower that forwards the write: without a
+    /// leader, it answers "not applied" at the end of the attempt, and the call can try another node.
+    fn stays(&self, trial: &Trial) -> bool {
+        trial.once && !self.cluster.options().endpoints_only
     }
 
     /// Sends a request to one node, once.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kv_client::protocol::Refusal;
-use kv_client::{Client, Error, Response};
+use kv_client::{Client, Error, Options, Response};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -120,4 +120,18 @@ async fn a_node_that_accepts_no_connection_does_not_use_up_the_time_of_a_call() 
     fake.state().nodes[1].reachability = Reachability::BlackHole;
     let client = fake.client(&["n1", "n0"]).with_deadline(Duration::from_millis(1500));
     client.increment(b"n", 1).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_without_a_session_waits_for_a_slow_leader() {
+    let fake = Fake::three();
+    let options = Options { exactly_once: false, ..Options::default() };
+    let slow = (options.attempt_timeout + options.deadline) / 2;
+    let client = fake.client_with(&["n0:1"], options);
+    fake.script(|seen| if seen.is_write() { Action::Hold } else { Action::Serve });
+    let (written, ()) = tokio::join!(client.put(b"k", b"v"), async {
+        tokio::time::sleep(slow).await;
+        fake.release();
+    });
+    written.unwrap();
 }

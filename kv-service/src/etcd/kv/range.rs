@@ -40,8 +40,8 @@ struct Long {
     query: RangeQuery,
     /// The maximum number of keys in the response.
     limit: usize,
-    /// Whether `head` already contains the total number of keys.
-    has_total: bool,
+    /// Whether the range can contain more keys than the response, because of a limit or of revision bounds.
+    needs_total: bool,
     /// The response without its keys.
     head: RangeResponse,
 }
@@ -111,10 +111,10 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
         return Err(errors::outcome(Outcome::Compacted { oldest: stats.oldest_revision }));
     }
     let header = header.map(|header| ResponseHeader { revision: stats.revision.cast_signed(), ..header });
-    let has_total = mem::take(&mut query.total);
+    let needs_total = mem::take(&mut query.total);
     let (limit, head) = (limit.unwrap_or(usize::MAX), RangeResponse { header, ..head });
     let api = Arc::clone(&call.api);
-    Ok(Found::Long(Box::new(Long { api, store, query, limit, has_total, head })))
+    Ok(Found::Long(Box::new(Long { api, store, query, limit, needs_total, head })))
 }
 
 fn pairs(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
@@ -134,8 +134,12 @@ impl Long {
             length += part(kvs).encoded_len();
         }
         self.head.more = follows;
-        if !self.has_total {
-            self.head.count = count;
+        self.head.count = count;
+        if self.needs_total {
+            // The count of the first read can belong to an earlier revision than the copy.
+            let counting =
+                RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
+            self.head.count = self.store.range(&counting).total.cast_signed();
         }
         Ok(length)
     }

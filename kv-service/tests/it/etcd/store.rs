@@ -196,3 +196,27 @@ async fn a_range_that_is_longer_than_a_page_is_one_message() {
     assert_eq!((last.kvs.len(), last.count, last.more), (15, 20, true));
     assert_eq!((keys(&last)[0], keys(&last)[14]), ("key19", "key05"));
 }
+
+#[tokio::test]
+async fn the_count_of_a_long_range_belongs_to_the_revision_of_its_keys() {
+    let (_cluster, grpc) = start().await;
+    for number in 0..6 {
+        put(&grpc, &format!("key{number}"), vec![b'v'; 300_000]).await;
+    }
+    let writes = async {
+        for number in 0..u32::MAX {
+            put(&grpc, &format!("key9/{number}"), "").await;
+        }
+    };
+    let reads = async {
+        for _ in 0..30 {
+            let request = RangeRequest { limit: 1_000_000, ..range_request("key", "kez") };
+            let found = range(&grpc, request).await.unwrap();
+            assert_eq!(found.count, found.kvs.len() as i64);
+        }
+    };
+    tokio::select! {
+        () = writes => unreachable!("the reads end first"),
+        () = reads => {}
+    }
+}
