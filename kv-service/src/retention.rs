@@ -1,8 +1,8 @@
 //! Keeps the history, the sessions and the size of the store within their limits.
 //!
 //! The leader removes old history with a command, so that all nodes remove the same revisions.
-//! While the disks are full, the leader removes the whole history, because snapshots contain the
-//! history.
+//! While the disks are full, the leader removes all but the newest history, because snapshots
+//! contain the history.
 //!
 //! If the keys and their history still need too much memory, the leader refuses writes that can
 //! make the store larger. The leader still accepts deletes, and removes the history of the deleted
@@ -33,6 +33,10 @@ const MARK_EVERY: Duration = Duration::from_secs(1);
 /// already in memory before their deletion.
 const DELETED_STAY: Duration = Duration::from_secs(30);
 
+/// The size up to which the history stays while the disks are full, in bytes. Without any history, a full
+/// disk would end each watch that has not yet received the newest revision.
+const KEPT_ON_FULL_DISKS: u64 = 2 << 20;
+
 /// The time without a request after which a session ends. This time is longer than the time limit
 /// of any request.
 const SESSION_IDLE: Duration = Duration::from_secs(3600);
@@ -49,6 +53,12 @@ pub struct Limits {
     pub history_bytes: u64,
     /// The maximum size of all keys, values and history in bytes.
     pub quota: u64,
+}
+
+impl Limits {
+    fn on_full_disks(self, stats: &Stats) -> Self {
+        Self { quota: self.quota.min(live_bytes(stats) + KEPT_ON_FULL_DISKS), ..self }
+    }
 }
 
 /// The estimated memory that a key or a lease uses in addition to the bytes of the key and the
@@ -91,7 +101,7 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
             let seen = observed.borrow();
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
-        let limits = if lacks_room { Limits { quota: 0, ..limits } } else { limits };
+        let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
         if leads && let Some(revision) = history.excess(&limits, now, &stats) {
             match clock.propose(&node, term, &Command::Compact { revision }).await {
                 Ok(_) => tracing::debug!(revision, "removed the history before this revision"),
@@ -248,6 +258,16 @@ mod tests {
     #[test]
     fn all_history_is_removed_when_the_keys_need_the_whole_quota() {
         assert_eq!(first_excess(10, 8000), Some((1, 11)));
+    }
+
+    #[test]
+    fn the_newest_history_stays_on_full_disks() {
+        let (mut history, start) = (History::default(), Instant::now());
+        let at =
+            |revision| Stats { history_written: revision * KEPT_ON_FULL_DISKS / 4, ..stats(revision, 1, 0) };
+        (1..=9).for_each(|second| history.measured(start + MARK_EVERY * second, &at(second.into())));
+        let limits = Limits { history_age: Duration::from_hours(1), history_bytes: 1 << 30, quota: 1 << 30 };
+        assert_eq!(history.excess(&limits.on_full_disks(&at(9)), start, &at(9)), Some(7));
     }
 
     #[test]

@@ -127,7 +127,7 @@ async fn a_write_without_a_session_waits_for_a_slow_leader() {
     let fake = Fake::three();
     let options = Options { exactly_once: false, ..Options::default() };
     let slow = (options.attempt_timeout + options.deadline) / 2;
-    let client = fake.client_with(&["n0:1"], options);
+    let client = fake.client_with(&["n0"], options);
     fake.script(|seen| if seen.is_write() { Action::Hold } else { Action::Serve });
     let (written, ()) = tokio::join!(client.put(b"k", b"v"), async {
         tokio::time::sleep(slow).await;
