@@ -24,6 +24,7 @@ mod bounds;
 mod history;
 mod model;
 mod node;
+mod seen;
 mod state;
 mod symmetry;
 mod tables;
@@ -34,9 +35,12 @@ pub use trail::Counterexample;
 
 use action::Action;
 use model::Model;
+use seen::Seen;
 use state::State;
-use tables::Set;
 use trail::Trail;
+
+/// The number of states that the search looks up in [`Seen`] at the same time.
+const BATCH: usize = 64;
 
 /// The progress of an exploration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,9 +68,11 @@ pub struct Report {
 pub fn explore(bounds: &Bounds, mut watch: impl FnMut(&Report)) -> Result<Report, Box<Counterexample>> {
     let mut model = Model::new(bounds.clone());
     let initial = model.initial().map_err(|violation| Counterexample { violation, steps: Vec::new() })?;
-    let seen = Set::from_iter([model.fingerprint(&initial)]);
+    let mut seen = Seen::new();
+    seen.insert(model.fingerprint(&initial));
     let report = Report { states: 1, newest: 1, ..Report::default() };
-    let mut search = Search { model, seen, trail: Trail::default(), level: vec![initial], report };
+    let mut search =
+        Search { model, seen, trail: Trail::default(), reached: Vec::new(), level: vec![initial], report };
     while !search.level.is_empty() && search.report.states < bounds.states {
         search.next_level(bounds.states)?;
         watch(&search.report);
@@ -78,13 +84,23 @@ pub fn explore(bounds: &Bounds, mut watch: impl FnMut(&Report)) -> Result<Report
 struct Search {
     model: Model,
     /// The fingerprints of all states found. If two different states have the same fingerprint by chance, the
-    /// search misses one of them. Among n states, n² / 2⁶⁵ such collisions are expected: one in 3,700 runs
+    /// search misses one of them. Among n states, n² / 2⁶³ such collisions are expected: one in 900 runs
     /// with 100 million states.
-    seen: Set<u64>,
+    seen: Seen,
     trail: Trail,
+    reached: Vec<Reached>,
     /// The states at the current depth, in the order of `trail`.
     level: Vec<State>,
     report: Report,
+}
+
+/// A state that the search has not looked up yet.
+struct Reached {
+    state: State,
+    print: u64,
+    /// The number of the previous state in the trail.
+    from: u64,
+    action: Action,
 }
 
 impl Search {
@@ -102,10 +118,14 @@ impl Search {
             for place in places.filter(|_| !all_fit) {
                 self.try_action(state, number, Action::Lose { place })?;
             }
+            if self.reached.len() >= BATCH {
+                self.keep_new_states();
+            }
             if self.report.states >= limit {
                 break;
             }
         }
+        self.keep_new_states();
         self.report.depth += u32::from(!self.level.is_empty());
         self.report.newest = self.level.len() as u64;
         self.report.local_states = self.model.nodes.len();
@@ -130,11 +150,25 @@ impl Search {
                 return Err(Counterexample::new(&mut self.model, actions, violation));
             }
         };
-        if self.seen.insert(self.model.fingerprint(&next)) {
-            self.trail.push(number, action);
-            self.level.push(next);
-            self.report.states += 1;
+        if next != *state {
+            self.reached.push(Reached {
+                state: next,
+                print: self.model.fingerprint(&next),
+                from: number,
+                action,
+            });
         }
         Ok(true)
+    }
+
+    fn keep_new_states(&mut self) {
+        self.seen.prefetch(self.reached.iter().map(|reached| reached.print));
+        for Reached { state, print, from, action } in self.reached.drain(..) {
+            if self.seen.insert(print) {
+                self.trail.push(from, action);
+                self.level.push(state);
+                self.report.states += 1;
+            }
+        }
     }
 }

@@ -267,18 +267,16 @@ impl Model {
 
     /// A fingerprint of the state. States that differ only in the ids of the nodes have equal fingerprints.
     pub(super) fn fingerprint(&self, state: &State) -> u64 {
-        let prints = (0..self.renamings.len()).map(|renaming| self.fingerprint_under(state, renaming));
-        let smallest = prints.min().unwrap_or_default();
-        (smallest ^ (smallest >> 64)) as u64
-    }
-
-    /// The sum of the fingerprints of all nodes, all messages and the history. A sum ignores the order of the
-    /// nodes, which is safe because the fingerprints include the node ids.
-    fn fingerprint_under(&self, state: &State, renaming: usize) -> u128 {
-        let nodes = state.nodes().iter().map(|node| self.nodes.print(*node, renaming));
-        let messages = state.messages().iter().map(|message| self.messages.print(*message, renaming));
-        let history = self.histories.print(state.history, renaming);
-        nodes.chain(messages).fold(history, u128::wrapping_add)
+        // The fingerprint of each part includes the ids of its nodes, so the order of the parts does not matter.
+        let mut sums = SmallVec::<[u64; 6]>::from_slice(self.histories.prints(state.history));
+        let sums = &mut sums[..];
+        let mut add = |prints: &[u64]| {
+            sums.iter_mut().zip(prints).for_each(|(sum, print)| *sum = sum.wrapping_add(*print))
+        };
+        state.nodes().iter().for_each(|node| add(self.nodes.prints(*node)));
+        state.messages().iter().for_each(|message| add(self.messages.prints(*message)));
+        // The highest bits of a minimum are often 0. `Seen` needs random high bits, so reverse the bytes.
+        sums.iter().min().map_or(0, |smallest| smallest.swap_bytes())
     }
 
     fn is_up(&self, state: &State, slot: usize) -> bool {

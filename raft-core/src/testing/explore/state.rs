@@ -7,7 +7,7 @@ pub(super) const MESSAGES: usize = 6;
 const NONE: u32 = u32::MAX;
 
 /// A state of the cluster. Each number is an index into the model's table of nodes, messages or histories.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     nodes: [u32; NODES],
     /// The numbers of the messages in flight, ascending and distinct. A message that arrives twice stays in

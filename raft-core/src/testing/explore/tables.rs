@@ -4,7 +4,7 @@
 //! of a cluster therefore consists of a few numbers, and the search computes each reaction of a node only
 //! once.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
 
 use super::symmetry::Renaming;
@@ -14,15 +14,12 @@ use crate::testing::hash::TraceHash;
 /// A map with a fast hasher.
 pub(super) type Table<K, V> = HashMap<K, V, BuildHasherDefault<TraceHash>>;
 
-/// A set with a fast hasher.
-pub(super) type Set<K> = HashSet<K, BuildHasherDefault<TraceHash>>;
-
 /// Values with their numbers, and the fingerprints of each value under all renamings of the nodes.
 pub(super) struct Interned<T> {
     values: Vec<T>,
     /// The fingerprints of the first value, then those of the second, and so on. The first renaming keeps all
     /// ids.
-    prints: Vec<u128>,
+    prints: Vec<u64>,
     renamings: usize,
     numbers: Table<u128, u32>,
     fingerprint: fn(&T, &dyn Naming) -> u128,
@@ -40,8 +37,8 @@ impl<T> Interned<T> {
             return number;
         }
         let number = u32::try_from(self.values.len()).expect("the memory ends before the numbers");
-        self.prints.push(own);
-        self.prints.extend(renamings[1..].iter().map(|renaming| (self.fingerprint)(&value, renaming)));
+        let prints = renamings.iter().map(|renaming| (self.fingerprint)(&value, renaming));
+        self.prints.extend(prints.map(|print| print as u64));
         self.numbers.insert(own, number);
         self.values.push(value);
         number
@@ -51,9 +48,9 @@ impl<T> Interned<T> {
         &self.values[number as usize]
     }
 
-    /// The fingerprint of a value under a renaming.
-    pub(super) fn print(&self, number: u32, renaming: usize) -> u128 {
-        self.prints[number as usize * self.renamings + renaming]
+    /// The fingerprints of a value under all renamings.
+    pub(super) fn prints(&self, number: u32) -> &[u64] {
+        &self.prints[number as usize * self.renamings..][..self.renamings]
     }
 
     pub(super) fn len(&self) -> usize {

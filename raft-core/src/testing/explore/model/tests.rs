@@ -1,4 +1,5 @@
 use std::collections::{BTreeMap, HashSet};
+use std::hash::Hash;
 use std::num::NonZeroU64;
 
 use super::*;
@@ -15,7 +16,7 @@ fn successors(model: &mut Model, state: &State) -> Vec<State> {
 
 /// All states that the cluster can reach. If several states have the same `print`, the result contains only
 /// one of them.
-fn reach(model: &mut Model, print: impl Fn(&Model, &State) -> u128) -> Vec<State> {
+fn reach<P: Hash + Eq>(model: &mut Model, print: impl Fn(&Model, &State) -> P) -> Vec<State> {
     let initial = model.initial().unwrap();
     let (mut seen, mut states) = (HashSet::from([print(model, &initial)]), vec![initial]);
     let mut next = 0;
@@ -53,8 +54,8 @@ fn check_that_nodes_of_equal_fingerprints_do_the_same(bounds: Bounds) -> usize {
     }
     let react = |node: &Node, event: Event| {
         let (node, sent) = node.react(event, &model.messages, &model.changes).unwrap();
-        let sent: Vec<u128> =
-            sent.iter().map(|envelope| envelope.fingerprint_as(&model.renamings[0])).collect();
+        let sent: Vec<u64> =
+            sent.iter().map(|envelope| envelope.fingerprint_as(&model.renamings[0]) as u64).collect();
         (node, sent)
     };
     let mut compared = 0;
@@ -65,10 +66,10 @@ fn check_that_nodes_of_equal_fingerprints_do_the_same(bounds: Bounds) -> usize {
         let kept = model.nodes.get(reaction.node);
         for (event, expected) in reactions.get(&reaction.node).into_iter().flatten() {
             let (node, sent) = react(&twin, *event);
-            let print = node.fingerprint_as(&model.renamings[0]);
-            let expected_sent = expected.sent.iter().map(|message| model.messages.print(*message, 0));
+            let print = node.fingerprint_as(&model.renamings[0]) as u64;
+            let expected_sent = expected.sent.iter().map(|message| model.messages.prints(*message)[0]);
             let alike =
-                print == model.nodes.print(expected.node, 0) && sent.iter().copied().eq(expected_sent);
+                print == model.nodes.prints(expected.node)[0] && sent.iter().copied().eq(expected_sent);
             assert!(alike, "{event:?} distinguishes\n{kept:?}\n{twin:?}");
             compared += 1;
         }
@@ -117,10 +118,10 @@ fn asks_or_campaigns(raft: &crate::Raft) -> bool {
 fn only_one_of_the_states_that_differ_in_the_ids_of_their_nodes_is_explored() {
     let bounds = Bounds { messages: 2, entries: 0, crashes: 1, heartbeats: false, ..Bounds::default() };
     let mut model = Model::new(bounds.clone());
-    let all = reach(&mut model, |model, state| model.fingerprint_under(state, 0));
+    let all = reach(&mut model, |_, state| *state);
     let families: HashSet<u64> = all.iter().map(|state| model.fingerprint(state)).collect();
     let mut model = Model::new(bounds);
-    let explored = reach(&mut model, |model, state| u128::from(model.fingerprint(state)));
+    let explored = reach(&mut model, Model::fingerprint);
     let found: HashSet<u64> = explored.iter().map(|state| model.fingerprint(state)).collect();
     assert!(found == families, "{} and {} families", found.len(), families.len());
     assert_eq!(explored.len(), families.len());

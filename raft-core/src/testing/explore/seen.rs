@@ -1,0 +1,48 @@
+//! The fingerprints of all states that the search has found.
+//!
+//! The set is much larger than the processor's cache, so each lookup waits for the memory. Unlike a
+//! `HashSet`, this set can load the slots of many fingerprints at the same time.
+
+use std::hint::black_box;
+use std::mem;
+
+/// A hash set with linear probing. An empty slot contains 0.
+pub(super) struct Seen {
+    slots: Vec<u64>,
+    len: usize,
+}
+
+impl Seen {
+    pub(super) fn new() -> Self {
+        Self { slots: vec![0; 1024], len: 0 }
+    }
+
+    /// Loads the slots of these fingerprints into the processor's cache.
+    pub(super) fn prefetch(&self, prints: impl Iterator<Item = u64>) {
+        black_box(prints.fold(0, |all, print| all ^ self.slots[self.first_slot(print)]));
+    }
+
+    /// Adds a fingerprint. Returns whether it is new.
+    pub(super) fn insert(&mut self, print: u64) -> bool {
+        if self.len > self.slots.len() / 4 * 3 {
+            let larger = Self { slots: vec![0; self.slots.len() * 2], len: 0 };
+            for old in mem::replace(self, larger).slots.into_iter().filter(|slot| *slot != 0) {
+                self.insert(old);
+            }
+        }
+        let (print, mut at) = (print.max(1), self.first_slot(print));
+        while self.slots[at] != 0 {
+            if self.slots[at] == print {
+                return false;
+            }
+            at = (at + 1) & (self.slots.len() - 1);
+        }
+        self.slots[at] = print;
+        self.len += 1;
+        true
+    }
+
+    const fn first_slot(&self, print: u64) -> usize {
+        (print >> (u64::BITS - self.slots.len().ilog2())) as usize
+    }
+}
