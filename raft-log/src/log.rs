@@ -86,7 +86,7 @@ impl<F: Fs> SegmentedLog<F> {
     }
 
     /// Removes a compacted segment, or else writes a part of the file for the next segment. Returns `false`
-    /// if nothing is left to do for now. On a full disk, call this again after a pause.
+    /// if nothing is left to do, or if the disk is full. So call this again after a pause, even after `false`.
     ///
     /// [`LogThread`](crate::LogThread) calls this on a separate thread. Without these calls, the log never
     /// removes compacted segments. A write that fills a segment then waits until the next segment is created.

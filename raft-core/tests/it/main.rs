@@ -1,4 +1,7 @@
 //! Integration tests of raft-core.
+//!
+//! A name such as `etcd#1234` is an issue or a pull request of another Raft implementation. The test checks
+//! that raft-core does not have the same bug.
 
 #![cfg(test)]
 #![cfg(feature = "testing")]

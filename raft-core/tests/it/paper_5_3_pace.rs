@@ -66,8 +66,8 @@ fn conflicting_entries_are_overwritten_even_by_messages_of_one_entry() {
     assert_eq!(net.logs(), vec![vec![1, 3, 3, 3, 4]; 3]);
 }
 
-/// Regression test for CCF#5325: a leader counts only acknowledged entries for a commit. The hint in a
-/// follower's refusal does not prove that the logs are equal.
+/// Regression test for CCF#5325: a follower counts towards the majority of an entry only after it has
+/// acknowledged the entry. The hint in a follower's refusal does not prove that the logs are equal.
 #[test]
 fn a_hint_is_not_a_match() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();

@@ -123,8 +123,8 @@ fn at_every_operation(
     (first..whole.fs.operations()).try_for_each(|operation| with(operation, fresh()))
 }
 
-/// Crashes a script before each of its operations, and in the middle of each write. Returns the code
-/// locations that have called a sync.
+/// Runs the script many times, each time with a crash at another point: before each file system operation,
+/// and in the middle of each write. Returns the code locations that have called a sync.
 fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeSet<SyncSite>, Violation> {
     let mut sites = BTreeSet::new();
     at_every_operation(script, omitted, |operation, mut world| {

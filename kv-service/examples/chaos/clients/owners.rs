@@ -13,7 +13,7 @@ use crate::record::{Lease, Record};
 
 /// The possible times to live of a lease, in milliseconds.
 const TTLS: [u64; 3] = [1000, 2000, 4000];
-/// An owner renews each lease fewer than this number of times.
+/// The limit for the random number of renewals of a lease (exclusive).
 const MAX_RENEWALS: u64 = 8;
 /// The pause after a failed attempt to create a lease.
 const PAUSE: Duration = Duration::from_millis(100);

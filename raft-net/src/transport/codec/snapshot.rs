@@ -63,7 +63,7 @@ enum Header {
     Finished { complete: bool },
 }
 
-/// [`SnapshotOffer`], with the configuration in its own binary layout.
+/// A [`SnapshotOffer`] as it is sent over the network. `configuration` contains the encoded configuration.
 #[derive(Debug, Serialize, Deserialize)]
 struct OfferHeader {
     term: Term,

@@ -52,7 +52,7 @@ pub(crate) struct EtcdArgs {
     /// addresses of the new cluster. Values and leases are the same; revisions and versions are new.
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
     from_etcd: Vec<String>,
-    /// Certificate of etcd's authority, as a PEM file, if etcd uses TLS
+    /// CA certificate that verifies etcd, as a PEM file, if etcd uses TLS
     #[arg(long, value_name = "FILE", requires = "from_etcd")]
     from_ca: Option<PathBuf>,
     /// Certificate of a client of etcd, as a PEM file
