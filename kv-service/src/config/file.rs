@@ -158,6 +158,12 @@ impl Kind {
             (Self::Boolean, DeValue::Boolean(value)) => Some(vec![value.to_string()]),
             (Self::Number | Self::Size, DeValue::Integer(value)) => Some(vec![value.to_string()]),
             (Self::Text | Self::Size, DeValue::String(value)) => Some(vec![value.to_string()]),
+            // `kvd config` prints a number as a string if it is too large for an integer of TOML.
+            (Self::Number, DeValue::String(value))
+                if value.parse().is_ok_and(|number: u64| i64::try_from(number).is_err()) =>
+            {
+                Some(vec![value.to_string()])
+            }
             (Self::List, DeValue::Array(items)) => {
                 items.iter().map(|item| item.get_ref().as_str().map(str::to_owned)).collect()
             }

@@ -179,6 +179,7 @@ fn configuration() {
         let config = Config::try_from(args.settings.clone()).map_err(|error| error.to_string())?;
         Ok::<_, String>(invocation.effective(Some(&config)))
     };
+    effective(effective(b"log-retain = 9223372036854775808").unwrap().as_bytes()).unwrap();
     let all = effective(b"lease-drift = 10\njoin = [\"127.0.0.1:7201\"]").unwrap();
     let lines: Vec<_> = all.lines().filter_map(|line| line.split("  #").next()?.split_once('=')).collect();
     let ((mut inputs, end), mut tried, mut accepted) = (begin(), 0, 0);
