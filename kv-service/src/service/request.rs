@@ -27,7 +27,7 @@ pub(crate) struct Terms {
     pub(crate) share: Share,
 }
 
-/// The user as whom a client has logged in, and the options from the client's hello message.
+/// The user of a client's login, and the options from the client's hello message.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) user: UserId,
