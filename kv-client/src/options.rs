@@ -18,6 +18,7 @@ pub struct Options {
     /// earlier.
     ///
     /// A write without a session cannot be repeated, so it waits for the leader until the `deadline`.
+    /// With `endpoints_only`, the outcome of such a write is unknown after `attempt_timeout`.
     pub attempt_timeout: Duration,
     /// The time limit for a new connection, including the handshake.
     pub connect_timeout: Duration,

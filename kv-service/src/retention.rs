@@ -1,8 +1,8 @@
 //! Keeps the history, the sessions and the size of the store within their limits.
 //!
 //! The leader removes old history with a command, so that all nodes remove the same revisions.
-//! While the disks are full, the leader removes all but the newest history, because snapshots
-//! contain the history.
+//! While the disks are full, the leader keeps at most 2 MiB of history, because snapshots
+//! contain the history. If the changes of the last second are too large, the leader keeps none.
 //!
 //! If the keys and their history still need too much memory, the leader refuses writes that can
 //! make the store larger. The leader still accepts deletes, and removes the history of the deleted
