@@ -23,10 +23,12 @@ impl Terminal {
     /// Starts a shell that stores its history in the folder `state`.
     fn open(cluster: &Cluster, state: &Path) -> Self {
         let kvctl = kvctl();
-        let command = format!("{} -e {} shell", kvctl.get_program().display(), cluster.nodes[0].client);
+        // Without `exec`, sh stays in the terminal, receives Ctrl-C as well, and exits with 130.
+        let command = format!("exec {} -e {} shell", kvctl.get_program().display(), cluster.nodes[0].client);
         let mut script = Command::new("script");
         script.args(["--quiet", "--return", "--command", &command, "/dev/null"]);
-        script.env("TERM", "xterm").env("XDG_STATE_HOME", state).env_remove("KV_ENDPOINTS");
+        script.env("SHELL", "/bin/sh").env("TERM", "xterm");
+        script.env("XDG_STATE_HOME", state).env_remove("KV_ENDPOINTS");
         let mut script =
             script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("util-linux is installed");
         let mut stdout = script.stdout.take().expect("it is piped");
