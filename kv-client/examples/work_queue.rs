@@ -13,8 +13,8 @@ use kv_client::{Client, Error, Options};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let endpoints = std::env::var("KV_ENDPOINTS").unwrap_or_else(|_| "127.0.0.1:7101".to_owned());
     let client = Client::new(endpoints.split(','), Options::default())?;
-    // When the lease of this worker ends, the store deletes the worker's claims, and other workers
-    // can claim those jobs.
+    // A claim is a key that marks a job as taken. When this worker's lease ends, the store deletes
+    // the worker's claims, and other workers can take those jobs.
     let lease = client.lease(Duration::from_secs(5)).await?;
     loop {
         let revision = client.get("jobs/").await?.revision;
@@ -24,7 +24,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             if take(&client, &claim, &job.key, lease.id()).await? {
                 println!("working on {}", job.value.escape_ascii());
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                // If the lease has ended, another worker may have claimed the job.
+                // Deletes the job only if this worker still holds the claim. If the lease has
+                // ended, another worker may have claimed the job.
                 let is_own = Comparison::equal(&claim, Target::Lease(lease.id()));
                 let done = Transaction::of(Operation::delete(&job.key)).then(Operation::delete(&claim));
                 client.transaction(done.when(is_own)).await?;

@@ -54,9 +54,9 @@ use raft_net::connector::{Connector, TcpConnector};
 ///   the session, the client repeats the write in a new session. If an earlier attempt may have been applied,
 ///   the write fails with [`Cause::SessionLost`](crate::Cause::SessionLost) instead.
 ///
-/// Call [`close`](Self::close) when the client is no longer needed. The number of sessions in a
-/// cluster is limited, and a new session can replace the session that was idle for the longest
-/// time. The client needs a tokio runtime with I/O and time enabled.
+/// Call [`close`](Self::close) when the client is no longer needed, because a cluster keeps a
+/// limited number of sessions. At that limit, a new session evicts the one that was idle for the
+/// longest time. The client needs a tokio runtime with I/O and time enabled.
 #[derive(Clone, Debug)]
 pub struct Client {
     cluster: Arc<Cluster>,
@@ -150,8 +150,7 @@ impl Client {
     /// No node closed the session in time. The session stays open until the cluster removes it.
     pub async fn close(&self) -> Result<(), Error> {
         let trial = self.trial();
-        // The client closes the session even if this wait times out, because the remaining leases
-        // expire anyway.
+        // A timeout here is not an error: a lease that was not revoked expires by itself.
         _ = timeout_at(trial.limit.ends_at, self.revoking.closed()).await;
         self.close_session(trial).await
     }

@@ -36,12 +36,12 @@
 //! All numbers are little-endian. The meaning of a kind, a flag or a tag never changes. New
 //! versions only add kinds, flags and tags.
 //!
-//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure. The client and the
-//! server check the limits of a command before the server proposes it. No node checks these limits when it
-//! applies the entry, because two versions with different limits could then apply the same entry differently.
-//! Some other limits affect how an entry is applied, for example the session window, the maximum length of an
-//! appended value, and the number of sessions. Such limits change only with the cluster version, which is a
-//! format version that all members support.
+//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure of a
+//! command, not its size limits. The client and the server check the limits before the command is
+//! proposed. No node checks them when it applies the entry, because two releases with different
+//! limits would then diverge. A few limits must be checked during apply: for example the session
+//! window, the length of a value after an append, and the number of sessions. Such limits change
+//! only with the cluster version, which is a format version that all members support.
 
 mod access;
 mod change;
@@ -76,16 +76,16 @@ pub use transaction::{Comparison, Delete, Operation, Put, Relation, Target, Tran
 /// The maximum length of a key in bytes. The minimum is 1.
 pub const MAX_KEY_BYTES: usize = 4096;
 
-/// The maximum length of a value in bytes, also of a value that grows by appending. etcd has the
-/// same limit for a request.
+/// The maximum length of a value in bytes. Appending cannot grow a value beyond this length. etcd
+/// limits a whole request to the same size.
 pub const MAX_VALUE_BYTES: usize = 3 << 19;
 
 /// The maximum number of comparisons and operations in one transaction, including its nested
 /// transactions.
 pub const MAX_OPERATIONS: usize = 1024;
 
-/// The maximum number of ranges that one transaction compares, reads and deletes. Each range can
-/// contain all keys of the store.
+/// The maximum total number of ranges that one transaction compares, reads or deletes. The limit is
+/// low because a single range can cover the whole store.
 pub const MAX_RANGES: usize = 32;
 
 /// The maximum number of bytes of existing values that one transaction copies. An operation copies
@@ -108,14 +108,14 @@ pub const MAX_RESULT_BYTES: usize = 2 * MAX_VALUE_BYTES;
 /// sequence number plus this size.
 pub const SESSION_WINDOW: u64 = 1024;
 
-/// The maximum length of the results of one request that the store keeps for its session, in bytes.
-/// If the results are longer, a repeated request gets the outcome without the results.
+/// The longest results, in bytes, that the store caches in a session to answer a retry of the
+/// request. If the results are longer, the retry gets the outcome without the results.
 pub const KEPT_RESULT_BYTES: usize = 1024;
 
 /// The maximum total length of the results that the store keeps for one session, in bytes.
 pub const KEPT_SESSION_BYTES: usize = 64 << 10;
 
-/// The greatest revision to which a command can skip. Clients of etcd store revisions as `i64`, and
+/// The highest target of [`Command::SkipRevisions`]. Clients of etcd store revisions as `i64`, and
 /// this limit leaves room for many more changes below `i64::MAX`.
 const MAX_SKIPPED: u64 = 1 << 62;
 
@@ -146,7 +146,7 @@ pub enum Command<'a> {
     GrantLease {
         /// The id of the lease, or 0 to let the store choose one.
         lease: u64,
-        /// The time after the last renewal at which the lease expires, in milliseconds.
+        /// The time to live in milliseconds: the lease expires if it is not renewed for this long.
         ttl_ms: u64,
     },
     /// Removes a lease, and deletes its keys at one revision.
@@ -155,8 +155,8 @@ pub enum Command<'a> {
         lease: u64,
     },
     /// Removes leases that were not renewed in time, and deletes their keys at one revision. Only a
-    /// leader proposes this command. The command has no effect in a log entry whose term is not
-    /// `term`, because the leader of that term may have renewed the leases.
+    /// leader proposes this command. The store ignores the command if the term of its log entry
+    /// differs from `term`, because another leader may have renewed the leases in between.
     ExpireLeases {
         /// The term in which the leader created the command.
         term: u64,
@@ -180,17 +180,17 @@ pub enum Command<'a> {
         /// A cluster time in microseconds. Sessions with a request at or after this time stay open.
         idle_since: u64,
     },
-    /// Skips revisions, so that the next change gets a revision after `to`. Removes the history. A
-    /// program that copies another store uses this command, so that clients never see a revision
-    /// that the other store has also used.
+    /// Advances the store's revision to `to` without changing any key, and compacts the history
+    /// before it. An import from another store uses this command, so that this store does not reuse
+    /// revision numbers that clients have seen in the other store.
     SkipRevisions {
         /// The new revision. The command has no effect if the store has reached it.
         to: u64,
     },
     /// Changes the users and roles. Only a leader proposes this command.
     ChangeAccess {
-        /// Random bytes for signing login tokens. The store adopts them as its secret if this is
-        /// the first access change or an `Enable`, and ignores them otherwise.
+        /// Random bytes for signing login tokens. The store adopts them as its signing key if `change` is the
+        /// store's first access change or is `Enable`. Otherwise the store ignores the bytes.
         secret: Box<[u8; 32]>,
         /// The change.
         change: Box<AccessChange<PasswordHash>>,
@@ -205,8 +205,8 @@ pub struct Deadline {
     /// The index of the entry that granted the lease. The index distinguishes the lease from a
     /// later lease with the same id.
     pub granted: u64,
-    /// The cluster time at which the lease ends, in microseconds. The value 0 removes the stored
-    /// time.
+    /// The [cluster time](Envelope::cluster_time_micros) at which the lease ends, in microseconds.
+    /// The value 0 clears the lease's stored deadline.
     pub at: u64,
 }
 

@@ -2,9 +2,9 @@
 //! arrive in any order.
 //!
 //! A [`Connection`] is only a handle. A separate task, the [driver](driver::Driver), owns the
-//! stream. Callers pass their requests to the driver and wait for the results. The driver combines
-//! all requests that arrive during one write to the stream into the next such write. The driver
-//! also ends requests that have reached their time limit.
+//! stream. Callers pass their requests to the driver and wait for the results. Requests that arrive
+//! while the driver writes to the stream are batched into the next write. The driver also fails
+//! requests that have reached their time limit.
 //!
 //! Invariant (sent is known): Only the driver sends requests and ends them. For each failed
 //! request, the driver therefore knows whether the request may have been sent. A request that ended
@@ -30,8 +30,9 @@ use crate::limit::Limit;
 use crate::protocol::{Body, ClientHello, Reply, Welcome};
 use raft_net::connector::BoxStream;
 
-/// The maximum size of frames in both directions. The head (the encoded message) must have room for three
-/// keys, or the list of members. The tail (the raw payload) must have room for the longest command.
+/// The maximum size of frames in both directions. The head (the encoded message) must have room for
+/// the three keys of a range query, or for the list of members. The tail (the raw payload) must
+/// have room for the longest command.
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
@@ -51,7 +52,7 @@ pub(crate) struct Connection {
 /// A request that was passed to the driver.
 #[derive(Debug)]
 struct Call {
-    /// The user of the request, if this program forwards it.
+    /// The user on whose behalf a node forwards the request. `None` for the client's own requests.
     user: Option<UserId>,
     body: Body,
     tail: Bytes,
@@ -101,7 +102,7 @@ impl Connection {
         Ok(Self { welcome, slots, calls, is_logged_out: AtomicBool::new(false) })
     }
 
-    /// The node's part of the handshake.
+    /// What the node has told about itself in the handshake, such as its id and its cluster.
     pub(crate) const fn welcome(&self) -> &Welcome {
         &self.welcome
     }
@@ -116,8 +117,8 @@ impl Connection {
         self.is_logged_out.store(true, Ordering::Relaxed);
     }
 
-    /// Sends a request and waits for the reply within `limit`. Only a node sends requests for another
-    /// user.
+    /// Sends a request and waits for the reply within `limit`. `user` is set only when a node
+    /// forwards a request on behalf of that user.
     pub(crate) async fn call(
         &self,
         user: Option<UserId>,

@@ -18,8 +18,8 @@ pub enum Error {
     /// always returns this variant.
     #[error("not applied: {0}")]
     NotApplied(Cause),
-    /// The write may be applied, now or a little later, but at most once. Read the key before you
-    /// repeat the write.
+    /// The write may have been applied, or may still be applied, but at most once. Before you
+    /// repeat the write, read the key to see whether it has changed.
     #[error("outcome unknown: {0}")]
     Unknown(Cause),
     /// The store has refused the command. Nothing has changed.
@@ -54,7 +54,7 @@ pub enum Cause {
     DeadlinePassed {
         /// The time limit of the call.
         deadline: Duration,
-        /// The last error that explains the failure.
+        /// The most informative recent error of a node, which shows why the call timed out.
         last: Option<Box<NodeError>>,
     },
     /// The command is invalid, for example because a key or a value exceeds its maximum length.
@@ -119,10 +119,10 @@ pub enum Rejection {
         /// The newest revision.
         newest: u64,
     },
-    /// The value is not the decimal text of an `i64`.
+    /// The value to increment is not the decimal text of an `i64`.
     #[error("the value is not a whole number (expected a signed 64-bit number in decimal digits)")]
     NotANumber,
-    /// The sum does not fit into an `i64`.
+    /// The result of an increment does not fit into an `i64`.
     #[error("the sum does not fit into 64 bits")]
     Overflow,
     /// The new value would exceed the maximum length.
@@ -162,7 +162,7 @@ pub enum Rejection {
 pub struct NodeError {
     /// The client address of the node.
     pub address: String,
-    /// The problem of the node.
+    /// Why the request to the node failed.
     pub problem: Problem,
 }
 
@@ -212,7 +212,7 @@ pub enum Problem {
     /// The node has sent an invalid message.
     #[error("the versions of client and node are incompatible: {0}")]
     Head(HeadError),
-    /// The node has sent an invalid page.
+    /// The node has sent a list of keys or changes that cannot be decoded.
     #[error("{0}: the versions of client and node are incompatible")]
     Page(PageError),
     /// The node has sent an invalid status.

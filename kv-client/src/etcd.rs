@@ -12,7 +12,7 @@
     reason = "generated code"
 )]
 
-/// Defines the module of a package.
+/// Defines a module that contains the generated code for one Protocol Buffers package.
 macro_rules! package {
     ($name:ident) => {
         pub mod $name {

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 /// The length of the prefix of a gRPC message: a compression flag (1 byte) and the message length (4 bytes).
 const PREFIX_BYTES: usize = 5;
 
-/// The maximum number of bytes that the server can send for one call before the client reads them.
+/// The HTTP/2 flow-control window: how many unread bytes the server may send for one call.
 const WINDOW_BYTES: u32 = 4 << 20;
 
 /// Why a call has failed.
@@ -56,7 +56,7 @@ pub struct Grpc {
 /// The body of a request, which ends when all senders of the channel are dropped.
 struct Outgoing(mpsc::UnboundedReceiver<Bytes>);
 
-/// A call with any number of requests and answers.
+/// A streaming gRPC call, with requests of type `Q` and answers of type `A`.
 pub struct Call<Q, A> {
     requests: Option<mpsc::UnboundedSender<Bytes>>,
     answers: Answers,
@@ -149,7 +149,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
         self.send_bytes(message.into());
     }
 
-    /// Sends a part of an encoded request.
+    /// Sends raw bytes on the request stream, without adding the gRPC message prefix.
     pub fn send_bytes(&self, bytes: Bytes) {
         if let Some(requests) = &self.requests {
             // An error means that the call has ended.
@@ -172,7 +172,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
             if !head.status.is_success() {
                 return Err(connection(format!("the server answers with HTTP status {}", head.status)));
             }
-            // A call that fails at once has its result in the headers.
+            // If a call fails at once, gRPC puts its status in the headers instead of the trailers.
             (self.trailers, self.answers) = (head.headers, Answers::Open(answers));
         }
         Ok(())

@@ -59,7 +59,7 @@ impl<'a> Pair<'a> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LineError {
-    /// The line is not a JSON object with these fields.
+    /// The line is not a JSON object, or has an unknown field or a field of the wrong type.
     #[error("not a pair: {0}")]
     Json(#[from] serde_json::Error),
     /// A field is missing.
@@ -71,7 +71,7 @@ pub enum LineError {
     /// A field is not valid base64.
     #[error("{field}_b64 is not base64: {source}")]
     Base64 {
-        /// The field, without `_b64`.
+        /// The name of the field without the suffix `_b64`: `key` or `value`.
         field: &'static str,
         /// The error of the decoder.
         source: base64::DecodeError,

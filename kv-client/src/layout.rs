@@ -1,8 +1,7 @@
-//! Reads binary formats, which consist of little-endian numbers and of byte strings with their
-//! length.
+//! Reads binary formats that consist of little-endian numbers and length-prefixed byte strings.
 //!
-//! The methods return `Option`, because the caller knows which field is missing and reports it in
-//! its own error.
+//! The methods return `None` if too few bytes remain. The caller builds the error, because only the
+//! caller knows which field it was reading.
 
 /// Takes fields from the start of a byte slice. The returned slices borrow from the original one.
 #[derive(Clone, Debug)]
@@ -65,13 +64,13 @@ impl<'a> Reader<'a> {
         self.array().map(u128::from_le_bytes)
     }
 
-    /// The next byte string, whose length comes first, as a number of two bytes.
+    /// Reads a `u16` length, and then that many bytes.
     pub fn bytes_u16(&mut self) -> Option<&'a [u8]> {
         let length = self.u16()?;
         self.bytes(usize::from(length))
     }
 
-    /// The next byte string, whose length comes first, as a number of four bytes.
+    /// Reads a `u32` length, and then that many bytes.
     pub fn bytes_u32(&mut self) -> Option<&'a [u8]> {
         let length = self.u32()?;
         self.bytes(usize::try_from(length).ok()?)

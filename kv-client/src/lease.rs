@@ -17,10 +17,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A guard that renews a lease in the background. When the guard is dropped, the lease ends, and
 /// the store deletes the keys of the lease. [`Client::lease`] creates the guard.
 ///
-/// The guard counts the time to live from the moment at which it sent the last successful renewal.
-/// The guard therefore reports the loss of the lease before the store ends the lease. After a
-/// suspension of the process, the report can be late. To prevent late writes, add a comparison to
-/// each write, as [`Lock::fence`](crate::Lock::fence) does.
+/// The guard counts the time to live from the moment at which it sent the last successful renewal. The leader
+/// starts counting later, so the guard reports the lease as lost before it expires. However, a suspended
+/// process can resume and write after its lease has expired. To prevent such writes, make each write
+/// conditional on a key of the lease, as [`Lock::fence`](crate::Lock::fence) does.
 #[derive(Debug)]
 pub struct Lease {
     id: u64,
@@ -46,8 +46,8 @@ impl Client {
     }
 }
 
-/// Renews a lease until it may have ended. `began` is the start of the request that has created the
-/// lease. The store cannot end the lease within the time to live after `began`.
+/// Keeps renewing a lease. Returns when the lease has ended, or a renewal has not succeeded in time. `began`
+/// is the time at which the client requested the lease, so it cannot expire before `began + ttl`.
 async fn renew(client: Client, id: u64, mut ttl: Duration, mut began: Instant, ends: watch::Sender<Instant>) {
     while let end = began + ttl
         && let Ok(Some(renewed)) = timeout_at(end, renewal(&client, id, began + ttl / 3, end)).await
@@ -60,8 +60,8 @@ async fn renew(client: Client, id: u64, mut ttl: Duration, mut began: Instant, e
     }
 }
 
-/// Renews a lease at the time `due`, and repeats failed requests. Returns the start of the successful
-/// request and the time to live, or `None` if the lease has ended.
+/// Waits until `due`, then renews the lease, and retries on errors. Returns the send time of the
+/// successful request and the time to live, or `None` if the lease has ended.
 async fn renewal(client: &Client, id: u64, due: Instant, end: Instant) -> Option<(Instant, Duration)> {
     sleep_until(due).await;
     loop {
@@ -104,9 +104,9 @@ impl Lease {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller
-    /// then has `margin` to stop its work. `margin` must be well below two thirds of the time to
-    /// live, or the wait can end between two successful renewals.
+    /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller then has
+    /// `margin` to stop its work. The guard renews when two thirds of the time to live are left. `margin`
+    /// must be well below that time, or this method returns even though renewals succeed.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {

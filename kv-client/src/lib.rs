@@ -16,11 +16,10 @@
 //! * [`Client`] sends requests to the leader, and repeats a failed request until its time limit.
 //!   Each write is applied exactly once, even if the client sends it several times. The [`Error`]
 //!   of a failed write states whether the write may have been applied.
-//! * [`Client::transaction`] runs a [`Transaction`](command::Transaction), which consists of
-//!   comparisons and of the operations that depend on the comparisons. [`Client::prefix`] returns a
-//!   [`Scan`], which reads all keys with a prefix.
-//! * [`Client::watch`] returns a [`Watch`], which receives the changes of a key and continues after
-//!   failures.
+//! * [`Client::transaction`] runs a [`Transaction`](command::Transaction), whose comparisons decide which
+//!   operations the store runs. [`Client::prefix`] returns a [`Scan`], which reads all keys with a prefix.
+//! * [`Client::watch`] returns a [`Watch`], which receives the changes of a key. After a lost
+//!   connection, the watch resumes without missing a change.
 //! * [`Client::lock`] takes a [`Lock`], and [`Client::campaign`] elects a leader. [`Client::lease`]
 //!   creates a [`Lease`], whose keys the store deletes when the client stops.
 //! * The modules [`command`] and [`protocol`] define the messages, for programs that implement a

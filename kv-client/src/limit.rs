@@ -7,7 +7,7 @@ use tokio::time::Instant;
 /// The longest time limit. The client shortens a longer limit to this length.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// A time limit. Errors contain the full length of a time limit, and not the remaining time.
+/// A time limit. `length` is the original duration, which is kept for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limit {
     pub(crate) ends_at: Instant,
@@ -17,7 +17,7 @@ pub(crate) struct Limit {
 impl Limit {
     /// Creates a time limit that starts now.
     pub(crate) fn of(length: Duration) -> Self {
-        // An `Instant` in the more distant future might not be representable.
+        // The cap prevents the addition from overflowing `Instant`.
         Self { ends_at: Instant::now() + length.min(LONGEST), length }
     }
 

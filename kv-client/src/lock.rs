@@ -1,11 +1,12 @@
 //! Locks and elections.
 //!
-//! Each candidate creates a key that starts with the name of the lock and has a lease. The candidate whose
-//! key has the lowest create revision holds the lock. Each other candidate waits for the deletion of the key
-//! that was created just before its own, so a release notifies only one candidate.
+//! A *candidate* is a process that wants the lock; the term is unrelated to Raft elections. Each
+//! candidate creates a key with a lease. The candidate whose key has the lowest create revision
+//! holds the lock. Each other candidate waits for the deletion of the key that was created just
+//! before its own, so a release notifies only one candidate.
 //!
-//! The key of a candidate is `NAME/ID`, where `ID` is its lease in hexadecimal digits. The clients
-//! of etcd use the same keys, so a lock also excludes the candidates of etcd clients.
+//! The key of a candidate is `NAME/ID`: the name of the lock, and the lease id in hexadecimal.
+//! etcd's clients use the same scheme, so they can compete with this client for the same lock.
 
 use std::time::Duration;
 
@@ -22,9 +23,9 @@ use crate::store::{ReadOptions, Record, Response};
 /// A lock that this process holds, or an election that it has won. [`Client::lock`] and
 /// [`Client::campaign`] create it.
 ///
-/// At most one process holds a lock. A process that was suspended can detect the loss of its lock
-/// late. To prevent late writes, add the comparison [`fence`](Self::fence) to the transactions that
-/// the lock protects. This comparison does not hold after the loss of the lock.
+/// At most one process holds a lock. However, a suspended process can resume and write before it notices that
+/// it has lost the lock. To prevent such writes, add the comparison [`fence`](Self::fence) to the
+/// transactions that the lock protects. This comparison fails once the lock is lost.
 #[derive(Debug)]
 pub struct Lock {
     lease: Lease,
@@ -99,12 +100,12 @@ fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
 async fn deletion(client: Client, key: Vec<u8>, created: u64) {
     let mut seen = created;
     loop {
-        // The pause saves briefly held locks the cost of a watch, which can need a new connection.
+        // A watch can need a new connection. A lock that is released during this pause avoids that cost.
         tokio::time::sleep(Duration::from_millis(100)).await;
         if client.watch(&key).since(seen + 1).only_deletes().next().await.is_ok() {
             return;
         }
-        // The watch fails if its revision was compacted.
+        // The watch has failed, for example after a compaction. A read shows whether the key still exists.
         if let Ok(Response { value, revision, .. }) = client.get(&key).await {
             if value.is_none_or(|found| found.meta.create_revision != created) {
                 return;
@@ -177,7 +178,7 @@ impl Lock {
         }
     }
 
-    /// The key of this process. The key exists as long as the process holds the lock.
+    /// The key that represents this process as holder of the lock. Deleting the key releases the lock.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.key

@@ -33,7 +33,7 @@ pub struct Reply {
 /// A session of a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Session {
-    /// The lowest unacknowledged sequence number.
+    /// The lowest sequence number whose reply the client still waits for.
     pub lowest: u64,
     /// The cluster time of the last request in microseconds.
     pub last_active: u64,
@@ -48,8 +48,7 @@ pub struct Lease {
     pub ttl_ms: u64,
     /// The index of the entry that granted the lease.
     pub granted: u64,
-    /// The cluster time at which the lease ends in microseconds, or 0 if no command has stored this
-    /// time.
+    /// The cluster time at which the lease ends, in microseconds. 0 unless `SetDeadlines` has set it.
     pub deadline: u64,
 }
 
@@ -58,7 +57,7 @@ pub struct Lease {
 pub struct Model {
     /// The number of applied commands, which is also the log index of the last one.
     pub applied: u64,
-    /// The cluster time in microseconds.
+    /// The cluster time in microseconds: the greatest timestamp of all applied commands.
     pub time: u64,
     /// The oldest revision that can be read.
     pub oldest: u64,
@@ -129,7 +128,7 @@ impl Model {
                 (Outcome::LeaseUnknown { lease: *lease }, Bytes::new())
             }
             Command::RevokeLease { lease } => (self.end_leases(&[*lease]), Bytes::new()),
-            // All entries of the model have the term 1.
+            // The model assumes that every log entry has term 1, so it ignores commands of other terms.
             Command::ExpireLeases { term: 1, leases } => {
                 let granted = |lease| self.leases.get(lease).map(|lease| lease.granted);
                 let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));
@@ -188,7 +187,8 @@ impl Model {
         }
     }
 
-    /// Returns the reply if the request of a session must not be applied.
+    /// Checks a request against its session. Returns the cached reply for a duplicate, a refusal
+    /// for a stale request or an unknown session, and `None` if the request must be applied.
     fn admit(&mut self, tag: SessionTag) -> Option<Reply> {
         let revision = self.revision;
         let refused = |outcome| Some(Reply { outcome, results: Bytes::new(), revision });

@@ -17,8 +17,8 @@ pub struct Options {
     /// repeat requests under load. If a node sends nothing at all, the client tries another node
     /// earlier.
     ///
-    /// A write without a session cannot be repeated, so it waits for the leader until the `deadline`.
-    /// With `endpoints_only`, the outcome of such a write is unknown after `attempt_timeout`.
+    /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
+    /// With `endpoints_only`, this timeout does apply: an unanswered write fails with an unknown outcome.
     pub attempt_timeout: Duration,
     /// The time limit for a new connection, including the handshake.
     pub connect_timeout: Duration,
@@ -32,9 +32,9 @@ pub struct Options {
     pub endpoints_only: bool,
     /// The maximum number of writes in flight, from 1 to [`SESSION_WINDOW`]. Further writes wait.
     pub writes_in_flight: u64,
-    /// Whether serializable reads may use the next endpoint if an endpoint is down or hangs. Without this
-    /// option, only the first endpoint answers serializable reads. The caller then sees the state of one
-    /// node, and never gets an older revision than before while that node runs.
+    /// Whether serializable reads may use the next endpoint if an endpoint is down or hangs.
+    /// Without this option, only the first endpoint answers serializable reads. Reads from that one
+    /// node never go back to an older revision, unless the node restarts.
     pub serializable_anywhere: bool,
     /// The credentials of the client, if the cluster requires them.
     pub credentials: Option<Credentials>,

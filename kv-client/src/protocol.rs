@@ -29,8 +29,8 @@ pub use status::{
 };
 pub use watch::WatchQuery;
 
-/// The first bytes of a connection in both directions. A node uses these bytes to recognise other
-/// protocols on its port. A client uses these bytes to recognise other programs at an address.
+/// The magic bytes that each side sends first on a connection. They let a node tell this protocol
+/// from the others on the same port. They also let a client check that it has reached a node.
 pub const PREAMBLE: [u8; PREAMBLE_BYTES] = Preamble::Client.bytes();
 
 /// The keepalive interval: while requests are outstanding, a node sends a frame at least this

@@ -34,18 +34,18 @@ pub struct Change {
 /// Receives the changes of one key or a range. [`Client::watch`] creates a watch.
 ///
 /// A watch returns exactly one complete [`Update`] for each revision that changes a watched key, in
-/// order. A watch continues after lost connections and leader changes. While the caller is busy, a
-/// watch needs no memory on the nodes, because a node reads missed changes from its history.
+/// order. A watch continues after lost connections and leader changes. Nodes buffer nothing for a
+/// slow caller: they read the missed changes from the store's history when the caller asks again.
 ///
-/// A watch sends nothing before the first call of [`next`](Self::next). To receive the changes
-/// before that first call, use [`start`](Self::start) or [`since`](Self::since).
+/// A watch is lazy: it contacts no node before the first call of [`next`](Self::next). To include
+/// changes that happen before that call, use [`start`](Self::start) or [`since`](Self::since).
 #[derive(Debug)]
 pub struct Watch {
     watcher: Watcher,
     query: WatchQuery,
-    /// The updates that contain all changes of their revision.
+    /// Complete updates that `next` has not returned yet.
     ready: VecDeque<Update>,
-    /// The first changes of a revision whose changes do not fit into one answer.
+    /// An incomplete update. The remaining changes of its revision arrive in later answers.
     begun: Option<Update>,
     reports_progress: bool,
 }
@@ -61,10 +61,9 @@ impl Watch {
         }
     }
 
-    /// Starts the watch with the changes of this revision (inclusive). To get all changes after a
-    /// read, pass the revision of the read's response plus 1. Call this method before
-    /// [`next`](Self::next). Without a call of `since`, the watch starts with the next revision of
-    /// the node that answers the first request.
+    /// Starts the watch with the changes of this revision (inclusive). To get all changes after a read, pass
+    /// the revision of the read's response plus 1. Call this method before [`next`](Self::next). By default,
+    /// the watch starts after the current revision of the first node that answers.
     #[must_use]
     pub const fn since(mut self, revision: u64) -> Self {
         self.query.revision = revision;
@@ -104,8 +103,8 @@ impl Watch {
     }
 
     /// Makes the watch report its progress every few seconds while no watched key changes. A report
-    /// is an update without changes. The watch has returned all changes up to the revision of the
-    /// report (inclusive).
+    /// is an `Update` with an empty list of changes. It confirms that the watch has returned all
+    /// changes through the report's revision.
     #[must_use]
     pub const fn with_progress(mut self) -> Self {
         self.reports_progress = true;
@@ -145,8 +144,8 @@ impl Watch {
         next.unwrap_or(self.query.revision).saturating_sub(1)
     }
 
-    /// Waits until a node answers, with or without changes. [`next`](Self::next) then returns the
-    /// changes.
+    /// Requests changes once, and waits for the answer, which can be empty. Queues the received
+    /// changes for [`next`](Self::next).
     pub(crate) async fn poll(&mut self) -> Result<(), Error> {
         let Response { value: (answer, tail), .. } = self.watcher.ask(&self.query).await?;
         let unexpected = || Problem::Unexpected { expected: "changes" };
@@ -160,7 +159,7 @@ impl Watch {
         for change in changes {
             self.add(change, &tail);
         }
-        // The last revision is complete if the next query starts with a later revision.
+        // The update in `begun` is complete if the next query starts at a later revision.
         if self.begun.as_ref().is_some_and(|begun| begun.revision < next) {
             self.ready.extend(self.begun.take());
         }

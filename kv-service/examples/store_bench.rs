@@ -3,8 +3,7 @@
 //!
 //! `cargo run --release -p kv-service --example store_bench [KEYS]` prints nanoseconds per
 //! operation. The store has KEYS keys (default 1,000,000) of 16 bytes, with values of 256 bytes.
-//! The first test uses the keys in ascending order of their numbers, and all other tests use them
-//! in random order.
+//! The first measurement inserts each key once. The later puts, appends and gets choose keys at random.
 
 use std::error::Error;
 use std::hint::black_box;
@@ -62,8 +61,7 @@ fn print(what: &str, operations: u64, time: Duration) {
     println!("{what:26} {:>9.0} ns", time.as_nanos() as f64 / operations as f64);
 }
 
-/// The order in which the numbers of the keys are used. The bytes of a key are the hash of its
-/// number.
+/// The order in which a measurement visits the keys. Keys are numbered, and key `n` is a hash of `n`.
 #[derive(Clone, Copy)]
 enum Keys {
     Ascending,

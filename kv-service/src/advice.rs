@@ -13,8 +13,8 @@ pub(crate) const REPLACE: &str = "\
     if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
-/// The advice for a node of the old cluster after `kvd recover` has created a new cluster from
-/// another node. The text follows a description of the problem.
+/// The advice for a node of the old cluster after `kvd recover` has created a new cluster from another node.
+/// Error messages append this text to their description of the problem.
 pub(crate) const LEFT_BEHIND: &str = "\
     a node of the old cluster can return: empty its data folder, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";

@@ -2,12 +2,12 @@
 //! node then creates a cluster with the listed nodes, or waits until it is added to an existing
 //! cluster.
 //!
-//! The module [`decision`] decides whether the node creates a cluster, and performs no I/O. This
-//! module keeps a connection to each listed node, and evaluates the decision again after each
-//! change. A listed node closes this connection when its [`Introduction`] has changed. This module
-//! also logs the reason why the node waits.
+//! The module [`decision`] decides whether the node creates a cluster, and performs no I/O. This module keeps
+//! a connection to each listed node, and evaluates the decision again whenever a node answers or a connection
+//! ends. A listed node closes its connection when its [`Introduction`] has changed. This module also logs the
+//! reason why the node waits.
 //!
-//! The task ends when the node belongs to a cluster. Either the node has created the cluster, or a
+//! [`join_cluster`] returns when the node belongs to a cluster. Either the node has created the cluster, or a
 //! member of an existing cluster has contacted it.
 
 mod decision;
@@ -36,8 +36,8 @@ const GREETING_PAUSE: Duration = Duration::from_millis(250);
 /// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);
 
-/// The reason why this node does not serve requests, for its status. The value is `None` while the
-/// node serves requests.
+/// Publishes the reason why this node does not serve requests. The node's status shows the reason. The value
+/// is `None` while the node serves requests.
 pub(crate) type Note = watch::Sender<Option<String>>;
 
 /// Contacts the nodes of the `--join` list, and creates a cluster if the rule in [`decision`]
@@ -98,8 +98,7 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
     }
 }
 
-/// Logs the reason why this node waits when the reason changes. Most reasons are logged again at
-/// intervals.
+/// Logs why this node waits, each time the reason changes. Also repeats most reasons at intervals.
 struct Herald<'a> {
     note: &'a Note,
     last: Option<Reason>,
@@ -147,7 +146,7 @@ async fn keep_greeting(
             Ok(mut greeting) => {
                 let objection = greeting.objection.as_ref().map(|refused| refused.refusal.to_string());
                 let introduction = said(&greeting.hello);
-                // The channel is closed only when this task is no longer needed.
+                // A send fails only after `join_cluster` has returned, so the result is ignored.
                 drop(news.send((address.clone(), Contact::Met { introduction, objection })).await);
                 let ended = greeting.ended().await;
                 tracing::debug!(%address, %ended, "the greeting connection ended; connecting again");

@@ -8,8 +8,9 @@
 //! of all entries, so the cluster time never decreases. The cluster time does not advance while
 //! there is no leader. The clocks of different machines are never compared.
 //!
-//! If the leader's process is suspended, the cluster time advances by at most one election timeout
-//! during the suspension. So clients can still renew their leases after all nodes were suspended.
+//! If the leader's process is suspended, the cluster time advances by at most one election timeout during the
+//! suspension. So a long suspension of all nodes does not make the leases expire before clients can renew
+//! them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,11 +36,11 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterTime {
     anchor: Option<Anchor>,
-    /// The time for which the process had run at the last tick.
+    /// The run time at the last tick: how long the process had run, without long suspensions.
     run: Duration,
     /// The local time of the last tick.
     ticked_at: Time,
-    /// The maximum time between two ticks that counts as run time.
+    /// The most run time that one tick adds. A longer gap between ticks counts as a suspension.
     patience: Duration,
 }
 
@@ -59,7 +60,7 @@ impl ClusterTime {
         Self { patience, ticked_at: now, ..Self::default() }
     }
 
-    /// Records that the process is running.
+    /// Adds the time since the last tick to the run time, but at most `patience`.
     pub fn tick(&mut self, now: Time) {
         (self.run, self.ticked_at) = (self.run_at(now), now);
     }
@@ -91,8 +92,8 @@ impl ClusterTime {
     }
 }
 
-/// A shared [`ClusterTime`]. The function [`keep`] sets its anchors, and the service reads from it
-/// the time for each new entry.
+/// A shared [`ClusterTime`]. The function [`keep`] sets its anchors, and the service uses the clock to
+/// timestamp each new entry.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,

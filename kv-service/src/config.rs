@@ -93,7 +93,7 @@ impl Config {
         })
     }
 
-    /// The settings that must be the same on all members, with the names of their flags.
+    /// The settings that must be the same on all members, keyed by the names of their flags.
     pub(crate) fn shared_settings(&self) -> BTreeMap<String, String> {
         let time = |time: Duration| humantime::format_duration(time).to_string();
         let drift =
@@ -230,12 +230,12 @@ pub enum ConfigError {
 pub struct Encryption {
     /// The certificates and the key.
     pub files: TlsFiles,
-    /// The callers that the client port accepts. The peer port accepts only nodes.
+    /// Whether clients need a certificate on the client port. The peer port accepts only nodes.
     pub clients: Callers,
 }
 
 impl TlsSettings {
-    /// Combines the settings. Returns `None` if none of the files is set.
+    /// Builds the [`Encryption`] from the TLS flags. Returns `None` if none of the files is set.
     ///
     /// # Errors
     /// [`ConfigError::IncompleteTls`]: a file is missing.

@@ -1,10 +1,10 @@
 //! Runs a node: starts its stores, its network, the consensus module and the client server, and
 //! stops them.
 //!
-//! A start first binds the ports. The node then locks the data folder, and checks that the nodes in
-//! `--join` belong to the folder's cluster. After that, the node opens the folder, and compares its
-//! contents with the options. Threads and tasks start last. So a start that fails can create or
-//! repair the folder, but changes nothing else in it.
+//! A starting node first binds its ports. The node then locks the data folder, and checks that the nodes in
+//! `--join` belong to the folder's cluster. After that, the node opens the folder, and compares its contents
+//! with the options. Threads and tasks start last. So a start that fails can create or repair the folder, but
+//! changes nothing else in it.
 //!
 //! The network, the consensus module and the store run on one thread. The log and the snapshots
 //! have their own threads.
@@ -144,7 +144,7 @@ pub(crate) struct Daemon {
     clients: Box<dyn Listener>,
     stopping: watch::Sender<bool>,
     duties: Duties,
-    /// The lock of the data folder, which is released last.
+    /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     _folder: DataFolder,
 }
 
@@ -173,8 +173,8 @@ impl Daemon {
         let channels = node::channels();
         let opened = folder.open(&config.log, &channels.0)?;
         refuse_other_member(&config, &opened)?;
-        // After an interrupted `kvd recover`, the node still belongs to the old cluster, so the old
-        // cluster does not count as an earlier cluster (an ancestor).
+        // An interrupted `kvd recover` can record a cluster as an ancestor (an earlier cluster of this node)
+        // although the node still belongs to that cluster.
         ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
         let local = local(&config, opened.node_id, opened.cluster_id());
         announce(&config, &opened, &local);
@@ -241,8 +241,7 @@ impl Daemon {
             never = self.server.accept(&mut *self.clients) => match never {},
         }
         drop(self.clients);
-        // Unlike `send`, the method `send_replace` also changes the value if no client is
-        // connected.
+        // Unlike `send`, the method `send_replace` also changes the value if the channel has no receiver.
         self.stopping.send_replace(true);
         self.server.drain(DRAIN_PATIENCE).await;
         self.node.shutdown().await;

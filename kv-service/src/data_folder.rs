@@ -6,8 +6,8 @@
 //!       snap/   snapshots (raft-snapshot)
 //!       ancestor-…   an empty file for each earlier cluster of the node, from kvd recover
 //! ```
-//! The program locks the folder first. The program then reads the snapshots, opens the log after
-//! the newest valid snapshot, and opens the snapshots for writing. A folder without a log and
+//! The program locks the folder first. The program then reads the snapshots, opens the log (which must
+//! continue from the newest valid snapshot), and opens the snapshots for writing. A folder without a log and
 //! without snapshots is new. A new folder gets a new node id, which no other folder ever uses.
 //!
 //! Invariant (refusal changes nothing): the program repairs a folder only after it has checked the
@@ -60,12 +60,12 @@ pub(crate) struct DataFolder {
     _lock: <StdFs as Fs>::Lock,
 }
 
-/// The contents of the data folder. The threads of the stores have not started yet.
+/// The contents of the data folder. The threads of the log and of the snapshot store have not started yet.
 pub(crate) struct Opened {
     pub(crate) node_id: NodeId,
     pub(crate) recovered: Recovered,
     pub(crate) findings: Findings,
-    /// Whether the folder is new. The node id was then created at this start.
+    /// Whether the folder is new. If so, the node id has just been created.
     pub(crate) is_fresh: bool,
     newest_snapshot: SnapshotMeta,
     log: SegmentedLog<StdFs>,
@@ -88,8 +88,8 @@ pub(crate) struct Findings {
 }
 
 impl DataFolder {
-    /// Creates the folder durably if it does not exist, and locks it. Only its owner can read a new
-    /// folder, because it contains all values and the key that signs tokens.
+    /// Creates the folder durably if it does not exist, and locks it. A new folder is readable only by its
+    /// owner, because the folder holds all values and the key that signs login tokens.
     pub(crate) fn lock(path: &Path) -> Result<Self, FolderError> {
         let is_new = !path.exists();
         make_folder(&StdFs, path)?;
@@ -188,22 +188,22 @@ impl Opened {
         &self.newest_snapshot
     }
 
-    /// Performs one write to the log on this thread, and closes the log and the snapshots. If the
-    /// write fails, the sink of the log receives the error.
+    /// Performs one write to the log on this thread, and closes the log and the snapshots. If the write
+    /// fails, the callback `Sinks::log` receives the error.
     pub(crate) fn write(mut self, write: Write) {
         self.log.submit(write);
         while self.log.step() {}
         self.log.mark();
     }
 
-    /// Writes a snapshot on this thread, and closes the stores. A failure is sent to the sink of the
-    /// snapshots.
+    /// Writes a snapshot on this thread, and closes the log and the snapshots. If the write fails, the
+    /// callback `Sinks::snapshots` receives the error.
     pub(crate) fn save(mut self, meta: SnapshotMeta, state: Box<dyn SnapshotView>) {
         self.snapshots.create(meta, state);
         while self.snapshots.step() {}
     }
 
-    /// Starts the threads of the stores.
+    /// Starts the threads of the log and of the snapshot store.
     ///
     /// # Errors
     /// Fails if the operating system cannot create a thread.
@@ -254,8 +254,8 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Creates the folder and its parents, and makes their names durable. The names of existing folders
-/// are also synced, because the process that created these folders may have been killed before it
+/// Creates the folder and its parents, and makes their directory entries durable. The entries of existing
+/// folders are also synced, because the process that created these folders may have been killed before it
 /// synced them.
 fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     const ADVICE: &str = "choose a --dir that this user can create or write to";
@@ -263,9 +263,8 @@ fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     for above in path.ancestors().skip(1) {
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
         match fs.sync_dir(above) {
-            // The errors `PermissionDenied` and `InvalidInput` can be ignored. If this user has no
-            // permission to read a folder, this user has created nothing in it. A read-only file
-            // system has no changes to sync.
+            // `PermissionDenied`: this user cannot read the folder, so the node has created nothing in it.
+            // `InvalidInput`: the file system is read-only, so it has no changes to sync.
             Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput) => {}
             synced => synced.map_err(failed("sync the folder", above, ADVICE))?,
         }

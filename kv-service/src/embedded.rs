@@ -1,6 +1,6 @@
 //! Runs a node of the key-value store inside a program, for example in a test.
 //!
-//! The node is the same as with `kvd run`, and the program uses the same [`Client`]:
+//! The embedded node behaves like `kvd run`, and the program accesses it with the usual [`Client`]:
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -96,8 +96,8 @@ impl Node {
                 Err(error) => drop(started.send(Err(error))),
                 Ok(daemon) => {
                     drop(started.send(Ok(())));
-                    // The node stops when the sender is dropped, which also happens when the
-                    // program drops the `Node`.
+                    // The node stops when the sender `Node::stop` is dropped, either explicitly or together
+                    // with the `Node`.
                     let ended = daemon.serve(async { drop(stopped.await) }).await;
                     drop(end.send(ended));
                 }
@@ -159,7 +159,7 @@ impl Connector for Dialer {
     }
 }
 
-/// Accepts connections from the clients in this program, and connections to a port.
+/// A listener that accepts both in-memory streams from this program and connections to a network port.
 struct Entrance {
     port: Option<Box<dyn Listener>>,
     arriving: Option<mpsc::Receiver<DuplexStream>>,

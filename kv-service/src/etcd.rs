@@ -8,9 +8,10 @@
 //! of the service to etcd responses. Every node serves every call.
 //!
 //! Invariant (bounded memory): requests of the etcd API and of the node's own protocol share one [`Budget`].
-//! Open streams and watches use a second budget, because they have no time limit. [`unsent`] limits the size
-//! of the answers that a client has not read. A watch does not queue changes in memory. It reads the next
-//! changes from the history of the store when its client has read enough of the earlier changes.
+//! Open streams and watches use a second budget, because they can hold their memory indefinitely. [`unsent`]
+//! limits the size of the answers that a client has not read. A watch does not queue changes in memory. It
+//! reads the next changes from the history of the store when its client has read enough of the earlier
+//! changes.
 
 mod access;
 mod answers;
@@ -60,7 +61,7 @@ pub(crate) enum Scope {
     All,
     /// Only requests for the health of the node, because the client has no certificate.
     NoCertificate,
-    /// Only requests for the health and the metrics of the node, because it serves the maximum
+    /// Only requests for the health and the metrics of the node, because the node already serves the maximum
     /// number of clients.
     Full,
 }
@@ -85,8 +86,8 @@ pub(crate) struct Api {
     scope: Scope,
     /// The memory for the requests of all clients.
     budget: Budget,
-    /// Limits the long requests that the client sends at the same time. So a client that sends long
-    /// requests slowly cannot use all memory for requests.
+    /// Limits the long requests that the client sends at the same time. Each such request reserves memory
+    /// before it has arrived, so a slow client could otherwise reserve all of `budget`.
     arriving: Arc<Semaphore>,
     /// The memory for the open streams and watches of all clients.
     open: Budget,

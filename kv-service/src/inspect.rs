@@ -1,8 +1,8 @@
 //! Prints the contents of a node's files, for `kvd inspect`.
 //!
-//! An inspection changes no file, and does not prevent the start of the node. The node can be
-//! running, and the files can be damaged. Each function writes its result to `out`, and returns
-//! whether the files are intact.
+//! An inspection changes no file, and does not prevent the start of the node. It also works if the node is
+//! running or the files are damaged. Each function writes its result to `out`, and returns whether the files
+//! are intact.
 
 mod commands;
 mod log;

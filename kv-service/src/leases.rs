@@ -1,5 +1,4 @@
-//! Ends the leases that were not renewed, while this node leads. The module `times` contains the
-//! rules.
+//! Ends the clients' leases that were not renewed, while this node leads. `times` contains the rules.
 
 mod times;
 
@@ -15,8 +14,8 @@ use crate::clock::ClusterClock;
 use crate::store::Store;
 pub(crate) use times::{Renewal, Times};
 
-/// The time between two checks for leases that must end. Without a change of the leader, a lease
-/// ends late by at most this time plus the time for two commits.
+/// The time between two checks for leases that must end. Without a change of the leader, a lease ends late by
+/// at most this time plus the time to commit two entries: one records the deadline, and one ends the lease.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The times at which the leases end. All clones share the same data.

@@ -1,8 +1,8 @@
 //! Measures the requests of clients, and creates the page `/metrics` for Prometheus.
 //!
-//! The measurements of the log, the network and the consensus module come from their crates. Metrics that
-//! etcd also has are on the page twice, once with etcd's name, so that dashboards for etcd work without
-//! changes.
+//! The measurements of the log, the network and the consensus module come from `raft-log`, `raft-net` and
+//! `raft-core`. Metrics that etcd also has are on the page twice, once with etcd's name, so that dashboards
+//! for etcd work without changes.
 
 mod page;
 mod process;
@@ -108,7 +108,7 @@ const fn reason(refusal: &Refusal) -> usize {
         Refusal::NoRoom => 5,
         Refusal::Compacted { .. } => 6,
         Refusal::Access(_) => 8,
-        // The request is invalid, or not possible now.
+        // All other refusals get the label "invalid".
         _ => 7,
     }
 }

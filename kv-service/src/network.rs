@@ -34,7 +34,7 @@ impl Network {
         Self { connector: Arc::new(PeerConnector), encryption: None }
     }
 
-    /// Connects to the peer port or the client port of a node.
+    /// Returns the connector that dials the peer port or the client port of a node.
     pub(crate) fn connector(&self) -> Arc<dyn Connector> {
         Arc::clone(&self.connector)
     }

@@ -1,11 +1,11 @@
 //! The command `kvd recover` creates a new cluster from one surviving node after a majority is
 //! permanently lost. The module [`raft_core::lone_survivor`] explains the consequences.
 //!
-//! The node must not be running, and the command locks its folder. Opening the folder repairs the
-//! effects of a crash, as at a normal start. The command writes nothing else before the operator
-//! has read the report and confirmed the recovery. After the confirmation, one durable write makes
-//! the node the only member of a new cluster. After a crash during this write, no other node votes
-//! for this node, and the operator can repeat the recovery.
+//! The node must not be running, and the command locks its folder. Opening the folder repairs the effects of
+//! a crash, as at a normal start. The command writes nothing else before the operator has read the report and
+//! confirmed the recovery. After the confirmation, one durable write makes the node the only member of a new
+//! cluster. If a crash interrupts this write, the node gets no votes from other nodes, and the operator can
+//! repeat the recovery.
 
 mod others;
 
@@ -120,7 +120,7 @@ impl Survivor {
     ///
     /// # Errors
     /// [`RecoverError::Alive`] if the cluster works or may work. [`RecoverError::Tls`] or
-    /// [`RecoverError::Runtime`] if the program cannot ask.
+    /// [`RecoverError::Runtime`] if the program cannot send the requests.
     pub fn ask_others(&self, encryption: Option<&Encryption>) -> Result<(), RecoverError> {
         let connector = Network::new(encryption)?.connector();
         let runtime = Builder::new_current_thread().enable_all().build().map_err(RecoverError::Runtime)?;
@@ -155,12 +155,12 @@ impl fmt::Debug for Survivor {
     }
 }
 
-/// Creates the sinks that are necessary to open a data folder. Only the log sends events.
+/// Creates the event callbacks (sinks) that opening a data folder requires. Only the log sends events.
 fn sinks() -> (Sinks, Receiver<LogEvent>) {
     let (sender, events) = channel();
     let (transport, _receiver) = tokio::sync::mpsc::channel(1);
     let sinks = Sinks {
-        // The receiver is dropped only when no more events are needed.
+        // A send fails only after the recovery has dropped the receiver, so the result is ignored.
         log: Arc::new(move |event| drop(sender.send(event))),
         snapshots: Arc::new(drop),
         transport,
@@ -223,7 +223,7 @@ impl fmt::Display for Outlook<'_> {
             survivor.name
         )?;
         let (join, to) = (&survivor.peer_address, &survivor.client_address);
-        // During a replacement, the list contains the new member before the old member. Both
+        // If a member was being replaced, `dropped` contains the new member before the old member. Both
         // members have the same address, so only the new member is shown.
         let is_new =
             |at: usize| dropped[..at].iter().all(|other| other.peer_address != dropped[at].peer_address);

@@ -99,7 +99,7 @@ pub struct Replica<M: StateMachine> {
     node: NodeHandle<M>,
     task: NodeTask,
     joining: JoinHandle<()>,
-    /// The lock of the data folder, which is released last.
+    /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     _folder: DataFolder,
 }
 
@@ -192,11 +192,10 @@ impl<M: StateMachine> Replica<M> {
     /// Stops the replica.
     ///
     /// # Errors
-    /// [`Halt`] if the replica had already stopped, because it could otherwise contradict its
-    /// earlier messages.
+    /// [`Halt`] if the replica had already stopped, to protect the safety of Raft.
     pub async fn stop(mut self) -> Result<(), Halt> {
         self.node.shutdown().await;
-        // A panic in the task has already been reported.
+        // If the task has panicked, the panic hook has already printed the message.
         (&mut self.task).await.unwrap_or(Ok(()))
     }
 }
@@ -229,7 +228,7 @@ pub(crate) struct Wired<M: StateMachine> {
 }
 
 impl Connected {
-    /// Starts the threads of the stores, the network and the node.
+    /// Starts the threads of the log and of the snapshot store, then the transport and the node's task.
     pub(crate) fn start<M: StateMachine>(self, state_machine: M) -> Result<Wired<M>, StartError> {
         let Self { opened, local, connector, listener, raft, snapshots: policy, .. } = self;
         let (sinks, events) = self.channels;

@@ -1,8 +1,8 @@
-//! Keeps the history, the sessions and the size of the store within their limits.
+//! Keeps the history (old versions of keys), the sessions and the size of the store within their limits.
 //!
-//! The leader removes old history with a command, so that all nodes remove the same revisions.
-//! While the disks are full, the leader keeps at most 2 MiB of history, because snapshots
-//! contain the history. If the changes of the last second are too large, the leader keeps none.
+//! The leader removes old history with a command, so that all nodes remove the same revisions. While the
+//! disks are full, the leader keeps at most 2 MiB of history, because snapshots contain the history. If even
+//! the changes of the last second exceed the size limit, the leader removes all history.
 //!
 //! If the keys and their history still need too much memory, the leader refuses writes that can
 //! make the store larger. The leader still accepts deletes, and removes the history of the deleted
@@ -25,16 +25,16 @@ use crate::store::{Stats, Store};
 /// The time between two measurements of the store.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The minimum time between two recorded measurements.
+/// The minimum time between two marks. A [`Mark`] records a revision at which history can be cut off.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
 /// For this time after a deletion, the deleted values do not count towards the size limit of the history.
-/// Otherwise, one large deletion would cause a compaction that ends all watches and scans. The values were
-/// already in memory before their deletion.
+/// Otherwise, one large deletion would cause a compaction that ends all watches and scans. Keeping the values
+/// needs little extra memory, because they were in memory before the deletion too.
 const DELETED_STAY: Duration = Duration::from_secs(30);
 
-/// The size up to which the history stays while the disks are full, in bytes. Without any history, a full
-/// disk would end each watch that has not yet received the newest revision.
+/// The maximum size of the history while the disks are full, in bytes. Removing all history would end each
+/// watch that has not yet received the newest revision.
 const KEPT_ON_FULL_DISKS: u64 = 2 << 20;
 
 /// The time without a request after which a session ends. This time is longer than the time limit
@@ -61,8 +61,7 @@ impl Limits {
     }
 }
 
-/// The estimated memory that a key or a lease uses in addition to the bytes of the key and the
-/// value, in bytes.
+/// The estimated memory overhead of each key and each lease, in bytes.
 const KEY_BYTES: u64 = 100;
 
 /// Whether the store has reached its quota. All clones share the same value.
@@ -150,7 +149,7 @@ fn report(is_reached: bool, quota: u64) {
 struct History {
     /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
-    /// The number of bytes that were added to the history until the last measurement.
+    /// The total number of bytes that had been added to the history at the last measurement.
     written: u64,
     /// The [`live_bytes`] of the measurements during the last [`DELETED_STAY`].
     live: VecDeque<(Instant, u64)>,

@@ -1,12 +1,12 @@
 //! Checks whether the disk has enough free space for the next snapshot.
 //!
-//! The log becomes shorter only after a snapshot. So the node reports that it is low on room (disk
-//! space) early, while the next snapshot still fits. A leader that is low on room transfers leadership
-//! to a voter with more room. If too few voters have room, the cluster refuses writes that can make the
-//! store larger, and accepts deletes. Snapshots then shorten the log until there is room again.
+//! The log becomes shorter only after a snapshot. So the node reports a shortage of disk space ("low on
+//! room") early, while the next snapshot still fits. A leader that is low on room transfers leadership to a
+//! voter with more room. If too few voters have room, the cluster refuses writes that can make the store
+//! larger, and accepts deletes. Snapshots then shorten the log until there is room again.
 //!
-//! The log preallocates files, but leaves room for the next snapshot. Without this room, a small
-//! disk could stay full.
+//! The log preallocates files, but leaves room for the next snapshot. Otherwise, the log could fill a small
+//! disk permanently, because the snapshot that would shorten the log would not fit.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two snapshots that are taken to free space.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
-/// Measures the free space, and reports each change to the node. Returns when the node has stopped.
+/// Measures the free space, and tells the node whether it is low on room. Returns when the node has stopped.
 pub(crate) async fn keep(dir: PathBuf, node: NodeHandle<Store>, log: Reserve) {
     let mut room = Room::default();
     let mut next_snapshot_at = Instant::now();
@@ -62,8 +62,8 @@ struct Space {
 /// Measures on another thread, because a slow disk must not delay heartbeats.
 async fn measure(dir: PathBuf) -> io::Result<Space> {
     let measure = move || {
-        // A file can grow or disappear during the measurement. So the free space is measured twice,
-        // and the file's bytes count at least once: as free or as reusable.
+        // A snapshot file can grow or disappear during the measurement. The larger of two readings of the
+        // free space is used, so that the file's bytes count at least once: as free or as reusable.
         let before = StdFs.available(&dir)?;
         let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &StdFs);
         Ok(Space { free: before.max(StdFs.available(&dir)?), reusable })
@@ -88,11 +88,10 @@ impl Room {
 
     /// Evaluates a measurement of the free bytes, and of the bytes that the next snapshot needs.
     ///
-    /// Before the next measurement, the log and the snapshot can both grow, and writes in progress
-    /// can arrive. So the margin is four times the last growth of the snapshot. The margin is at
-    /// most half of the snapshot, because the store of a node that replays its log grows faster
-    /// than clients can write. A node that is low on room keeps its margin, so that the result does
-    /// not change with each write.
+    /// Before the next measurement, the log and the snapshot can both grow, and writes in progress can
+    /// arrive. So the margin is four times the last growth of the snapshot. A node that replays its log grows
+    /// its store much faster than clients could, so the margin is capped at half of the snapshot. The margin
+    /// is fixed while the node is low on room, so that `is_low` does not flip with each write.
     fn measured(&mut self, free: u64, needed: u64) {
         let growth = needed.saturating_sub(self.needed);
         let margin = self.margin.unwrap_or((growth * 4).min(needed / 2));

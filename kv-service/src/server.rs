@@ -62,7 +62,7 @@ pub(crate) struct Front {
     pub(crate) stopping: watch::Receiver<bool>,
 }
 
-/// The clients of a node.
+/// Accepts the connections of clients, and owns the tasks that serve them.
 pub(crate) struct Server {
     front: Front,
     connections: JoinSet<()>,

@@ -4,9 +4,9 @@
 //!  protocol: decode ─► Service ─► node          (a write, or a read of the store)
 //!            encode ◄─ Reply ◄─────┘
 //! ```
-//! The service does not depend on a protocol. A protocol checks and decodes the requests, and its
-//! [`Outlet`] encodes the answers. The node's task calls the outlet with each result, so no other
-//! task has to run for a request.
+//! The service does not depend on a protocol. Each protocol (native or etcd) checks and decodes its requests,
+//! and its [`Outlet`] encodes the answers. The node's task, which runs Raft and applies entries, calls the
+//! outlet directly with each result. So a write or a short read needs no task of its own.
 
 mod admin;
 mod budget;
@@ -70,14 +70,16 @@ use crate::store::{self, SharedAccess, Store};
 /// longer.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
-/// The maximum number of long reads that run at the same time. Each long read uses its own thread.
+/// The maximum number of long reads that run at the same time. A long read visits many keys, so it runs on
+/// its own thread.
 const LONG_READS_AT_ONCE: usize = 2;
 
 /// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
 const DOWNLOADS_AT_ONCE: usize = 2;
 
-/// The maximum number of proposed writes that copy existing values, such as appends. The quota does
-/// not count a copy before its entry is applied, and one short request can copy several MiB.
+/// The maximum number of proposed writes that copy existing values, such as appends. The limit is needed
+/// because the quota does not count a copy before its entry is applied, and one short request can copy
+/// several MiB.
 const COPIES_AT_ONCE: usize = 128;
 
 /// The maximum number of watches that search the history in one iteration of the node's loop.
@@ -123,7 +125,7 @@ pub(crate) struct Parts {
     pub(crate) dir: PathBuf,
     /// The ids of the clusters to which this node belonged before `kvd recover`.
     pub(crate) ancestors: Vec<ClusterId>,
-    /// The reason why this node does not serve requests, or `None` if it does.
+    /// The reason why this node does not serve requests, or `None` while it serves them.
     pub(crate) note: watch::Receiver<Option<String>>,
     pub(crate) shared: Shared,
     /// The time limit for a request whose client sets no time limit.
@@ -149,8 +151,8 @@ pub(crate) struct Shared {
     pub(crate) access: SharedAccess,
 }
 
-/// The newest revision and index that the answers of this node have contained. Answers to requests
-/// that do not read the store contain this revision and this index again.
+/// The newest revision and log index that this node has reported in an answer. The node repeats these values
+/// in answers to requests that do not access the store.
 #[derive(Debug, Default)]
 struct Seen {
     revision: AtomicU64,
@@ -264,8 +266,8 @@ impl Service {
         Submitted::done()
     }
 
-    /// Returns the cluster version, see [`crate::upgrade`]. A node without a cluster returns the
-    /// maximum version, because such a node proposes no commands.
+    /// Returns the cluster version, see [`crate::upgrade`]. A node without a cluster returns `u32::MAX`: it
+    /// cannot propose commands, so it needs no version check.
     fn cluster_version(&self) -> u32 {
         let observation = self.observed.borrow();
         observation.configuration.as_ref().map_or(u32::MAX, |configuration| configuration.cluster_version())
@@ -276,7 +278,8 @@ impl Service {
         self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
     }
 
-    /// Proposes a write that copies values, as soon as fewer than [`COPIES_AT_ONCE`] are in progress.
+    /// Proposes a write that copies values, as soon as fewer than [`COPIES_AT_ONCE`] such writes are in
+    /// progress.
     fn write_copy(
         self: &Arc<Self>,
         tag: Option<SessionTag>,
@@ -300,7 +303,7 @@ impl Service {
         Submitted::done()
     }
 
-    /// Proposes a command, and keeps `share` until its outcome is known.
+    /// Proposes a command. Holds `share`, the request's reserved memory, until the outcome is known.
     fn write(
         self: &Arc<Self>,
         tag: Option<SessionTag>,

@@ -44,7 +44,7 @@ struct Simulated {
 
 impl Simulated {
     fn new(options: &Options) -> Self {
-        // If lease reads are disabled, the simulated clocks jump, and their rates have no limit.
+        // Without lease reads, the simulator lets clocks jump and drift without limit, and `drift` is `None`.
         let drift = options.lease.map(|lease| lease.max_drift_permille);
         Self {
             witness: Arc::new(Mutex::new(Witness::new(drift))),

@@ -1,13 +1,13 @@
 //! Checks whether this node is a member of its cluster, and reports the result to the operator.
 //!
-//! A node can detect its removal in two ways. If the node was running during the removal, its
-//! newest configuration does not list it, and no leader contacts it. If the node was down during
-//! the removal, its newest configuration still lists it. Such a node requests the status of the
-//! other members, and one of these members does not list it. The vote requests of a removed node
-//! get no answers, and disturb no other node. `[Ongaro §9.6]`
+//! A node can detect its removal in two ways. If the node was running during the removal, its newest
+//! configuration does not list it, and no leader contacts it. If the node was down during the removal, its
+//! newest configuration still lists it. Such a node requests the status of the other members, and learns of
+//! its removal from a status that does not list it. The vote requests of a removed node get no answers, and
+//! disturb no other node. `[Ongaro §9.6]`
 //!
-//! The status of another node also shows whether that node was recovered with `kvd recover`. After
-//! such a recovery, this node belongs to the old cluster.
+//! The status of another node also shows whether that node was recovered with `kvd recover`. After such a
+//! recovery, this node remains in the old cluster, and is not a member of the new one.
 //!
 //! The result of this check can change, because a removed node can be added again. A message from a leader
 //! does not prove that the node was added again. A new leader also contacts removed members, until the leader

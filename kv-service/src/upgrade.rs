@@ -1,10 +1,9 @@
 //! Reports to the cluster which versions this program supports.
 //!
-//! The cluster version is a part of the configuration. The cluster version determines which
-//! commands the log may contain. The configuration also contains the newest version that each
-//! member supports. The configuration entry that records the upgrade of the last member also
-//! increases the cluster version. The cluster version never decreases, and the cluster refuses
-//! members with older programs.
+//! The cluster version is a part of the configuration. The cluster version determines which commands the log
+//! may contain. The configuration also contains the newest version that each member supports. When the last
+//! member reports a newer version, the same configuration entry increases the cluster version. The cluster
+//! version never decreases, and the cluster refuses members with older programs.
 //!
 //! To upgrade a cluster, the operator restarts one node after the other with the new program. After
 //! the last restart, the cluster accepts the commands of the new version.

@@ -23,7 +23,7 @@ struct Args {
     row: bool,
 }
 
-/// The bounds on the command line.
+/// The command-line options that limit which states the exploration visits.
 #[derive(clap::Args)]
 struct Limits {
     /// Number of voters at the start, at most 5. With --changes at most 4, because a spare node can join
@@ -167,8 +167,8 @@ fn run(bounds: &Bounds, show: Show) -> bool {
     }
 }
 
-/// A row of a Markdown table. The first column contains the options of the command line, except the options
-/// for the output and the limit of states.
+/// Formats the result as a row of a Markdown table. The first column repeats the command-line options,
+/// without `--row`, `--quiet` and `--states`.
 fn row(last: &Report, seconds: f64, complete: bool) -> String {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let mut bounds = Vec::new();

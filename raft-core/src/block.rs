@@ -1,5 +1,5 @@
-//! Defines blocks. A block stores contiguous log entries in one table and one payload, without a memory
-//! allocation for each entry.
+//! Defines blocks. A block stores contiguous log entries in two buffers: a *table* with one row for each
+//! entry, and a *payload* with the bytes of all entries. So no entry needs its own memory allocation.
 //!
 //! A leader collects the commands of a batch in a [`BlockBuilder`], which copies each command once. Log files
 //! and messages contain the same table and payload, so no node encodes an entry again. [`Block::slice`]
@@ -12,10 +12,10 @@
 //! ```
 //! All numbers are little-endian. This layout is part of the disk format and of the wire format.
 //!
-//! Invariant (block): a block has at least one entry. The first term run starts at `first`. The runs ascend
-//! in index and term, and start within the block. The sum of the lengths in the table is the length of the
-//! payload. [`Block::from_parts`] checks all of this, but not the checksums of the payload. Call
-//! [`Block::verify`] for a block from a disk or a peer.
+//! Invariant (block): a block has at least one entry. The first *run* (consecutive entries of one term)
+//! starts at `first`. The runs ascend in index and term, and start within the block. The sum of the lengths
+//! in the table is the length of the payload. [`Block::from_parts`] checks these rules, but not the checksums
+//! of the payload. Call [`Block::verify`] to check the checksums of a block from a disk or a peer.
 
 mod builder;
 mod header;
@@ -41,8 +41,8 @@ pub const ROW_BYTES: usize = 12;
 pub enum EntryKind {
     /// A command of the application.
     Normal = 0,
-    /// The first entry of a leader's term, which has no payload. When this entry is committed, the entries of
-    /// earlier terms are committed as well. `[Raft §8]`
+    /// The empty entry that a leader appends at the start of its term. Committing this entry also commits the
+    /// entries of earlier terms before it. `[Raft §8]`
     NoOp = 1,
     /// A [`Configuration`](crate::Configuration). A configuration is in force as soon as it is appended.
     /// `[Raft §6]`
@@ -73,7 +73,7 @@ pub struct TermRun {
 /// The term runs of a block. Nearly every block has only one run.
 pub type TermRuns = SmallVec<[TermRun; 1]>;
 
-/// Contiguous blocks, nearly always only one.
+/// A list of blocks whose entries follow each other without a gap. The list nearly always has one block.
 pub type Blocks = SmallVec<[Block; 2]>;
 
 /// A contiguous range of log entries. The module documentation describes the layout and the invariant. Clones
@@ -83,8 +83,7 @@ pub struct Block(Arc<Parts>);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Parts {
-    /// `first` and `last` follow from the runs and the table. They are stored because the code needs them
-    /// often.
+    /// `first` and `last` are cached for speed. Both could be calculated from `runs` and `table`.
     first: LogIndex,
     last: EntryId,
     runs: TermRuns,
@@ -124,9 +123,9 @@ pub enum BlockError {
     Shape {
         /// The index of the first entry of the block.
         first: LogIndex,
-        /// The number of entries in the header.
+        /// The number of entries that the header states.
         entries: u32,
-        /// The number of runs in the header.
+        /// The number of term runs that the header states.
         runs: u32,
     },
     /// A term run is out of order, or starts outside the block.
@@ -162,7 +161,7 @@ pub enum BlockError {
     /// The payload of an entry is damaged.
     #[error("block entry {id}: payload crc is {found:#010x} (expected {expected:#010x})")]
     PayloadChecksum {
-        /// The entry.
+        /// The term and index of the damaged entry.
         id: EntryId,
         /// The checksum of the damaged payload.
         found: u32,
@@ -239,7 +238,7 @@ impl Block {
         BlockHeader::len_with(self.0.runs.len()) + self.0.table.len() + self.0.payload.len()
     }
 
-    /// The term runs in the order of the index, at least one.
+    /// The term runs in ascending order of their first index. There is at least one run.
     #[must_use]
     pub fn runs(&self) -> &[TermRun] {
         &self.0.runs

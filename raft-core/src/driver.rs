@@ -1,9 +1,9 @@
 //! Carries out the effects of [`Raft`], with implementations of the traits for the log, the snapshots, the
 //! network and the state machine. Production, simulation and tests use the same driver.
 //!
-//! The module `node` and the simulator pass events and proposals to a driver. Both call [`Driver::flush`]
-//! once for each batch, and then collect the [`Outcome`]s. Safety needs only two things from the driver: it
-//! passes writes to the log in order, and it passes the events of the stores to `Raft` unchanged.
+//! The caller (the module `node` or the simulator) passes a batch of events and proposals to the driver,
+//! calls [`Driver::flush`], and collects the [`Outcome`]s. Raft's safety needs only two things from the
+//! driver: it passes writes to the log in order, and it passes the events of the stores to `Raft` unchanged.
 //!
 //! Invariant (no-waiting): no method blocks. Long work runs in the stores, or in a [`StateJob`].
 
@@ -39,20 +39,20 @@ use proposals::Proposals;
 use turns::Turns;
 use unreadable::Unreadable;
 
-/// Determines when a node takes snapshots. All members should have the same policy, so that they take the
-/// same snapshots.
+/// Determines when a node takes snapshots. All members should have the same policy, so that they take their
+/// snapshots at the same log indexes.
 ///
-/// The limit is `every_bytes`, or half the size of the newest snapshot if that is larger. A snapshot is due
-/// when the entries that were applied since the newest snapshot reach this limit. So the cost of snapshots
-/// depends on the amount of new data, not on the size of the state. A snapshot is also due when the log store
-/// has written twice the limit to disk since the last snapshot. This second rule matters for small writes,
+/// A snapshot is due when the size of the entries applied since the newest snapshot reaches a limit. The
+/// limit is `every_bytes`, or half the size of the newest snapshot if that is larger. So the snapshot I/O
+/// stays proportional to the new data, even for a large state. A snapshot is also due when the log store has
+/// written twice the limit to disk since the last snapshot. This second rule matters for small writes,
 /// because each write takes a whole page of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
-    /// The minimum number of bytes in the entries between two snapshots.
+    /// The smallest size of newly applied entries, in bytes, that makes a snapshot due.
     pub every_bytes: usize,
     /// The index of a snapshot's last entry is a multiple of this number, unless the snapshot is taken on
-    /// request or to repair damage. At least 1.
+    /// request or to repair damage. The number must be at least 1.
     pub alignment: u64,
 }
 
@@ -67,7 +67,7 @@ impl Default for SnapshotPolicy {
 pub struct Parts<L, T, S, M> {
     /// The id of this node.
     pub id: NodeId,
-    /// The options of the consensus.
+    /// The timeouts and limits for [`Raft`].
     pub options: Options,
     /// Determines when the node takes snapshots.
     pub policy: SnapshotPolicy,
@@ -77,7 +77,7 @@ pub struct Parts<L, T, S, M> {
     pub seed: u64,
     /// The contents of the log when it was opened.
     pub recovered: Recovered,
-    /// The log store, which was opened after `snapshots`.
+    /// The log store. Open it after `snapshots`, because log recovery needs the newest snapshot's last entry.
     pub log: L,
     /// The network.
     pub transport: T,
@@ -105,7 +105,7 @@ pub enum Event<M: StateMachine> {
 /// The result of a proposal whose entry is committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied<R> {
-    /// The entry of the proposal.
+    /// The term and index of the log entry that contains the proposal.
     pub id: EntryId,
     /// The reply of the state machine.
     pub reply: R,
@@ -116,14 +116,14 @@ pub struct Applied<R> {
 pub enum Outcome<R> {
     /// The result of a proposal.
     Proposal {
-        /// The ticket of the proposal.
+        /// The number that the caller has passed with the proposal, to identify it.
         ticket: Ticket,
         /// The reply of the state machine, or an error.
         result: Result<Applied<R>, ProposeError>,
     },
     /// The result of a read. If the result is `Ok`, the caller can read the state immediately.
     Read {
-        /// The ticket of the read.
+        /// The number that the caller has passed with the read, to identify it.
         ticket: Ticket,
         /// The read index, or an error. All entries through the read index are applied.
         result: Result<LogIndex, ReadError>,
@@ -131,9 +131,9 @@ pub enum Outcome<R> {
     /// The result of a request to transfer leadership. `Ok` means that the transfer has started, see
     /// [`Raft::transfer_leadership`].
     Transfer {
-        /// The ticket of the request.
+        /// The number that the caller has passed with the request, to identify it.
         ticket: Ticket,
-        /// The successor, or an error.
+        /// The node that is to become the next leader, or the reason why the transfer did not start.
         result: Result<NodeId, TransferError>,
     },
 }
@@ -150,13 +150,13 @@ impl<R> Outcome<R> {
     }
 }
 
-/// The maximum number of confirmed reads that wait until the entry at their read index is applied.
+/// The maximum number of reads that have a read index and wait until the entry at that index is applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
-/// The minimum time between two snapshots that the node takes because of damage.
+/// The minimum time between two snapshots that replace damaged log entries or an unreadable snapshot.
 const HEALING_PAUSE: Duration = Duration::from_secs(10);
 
-/// The initial memory for the proposals of a batch: the number of entries, and their bytes.
+/// The initial capacity of the buffer that collects the proposals of a batch, in entries and in bytes.
 const GATHERED_ENTRIES: usize = 1 << 10;
 const GATHERED_BYTES: usize = 64 << 10;
 
@@ -171,9 +171,9 @@ pub struct Driver<L, T, S, M: StateMachine> {
     proposals: Proposals,
     /// The proposals of the current batch.
     gathering: BlockBuilder,
-    /// The tickets of the current batch.
+    /// The ticket of each proposal in `gathering`, in the same order.
     tickets: Vec<Ticket>,
-    /// Confirmed reads that wait until the entry at their read index is applied, sorted by that index.
+    /// Reads that have a read index and wait until the entry at that index is applied, sorted by the index.
     reads: VecDeque<(LogIndex, Ticket)>,
     outcomes: Vec<Outcome<M::Reply>>,
     effects: Vec<Effect>,
@@ -194,7 +194,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     is_low_on_room: bool,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
-    /// Before this time, the driver takes no further snapshot because of damage.
+    /// The earliest time at which `heal_by_snapshot` may request another snapshot.
     heals_from: Time,
     /// Whether `Raft` has just been told of a failed send, so that `flush` must collect effects again.
     has_new_input: bool,
@@ -290,8 +290,8 @@ where
         }
     }
 
-    /// Requests a linearizable read. Its [`Outcome`] has this `ticket`. The caller must read the clock for
-    /// `now` after the read has arrived. With an earlier time, an expired lease could still seem valid.
+    /// Requests a linearizable read. Its [`Outcome`] has this `ticket`. `now` must not be earlier than the
+    /// arrival of the read request. With an earlier time, an expired lease could still seem valid.
     pub fn read(&mut self, now: Time, ticket: Ticket, proof: ReadProof) {
         self.raft.step(now, Input::Read { ticket, proof });
     }
@@ -303,8 +303,8 @@ where
         self.proposed(outcome, [ticket]);
     }
 
-    /// Changes the members. The [`Outcome`] has this `ticket`, and refers to the first configuration of the
-    /// change. If that configuration is joint, the leader appends the next one itself.
+    /// Starts a membership change. The [`Outcome`] has this `ticket`, and reports the change's first
+    /// configuration entry. If that configuration is joint, the leader appends the final one automatically.
     pub fn change_members(&mut self, now: Time, ticket: Ticket, changes: Vec<MemberChange>) {
         self.submit_batch(now);
         let outcome = self.raft.change_members(now, &changes);
@@ -320,8 +320,8 @@ where
     }
 
     /// Takes a snapshot if an applied entry is damaged in the log. The log can then remove the entry, and
-    /// peers that lack it receive the snapshot. The driver also replaces a snapshot that the transport failed
-    /// to read. If the new snapshot fails, the driver takes another one after a pause.
+    /// peers that lack the entry receive the snapshot. The driver also takes a new snapshot if the transport
+    /// failed to read the current one. If the damage remains, the driver tries again after `HEALING_PAUSE`.
     fn heal_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
         let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
@@ -331,8 +331,8 @@ where
         }
     }
 
-    /// Reports whether the disk has little room, for example too little for the next snapshot. A leader with
-    /// little room transfers leadership to a voter that has more.
+    /// Tells the driver whether the disk is low on free space, for example too low for the next snapshot. A
+    /// leader that is low on space transfers leadership to a voter that is not.
     pub fn set_low_on_room(&mut self, now: Time, is_low: bool) {
         self.is_low_on_room = is_low;
         self.report_room(now);
@@ -357,9 +357,9 @@ where
         }
         self.submit_batch(now);
         self.applier.grant_budget();
-        // `Raft` limits the number of bytes that wait to be applied. After the driver has applied entries,
-        // `Raft` can therefore return more of them. A message that the transport cannot send is also a new
-        // input for `Raft`.
+        // One pass is not always enough. `Raft` limits the bytes that wait to be applied, so it can return
+        // more entries after the driver has applied some. A failed send is reported to `Raft`, and can also
+        // cause new effects.
         loop {
             let mut effects = std::mem::take(&mut self.effects);
             self.raft.drain(&mut effects);
@@ -443,7 +443,7 @@ where
         self.applier.applied()
     }
 
-    /// The state of the consensus.
+    /// The Raft protocol state of this node, for example its role, term and commit index.
     pub const fn raft(&self) -> &Raft {
         &self.raft
     }
@@ -463,8 +463,8 @@ where
         self.snapshot_failure.take()
     }
 
-    /// The newest error from reading a log entry. The driver returns each error once. The other members send
-    /// the entry again.
+    /// The newest error from reading a damaged log entry. The driver returns each error once. The node
+    /// repairs the entry itself, with a copy from another member.
     pub const fn take_log_damage(&mut self) -> Option<StoreError> {
         self.log_damage.take()
     }

@@ -32,8 +32,8 @@ pub enum StartError {
         /// entry.
         found: Option<Term>,
     },
-    /// The stored term is earlier than the term of an entry in the same log. So the node has lost its term,
-    /// and its vote as well.
+    /// The stored `currentTerm` is earlier than the term of an entry in the log. A node stores each term
+    /// before the entries of that term, so the disk must have lost the newest `currentTerm` and `votedFor`.
     #[error(
         "start: the stored term is {current_term}, but entry {entry} has a later term (expected term {} or later): the \
          term and vote were lost, and another vote could elect two leaders; replace this node by a new one",
@@ -42,7 +42,7 @@ pub enum StartError {
     TermLost {
         /// The stored term.
         current_term: Term,
-        /// The entry with the latest term.
+        /// The last entry that the log has or once had. Its term is later than `current_term`.
         entry: EntryId,
     },
     /// Entries are damaged or missing, and no other node can send them. According to the readable part of the
@@ -71,7 +71,7 @@ fn term_text(term: Option<Term>) -> String {
     term.map_or_else(|| "no entry".to_owned(), |term| format!("term {term}"))
 }
 
-/// Why a proposal has no reply. Each variant states whether the command was applied.
+/// Why a proposal has failed. Each variant states whether the command may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
@@ -79,10 +79,10 @@ pub enum ProposeError {
     /// on the successor or on this node.
     #[error("propose: the leader is transferring leadership to node {to}")]
     HandingOver {
-        /// The successor.
+        /// The node that is to become the next leader.
         to: NodeId,
     },
-    /// The members have not changed, because the requested change is not possible, or not possible now.
+    /// The members have not changed, because the requested change is invalid or must be retried later.
     #[error("change of members: {0}")]
     Change(#[source] ChangeError),
     /// The proposal was not applied, because this node is not the leader. Retry on `leader`. If no leader is
@@ -148,7 +148,7 @@ pub enum ProposeError {
         if *.joint { "is a joint one" } else { "does not list this node as a voter" }
     )]
     InvalidFirstConfiguration {
-        /// This node.
+        /// The id of this node, which must be a voter in the configuration.
         id: NodeId,
         /// True if the configuration is joint. False if this node is not a voter in the configuration.
         joint: bool,
@@ -200,13 +200,13 @@ pub enum TransferError {
     /// The chosen node cannot become the leader, because it is not a voter.
     #[error("transfer: node {to} is not a voter")]
     NotVoter {
-        /// The chosen node.
+        /// The node that the caller has requested as the next leader.
         to: NodeId,
     },
-    /// The chosen node is this one, which already leads.
+    /// The caller has requested this node as the next leader, but this node already leads.
     #[error("transfer: this node, {id}, is already the leader")]
     LeadsAlready {
-        /// This node.
+        /// The id of this node.
         id: NodeId,
     },
     /// No other voter could win an election now. Either too few voters have answered recently, or their disks
@@ -216,7 +216,7 @@ pub enum TransferError {
     /// Another transfer of leadership is in progress.
     #[error("transfer: a transfer of leadership to node {to} is already under way")]
     InProgress {
-        /// The successor.
+        /// The target of the transfer that is in progress.
         to: NodeId,
     },
 }
@@ -245,7 +245,7 @@ pub enum Halt {
         /// The term of the leader's entry at the same index.
         found: Term,
     },
-    /// This program cannot read the configuration in an entry.
+    /// This version of the program cannot decode a configuration entry of the log.
     #[error("configuration entry {id} cannot be read; run a program that is at least as new as the leader's")]
     Configuration {
         /// The entry that contains the configuration.

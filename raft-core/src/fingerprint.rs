@@ -2,30 +2,30 @@
 //! *exploration* is a test that examines every state that a small cluster can reach. The hash is the same on
 //! every machine and in every run.
 //!
-//! Each part of [`Raft`](crate::Raft) adds itself to the hash. The code for a part lists all fields of the
-//! part by name. After a field is added, the code does not compile until it states whether the field belongs
-//! to the hash.
+//! Each struct inside [`Raft`](crate::Raft) has a method `mix` that adds the struct to the hash. These
+//! methods destructure their structs without `..`. So a new field causes a compile error until `mix` hashes
+//! the field or explicitly ignores it.
 //!
 //! Invariant (no-clock): the hash contains no times. The hash contains only how each time compares with the
 //! current time, for example whether a deadline has passed.
 //!
-//! Invariant (no-counter): the hash contains no ids of writes and log reads, because equal states can have
-//! different ids. The hash contains the distance of each id from the newest one.
+//! Invariant (no-counter): the hash contains no ids of writes and log reads. These ids are counters, which
+//! can differ between equivalent states. The hash contains the difference from each id to the newest instead.
 
 use std::time::Duration;
 
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
-/// Replaces the ids of nodes and requests in the hash. Two states that differ only in these ids react in the
-/// same way to the same inputs, so an exploration gives them the same hash.
+/// Renames nodes and requests before their ids are hashed (symmetry reduction). Two states that differ only
+/// in these ids are equivalent, so an exploration gives both states the same hash.
 pub(crate) trait Naming {
-    /// Returns the number that represents the node.
+    /// Returns the number to hash in place of the node's id.
     fn node(&self, id: NodeId) -> u64 {
         id.get()
     }
 
-    /// Returns the number that represents the id of a follower's request for a read index.
+    /// Returns the number to hash in place of the id of a follower's `ReadIndex` request.
     fn request(&self, request: u64) -> u64 {
         request
     }
@@ -36,7 +36,7 @@ pub(crate) struct AsNamed;
 
 impl Naming for AsNamed {}
 
-/// The current time and the timeouts. They reduce each stored time to a flag, such as "has expired".
+/// The current time and the timeouts, for converting each stored time to a flag such as "has expired".
 #[derive(Clone, Copy)]
 pub(crate) struct Moment {
     pub(crate) now: Time,
@@ -137,7 +137,7 @@ impl<'a> Mixer<'a> {
         self.add(count);
     }
 
-    /// Adds values whose order does not matter, or depends only on the ids of nodes.
+    /// Adds values so that their order does not affect the hash, for example a list sorted by node id.
     pub(crate) fn set<T>(&mut self, values: impl IntoIterator<Item = T>, mut mix: impl FnMut(&mut Self, T)) {
         let (mut count, mut sum) = (0, 0u128);
         for value in values {

@@ -1,11 +1,11 @@
 //! Defines the file system interface of raft-log and raft-snapshot. `StdFs` is the real file system.
-//! `testing::SimFs` is a simulated file system, which can lose unsynced bytes and file names. The stores work
-//! on both file systems.
+//! `testing::SimFs` is a simulated one, in which a crash can lose unsynced data and directory entries. Both
+//! crates work on either file system.
 //!
-//! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. A
-//! created, renamed or removed name is durable after [`Fs::sync_dir`] of its folder. These two methods are
-//! `#[track_caller]`, so that tests can show that each sync is necessary. Such a test skips the syncs of one
-//! call site, and expects a simulated crash to expose the omission.
+//! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. The
+//! creation, renaming or removal of a file is durable after [`Fs::sync_dir`] of its folder. These two methods
+//! are `#[track_caller]`, so that a test can skip all syncs of one call site. The test expects a simulated
+//! crash to cause a failure then, which shows that this sync is necessary.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -68,8 +68,8 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// An error of the operating system.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
-    /// Returns the number of free bytes for new files in `path`, or [`u64::MAX`] if it is unknown. Other
-    /// programs may use these bytes first.
+    /// Returns the free space of the file system at `path` in bytes, or [`u64::MAX`] if it is unknown. The
+    /// space is not reserved, so other programs may use it up.
     ///
     /// # Errors
     /// An error of the operating system.

@@ -11,11 +11,11 @@
 //! | layer | what it does |
 //! |---|---|
 //! | `node` (feature) | Runs a node as a tokio task. A `NodeHandle` proposes and reads. |
-//! | [`Driver`] | Carries out the effects of `Raft`. It needs no async runtime and reads no clock. |
+//! | [`Driver`] | Passes writes, messages and other *effects* of `Raft` to the stores and the network. |
 //! | [`Raft`] | Implements the protocol without I/O. It takes inputs and the time, and returns effects. |
 //!
-//! `Raft` is deterministic: the same inputs always lead to the same effects. The node and the driver work
-//! with every implementation of these traits:
+//! `Raft` is deterministic: the same inputs always lead to the same effects. The driver needs no async
+//! runtime and reads no clock. The node and the driver work with every implementation of these traits:
 //!
 //! * [`StateMachine`](state_machine::StateMachine) is the application.
 //! * [`LogStore`](storage::LogStore) is the log. The crate raft-log implements this trait.
@@ -31,8 +31,8 @@
 //! 1. Pass each event to [`Raft::step`], together with the current time. [`Raft::propose`] and similar
 //!    methods take requests, which `Raft` can refuse.
 //! 2. Call [`Raft::drain`] after each batch of inputs, and carry out the [`Effect`]s that it returns, in
-//!    order. No effect has to wait for the disk: `Raft` returns an effect that depends on a write only after
-//!    [`Input::Durable`] has reported that the write is durable.
+//!    order. The caller never waits for the disk between two effects. If an effect depends on a write, `Raft`
+//!    holds the effect back until [`Input::Durable`] reports that the write is durable.
 //! 3. Pass [`Input::Tick`] when the time of [`Raft::next_deadline`] has come.
 //!
 //! In this example, a node creates a cluster in which it is the only voter, and elects itself:

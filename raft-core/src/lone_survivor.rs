@@ -25,7 +25,7 @@ use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, WriteId};
 /// The write that carries out a recovery, and the report about its consequences.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// The write that starts the new cluster. This write must be the first one to the opened log.
+    /// The write that starts the new cluster. After opening the log, submit this write before any other.
     pub write: Write,
     /// The consequences of the recovery, for the operator.
     pub report: Report,
@@ -36,8 +36,8 @@ pub struct Recovery {
 pub struct Report {
     /// The member that continues alone.
     pub survivor: Member,
-    /// The other members, which the recovery removes. The list includes the members of every configuration
-    /// that could be the newest committed one. Acknowledged entries that only these members had are lost.
+    /// The other members, which the recovery removes. The survivor's newest configuration may be uncommitted,
+    /// so the list also covers the one before it. Acknowledged entries that only these members had are lost.
     pub dropped: Vec<Member>,
     /// The id of the lost cluster.
     pub old_cluster: Option<ClusterId>,
@@ -51,8 +51,8 @@ pub struct Report {
     pub last: EntryId,
     /// The entry with the new configuration.
     pub configuration: EntryId,
-    /// The entry that removed the survivor, if there is one. If this entry was committed, the other members
-    /// continued without the survivor, and the survivor's data may be outdated.
+    /// The index of the configuration entry that removed the survivor from the old cluster, if any. If this
+    /// entry was committed, the other members continued without the survivor, whose data may be outdated.
     pub removed_by: Option<LogIndex>,
 }
 
@@ -71,7 +71,7 @@ pub enum RecoveryError {
     /// The node has no configuration, so it was never a member.
     #[error("node {id} belongs to no cluster: there is nothing to recover")]
     NoCluster {
-        /// The node.
+        /// The node on which the recovery was attempted.
         id: NodeId,
     },
     /// The node was removed, or was never a member, so its data may be outdated.
@@ -79,16 +79,16 @@ pub enum RecoveryError {
         "node {id} is no member of its cluster by what is committed, entry {index}: recover a node that is"
     )]
     NoMember {
-        /// The node.
+        /// The node on which the recovery was attempted.
         id: NodeId,
-        /// The entry that contains the configuration of the newest snapshot. If there is no snapshot, the
-        /// entry that contains the first configuration in the log.
+        /// The index of the oldest configuration entry that was searched for the node. This is the
+        /// configuration of the newest snapshot or, without a snapshot, the first one in the log.
         index: LogIndex,
     },
     /// The node is already the only voter.
     #[error("node {id} is the only voter of its cluster already: just start it")]
     Alone {
-        /// The node.
+        /// The node on which the recovery was attempted.
         id: NodeId,
     },
     /// The log is incomplete, and only the lost members might have the missing entries.
@@ -99,8 +99,8 @@ pub enum RecoveryError {
     },
 }
 
-/// Returns the write with which the node `id` continues alone. `recovered` and `snapshot` describe the
-/// contents of the node's stores. `new_cluster` must be random.
+/// Returns the log write that makes the node `id` the only voter of a new cluster. `recovered` and `snapshot`
+/// describe the contents of the node's stores. `new_cluster` must be random.
 ///
 /// If several members have survived, choose the one with the latest [`last`](Report::last) entry. The other
 /// survivors must start with empty data folders.
@@ -158,8 +158,8 @@ pub fn recover_alone(
     Ok(Recovery { write, report })
 }
 
-/// Returns all members except `id`. If several configurations contain the same member, the result takes the
-/// member from the newest of these configurations.
+/// Returns the members of all given configurations, except `id`. A member that is in several configurations
+/// appears once, with its role and addresses from the newest one.
 fn others<'a>(
     id: NodeId,
     newest_first: impl Iterator<Item = &'a (LogIndex, &'a Configuration)>,

@@ -30,7 +30,7 @@ const FIRST_BOUND: u64 = 16;
 /// Counts durations in buckets. The bound of each bucket is twice the bound of the previous one.
 #[derive(Debug, Default)]
 pub struct Histogram {
-    /// The last bucket has no bound.
+    /// The number of durations in each bucket. The last bucket counts all durations above the largest bound.
     buckets: [AtomicU64; BOUNDED + 1],
     total_nanos: AtomicU64,
 }
@@ -48,8 +48,8 @@ impl Histogram {
         self.total_nanos.fetch_add(nanos.saturating_mul(count), Ordering::Relaxed);
     }
 
-    /// Returns the current counts. A duration that another thread records at the same time may be in the
-    /// counts and not in the total, or the other way round.
+    /// Returns the current counts and their total duration. The read is not atomic: a duration that another
+    /// thread is recording may appear only in the counts, or only in the total.
     #[must_use]
     pub fn read(&self) -> Durations {
         let counts = self.buckets.each_ref().map(|count| count.load(Ordering::Relaxed));

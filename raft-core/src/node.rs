@@ -9,9 +9,9 @@
 //! 4. To create a cluster, the application calls [`NodeHandle::initialize`] on exactly one node, with the
 //!    list of all members. The other nodes receive this list from the leader. Until then, all nodes wait.
 //!
-//! The task owns the [`Driver`], and the handles send requests to it. In each *turn* (one pass of its loop),
-//! the task handles everything that has arrived, and then flushes once. So the batches become larger when the
-//! load increases. The task never waits for a disk or a peer.
+//! The task owns the [`Driver`], and the handles send requests to the task. In each iteration of its loop,
+//! the task handles all inputs that have arrived, and then calls [`Driver::flush`] once. So under a higher
+//! load, more proposals share one disk write. The task never waits for a disk or a peer.
 
 mod clock;
 mod event_loop;

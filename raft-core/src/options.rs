@@ -10,15 +10,15 @@ pub struct Options {
     /// `[Ongaro §4.2.3]` If leases are off, and the transport reports that the leader's process has ended,
     /// nodes campaign and vote without waiting for these timeouts.
     ///
-    /// Members can have different values, except while leases are on: see [`Lease`].
+    /// Members can have different election timeouts, unless lease reads are enabled: see [`Lease`].
     pub election_timeout: Duration,
-    /// The time between two heartbeats of a leader, which is at most half of `election_timeout`.
+    /// The time between two heartbeats of a leader. It must be at most half of `election_timeout`.
     pub heartbeat_interval: Duration,
-    /// Allows a leader to serve reads without a quorum round while it has a lease. `None` (the default) means
-    /// that each read needs a quorum round.
+    /// Enables lease reads: a leader that holds a lease serves them without contacting a quorum. With `None`
+    /// (the default), a quorum must confirm the leadership for each linearizable read.
     pub lease: Option<Lease>,
-    /// The approximate maximum of encoded bytes in an AppendEntries message. A message with entries contains
-    /// at least one block, even if this block exceeds the maximum.
+    /// The approximate maximum size of an AppendEntries message in bytes. A block (a batch of entries) that
+    /// exceeds this size is still sent, in a message of its own.
     pub max_message_bytes: usize,
     /// The maximum length of a command or configuration in bytes (inclusive). The transport must support
     /// messages of `max_message_bytes + max_entry_bytes` bytes.
@@ -32,17 +32,17 @@ pub struct Options {
     /// The leader refuses proposals above this limit. If all its entries are committed and durable, the
     /// leader accepts one batch of any size.
     pub max_uncommitted_bytes: usize,
-    /// The number of bytes of recent entries that stay in memory, for slow peers. Entries that are not
-    /// durable yet always stay in memory.
+    /// The bytes of recent entries that stay in memory, so that a leader can send them without reading its
+    /// disk. Entries that are not durable yet stay in memory even above this limit.
     pub cache_bytes: usize,
     /// The approximate maximum number of bytes in committed entries that wait for the state machine.
     pub max_applying_bytes: usize,
-    /// The number of entries that the log keeps although the newest snapshot already covers them. The log
-    /// keeps the newest of the covered entries. A peer that lacks only these entries needs no snapshot.
+    /// The number of entries, up to the last entry of the newest snapshot, that compaction leaves in the log.
+    /// A peer that is only this far behind the snapshot can catch up from the log.
     pub retained_entries: u64,
-    /// A leader's log keeps the entries that a reachable peer lacks, up to a lag of this many bytes. A peer
-    /// that has installed a snapshot can then continue from the log. With 0, the log may already have removed
-    /// the entries after the snapshot, and the peer then needs another snapshot.
+    /// A leader does not compact entries that a reachable peer lacks, unless the peer is more than this many
+    /// bytes behind. A peer that has installed a snapshot can then catch up from the log. With 0, the leader
+    /// may remove the following entries during the installation, and the peer then needs another snapshot.
     pub max_lag_bytes: u64,
 }
 
@@ -60,7 +60,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The duration of a lease. The lease starts when the leader sends a message that a quorum then answers.
+    /// The duration of a lease, counted from the send time of the newest message that a quorum has answered.
     pub(crate) fn lasts(self, election_timeout: Duration) -> Duration {
         election_timeout * 1000u32.saturating_sub(self.max_drift_permille) / 1000
     }

@@ -1,9 +1,9 @@
 //! `Raft` implements the consensus of one node: it takes inputs and the time, and returns effects. `Raft` is
 //! deterministic, and uses no I/O, no clock and no threads.
 //!
-//! [`Raft`] consists of a [`Server`] and a [`Role`]. The server holds the state that all roles share. The
-//! role holds the state that only this role needs. The rules of a role are methods of that role's type, so a
-//! call in the wrong role does not compile.
+//! [`Raft`] consists of a [`Server`] and a [`Role`]. `Server` holds the state that all roles share. `Role`
+//! holds the state of the current role, such as `Leader` or `Follower`. The rules of a role are methods of
+//! that role's type, so the compiler prevents a follower from running the code of a leader.
 
 pub(crate) mod effect;
 pub(crate) mod election;
@@ -126,9 +126,9 @@ impl Raft {
         }
     }
 
-    /// Appends the first configuration of a membership change to the log of the leader, and returns the id of
-    /// its entry. If this configuration is joint, the leader itself appends the next one after the joint one
-    /// is committed.
+    /// Starts a membership change: appends a configuration to the leader's log, and returns the id of its
+    /// entry. If this configuration is joint, the leader automatically appends the final configuration after
+    /// the joint one is committed.
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was appended.
@@ -153,8 +153,8 @@ impl Raft {
         }
     }
 
-    /// Ends a batch, and appends its effects to `effects` in order. All entries of a batch go to the disk in
-    /// one write.
+    /// Ends the *batch* of all inputs and requests since the previous call, and appends their effects to
+    /// `effects` in order. All entries of a batch go to the disk in one write.
     pub fn drain(&mut self, effects: &mut Vec<Effect>) {
         if !self.server.halted {
             self.settle();
@@ -193,8 +193,8 @@ impl Raft {
     pub fn next_deadline(&self) -> Time {
         let campaign_at = self.server.election_timer.expires_at();
         match &self.role {
-            // Some reads wait for a new read round. The leader sends the heartbeats of this round at the end
-            // of the next batch, so the next batch is due now.
+            // Some reads wait for a new round of heartbeats to confirm the leadership. Only `drain` sends
+            // that round, so the leader asks for a tick at once.
             Role::Leader(leader) if leader.reads.wants_round() => self.server.now,
             Role::Leader(leader) => {
                 leader.announce_at.map_or(leader.heartbeat_at, |at| at.min(leader.heartbeat_at))
@@ -215,8 +215,8 @@ impl Raft {
             Role::Leader(leader) => {
                 if !leader.tick(&mut self.server) {
                     self.become_follower(self.server.hard_state.current_term, None);
-                    // Without a quorum, this node may not learn for hours which proposals are committed. The
-                    // outcomes of its proposals therefore become unknown at once.
+                    // The leader has lost its quorum, and may not learn for hours which proposals are
+                    // committed. So it reports the outcomes of its proposals as unknown at once.
                     self.server.outcomes_lapse_at = Some(self.server.now);
                 }
                 return;
@@ -261,8 +261,8 @@ impl Raft {
         }
     }
 
-    /// Handles a response, or a follower's request for a read index. Ignores responses of earlier terms: they
-    /// refer to the log and the read rounds of an earlier leader.
+    /// Handles a response, or a follower's request for a read index. Ignores responses of earlier terms,
+    /// because their indexes and sequence numbers do not refer to the current leader.
     fn on_answer(&mut self, from: NodeId, message: Message) {
         let Self { server, role } = self;
         let is_current = message.term() == server.hard_state.current_term;
@@ -281,8 +281,8 @@ impl Raft {
         }
     }
 
-    /// Whether a correct node can have reached `term`, see [`Term::LIMIT`] and [`Term::MAX_LEAP`]. The node
-    /// ignores messages whose term no correct node can have reached.
+    /// Whether `term` is plausible, see [`Term::LIMIT`] and [`Term::MAX_LEAP`]. The node ignores a message
+    /// with an implausibly high term, because the message is corrupt or its sender is faulty.
     fn believes(&self, term: Term) -> bool {
         let current = self.server.hard_state.current_term;
         let is_blank = current == Term(0);
@@ -356,8 +356,8 @@ impl Raft {
         self.server.configurations.latest_index()
     }
 
-    /// The configuration that lists all nodes to connect to. Until the configuration in force is committed,
-    /// the list includes the members that this configuration removes.
+    /// The configuration that lists all nodes to which the transport must connect. A member that is being
+    /// removed stays in the result until its removal is committed.
     #[must_use]
     pub fn configuration_to_reach(&self) -> Option<&Arc<Configuration>> {
         self.server.configurations.to_reach(self.server.commit_index)
@@ -371,7 +371,7 @@ impl Raft {
         SnapshotMeta { last: applied, configuration_index, configuration }
     }
 
-    /// The newest published snapshot.
+    /// The newest snapshot that the snapshot store has published (made durable and available).
     #[must_use]
     pub const fn snapshot(&self) -> &SnapshotMeta {
         &self.server.snapshot
@@ -387,8 +387,8 @@ impl Raft {
         self.server.has_more_to_apply()
     }
 
-    /// The durable hard state, and the last entry through which the log is the same on the disk and in
-    /// memory. Both survive a power failure.
+    /// Returns what would survive a power failure: the hard state on the disk, and the index through which
+    /// the log on the disk equals the log in memory.
     #[must_use]
     pub const fn durable(&self) -> (HardState, LogIndex) {
         (self.server.writes.durable_hard_state(), self.server.writes.durable_last())

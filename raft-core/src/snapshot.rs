@@ -1,8 +1,8 @@
 //! Defines snapshots, and the interfaces through which their files move between nodes.
 //!
-//! A leader offers a file, and the follower answers which chunks it already has. The transport then copies
-//! the other chunks from a [`ChunkSource`] to a [`ChunkSink`]. The snapshot store provides both, and verifies
-//! the file.
+//! A leader offers a snapshot file, and the follower answers which *chunks* (fixed-size parts) of the file it
+//! already has. The transport then copies the other chunks from a [`ChunkSource`] to a [`ChunkSink`]. The
+//! snapshot stores provide the source and the sink, and the follower's store verifies the received file.
 
 use std::io;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub struct SnapshotMeta {
 }
 
 impl SnapshotMeta {
-    /// Means that there is no snapshot.
+    /// The placeholder for a node that has no snapshot.
     pub const NONE: Self =
         Self { last: EntryId::ZERO, configuration_index: LogIndex::ZERO, configuration: None };
 
@@ -48,7 +48,7 @@ pub struct SnapshotInfo {
     pub meta: SnapshotMeta,
     /// The length of the file in bytes.
     pub length: u64,
-    /// The length of a chunk in bytes, which is not 0. The last chunk can be shorter.
+    /// The length of a chunk in bytes, at least 1. The last chunk can be shorter.
     pub chunk_bytes: u32,
     /// The BLAKE3 hash of the whole file, which identifies the file. Snapshots with the same last entry are
     /// identical on all nodes.
@@ -114,7 +114,7 @@ impl ChunkSet {
     }
 }
 
-/// Reads the chunks of a snapshot file. The source opens the file at the first call. Its methods run on a
+/// Reads the chunks of a snapshot file. The first call of `read_chunk` opens the file. The calls run on a
 /// background thread and may wait for the disk.
 pub trait ChunkSource: Send {
     /// Returns the bytes of chunk `number`. [`SnapshotInfo::chunk_range`] determines the length of the chunk.
@@ -130,8 +130,8 @@ pub trait ChunkSource: Send {
 /// If the sink is dropped before [`finish`](Self::finish), the store never uses the incomplete file as a
 /// snapshot.
 pub trait ChunkSink: Send {
-    /// Returns the chunks that the store already has. The transport calls this method once, before all
-    /// others.
+    /// Returns the chunks that the store already has. The transport calls this method once, before any other
+    /// method of the sink.
     ///
     /// # Errors
     /// The store cannot receive a snapshot, for example because the disk is full. The transport refuses the
@@ -145,8 +145,8 @@ pub trait ChunkSink: Send {
     /// transfer fails.
     fn write_chunk(&mut self, number: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes the file durable and checks its digest. The file gets a name that the store does not treat as a
-    /// snapshot. [`SnapshotStore::publish`](crate::storage::SnapshotStore::publish) then makes the file the
+    /// Makes the file durable and checks its digest. The file keeps a temporary name, so the store does not
+    /// use it yet. [`SnapshotStore::publish`](crate::storage::SnapshotStore::publish) then makes the file the
     /// newest snapshot.
     ///
     /// # Errors
@@ -161,7 +161,7 @@ pub trait SnapshotView: Send {
     /// the elements of a hash map in its iteration order.
     ///
     /// # Errors
-    /// The error of `out`.
+    /// A write to `out` has failed.
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
 }
 

@@ -9,7 +9,7 @@ use crate::snapshot::SnapshotView;
 /// The reason why a state machine cannot continue.
 pub type ApplyError = Box<dyn Error + Send + Sync>;
 
-/// The node applies an entry on a background thread if its [`cost`](StateMachine::cost) is at least this.
+/// The [`cost`](StateMachine::cost) at or above which the node applies an entry on a background thread.
 pub const LONG_COST: u64 = 1000;
 
 /// The replicated state of an application. A state machine is deterministic and synchronous.
@@ -34,9 +34,9 @@ pub trait StateMachine: Send + 'static {
     /// [`Halt::StateMachineFailed`](crate::Halt::StateMachineFailed).
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError>;
 
-    /// Estimates how long it takes to apply this entry. The unit is the time for a simple entry, about a
-    /// microsecond. The node limits the total cost that it applies before it polls the network again, so that
-    /// heartbeats do not wait. The node may call this method while earlier entries are not applied yet.
+    /// Estimates how long it takes to apply this entry. A simple entry costs 1, which is about a microsecond.
+    /// Between two polls of the network, the node applies entries only up to a fixed total cost, so that
+    /// heartbeats are not delayed. The node may call this method before earlier entries are applied.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
     /// the node still sends heartbeats and replicates entries, but reads and later entries wait.
@@ -44,8 +44,8 @@ pub trait StateMachine: Send + 'static {
         1
     }
 
-    /// Returns a frozen copy of the state. A background thread writes the copy, while `apply` continues. The
-    /// node waits for this call, so the duration of the call should not depend on the size of the state.
+    /// Returns an immutable copy of the state. A background thread writes the copy to a snapshot, while the
+    /// node applies more entries. This call blocks the node, so it should be fast even for a large state.
     fn freeze(&self) -> Box<dyn SnapshotView>;
 
     /// Replaces the state by the state in a snapshot. The node may call this on a background thread.

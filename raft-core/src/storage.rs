@@ -33,7 +33,7 @@
 //!
 //! let (sinks, events) = node::channels();
 //! let snapshots = open_snapshots(dir, sinks.snapshots)?;
-//! // Open the log after the snapshots, because the log must fit the newest snapshot.
+//! // Open the snapshots first, because log recovery needs the last entry of the newest snapshot.
 //! let newest = snapshots.latest().map_or(EntryId::ZERO, |info| info.meta.last);
 //! let (log, recovered) = open_log(dir, newest, sinks.log)?;
 //! let transport = connect(sinks.transport);
@@ -70,8 +70,8 @@ pub type Sink<E> = Arc<dyn Fn(E) + Send + Sync>;
 /// it expected, and what to do.
 pub type StoreError = Arc<dyn Error + Send + Sync>;
 
-/// A write to the log. Each field except `id` can be empty. The changes take effect in the order of the
-/// fields.
+/// A write to the log. Each field except `id` can be empty. The store applies the changes in the order in
+/// which the fields are declared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Write {
     /// The id of the write. The ids count up from 1.
@@ -100,8 +100,8 @@ pub struct ReadRequest {
     pub from: LogIndex,
     /// The last requested entry (inclusive).
     pub through: LogIndex,
-    /// The answer ends before the block that would exceed this many encoded bytes. The answer contains at
-    /// least one entry.
+    /// The size limit of the answer in encoded bytes. The store omits the first block that would exceed the
+    /// limit and all later ones, but always returns at least one entry.
     pub max_bytes: usize,
 }
 
@@ -168,8 +168,8 @@ pub struct Recovered {
     /// The configurations among the entries after `base`, with the indexes of their entries, in ascending
     /// order.
     pub configurations: Vec<(LogIndex, Configuration)>,
-    /// The damaged entries after `base`, in ascending order. `runs` also contains the terms of the damaged
-    /// entries.
+    /// The indexes of the damaged entries after `base`, in ascending order. The terms of these entries must
+    /// still be known, and are part of `runs`.
     pub damaged: Vec<LogIndex>,
     /// The last entry that this node may have acknowledged. This entry can be after `last` if the end of the
     /// log is lost.
@@ -180,11 +180,11 @@ pub struct Recovered {
 /// candidates whose last entry is at least as up-to-date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum VoteFloor {
-    /// The last entry of the log. This is the normal case: no entries are missing at the end of the log.
+    /// The floor is the last entry of the log. This is the normal case: no entries are missing at the end.
     #[default]
     LastEntry,
-    /// The log once ended with this entry, but has lost its tail. The store reports this value at each start,
-    /// until the log ends with this entry or a later one.
+    /// The log once ended with this entry, but has since lost entries at its end. The store reports this
+    /// value each time it is opened, until the log again ends with this entry or a later one.
     Entry(EntryId),
     /// The store does not know which entries the log has lost, so the node must never vote again. The store
     /// reports this value each time it is opened.
@@ -252,12 +252,12 @@ pub enum SnapshotEvent {
         last: EntryId,
         /// Whether the snapshot came from a leader.
         received: bool,
-        /// The reason.
+        /// The error that prevented the store from publishing the snapshot.
         reason: StoreError,
     },
 }
 
-/// Stores the snapshots of a node.
+/// Stores the snapshots of a node. To *publish* a snapshot is to make it the store's newest durable one.
 ///
 /// # Contract
 /// * **Publishing is atomic.** After a crash, opening finds either the old set of snapshots or the new one.
@@ -275,9 +275,9 @@ pub trait SnapshotStore {
     fn latest(&self) -> Option<SnapshotInfo>;
 
     /// Writes, verifies and publishes `view` in the background. The store then reports
-    /// [`SnapshotEvent::Created`] or [`SnapshotEvent::Failed`]. The store writes one snapshot after the
-    /// other. If the newest snapshot has the same last entry, the new one replaces it. The driver repairs a
-    /// damaged snapshot in this way.
+    /// [`SnapshotEvent::Created`] or [`SnapshotEvent::Failed`]. The store writes one snapshot at a time. If
+    /// the newest stored snapshot also ends at `meta.last`, the store replaces that snapshot. The driver uses
+    /// this replacement to repair a damaged snapshot.
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
     /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is
@@ -288,8 +288,8 @@ pub trait SnapshotStore {
     /// sink for the same digest resumes writing the partial file of the first sink.
     fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink>;
 
-    /// Publishes the snapshot of a finished sink in the background. The store then reports
-    /// [`SnapshotEvent::Published`] or [`SnapshotEvent::Failed`].
+    /// Publishes a received snapshot in the background, after [`ChunkSink::finish`] has succeeded. The store
+    /// then reports [`SnapshotEvent::Published`] or [`SnapshotEvent::Failed`].
     fn publish(&mut self, info: SnapshotInfo);
 
     /// Returns the state in the newest published snapshot, as [`SnapshotView::write_to`] has written it. The

@@ -1,9 +1,9 @@
 //! Defines the time that callers pass to [`Raft`](crate::Raft), which never reads a clock itself.
 //!
 //! The module `node` reads `CLOCK_BOOTTIME`. The simulator uses simulated clocks that drift. Compare only
-//! times of the same clock. Some messages contain a time of the sender's clock. The receiver does not compare
-//! this time with its own clock. The receiver sends back the same time, or a time that it has calculated from
-//! the received one.
+//! times of the same clock. Some messages contain a reading of the sender's clock, which the receiver never
+//! compares with its own clock. The receiver only returns the reading to the sender, unchanged or with a
+//! duration added.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
@@ -43,7 +43,7 @@ impl Time {
 impl Add<Duration> for Time {
     type Output = Self;
 
-    /// Returns [`Time::MAX`] if the sum would be later than 584 years after the origin of the clock.
+    /// Saturates at [`Time::MAX`], which is about 584 years after the origin of the clock.
     fn add(self, duration: Duration) -> Self {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(nanos))

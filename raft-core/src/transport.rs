@@ -44,15 +44,15 @@ pub enum TransportEvent {
         peer: NodeId,
     },
     /// The peer's process has probably ended: it has closed a connection, and its address refuses new
-    /// connections. A transport does not have to report this event, but with it the nodes replace a dead
-    /// leader sooner. A wrong report only causes a pre-vote. If a majority of nodes receives wrong reports,
-    /// these nodes replace a working leader, but no data is lost.
+    /// connections. This event is optional, and lets the nodes replace a dead leader sooner. If the leader is
+    /// in fact alive, a report on one node only causes a pre-vote that fails. False reports on a majority of
+    /// nodes can replace a working leader, but lose no data.
     Gone {
         /// The peer whose process has probably ended.
         peer: NodeId,
     },
-    /// A member of a cluster has connected, and has addressed this node by its id. This node belongs to no
-    /// cluster yet, so it joins that cluster.
+    /// A member of a cluster has connected, and its handshake names this node's id as the receiver. This node
+    /// belongs to no cluster yet, so it joins the member's cluster.
     Greeted {
         /// The cluster of the member.
         cluster_id: ClusterId,
@@ -67,7 +67,7 @@ pub enum TransportEvent {
         /// The offered file.
         offer: SnapshotOffer,
     },
-    /// The driver had accepted the offer of a snapshot, and the transfer has ended.
+    /// The transfer of an accepted snapshot to this node has ended, with or without success.
     SnapshotReceived {
         /// The leader.
         from: NodeId,
@@ -104,8 +104,8 @@ pub trait Transport {
     /// [`SendError`]: the transport has dropped the message. The driver treats the peer as unreachable.
     fn send(&mut self, to: NodeId, message: Message) -> Result<(), SendError>;
 
-    /// Sets the members to which the transport keeps connections. The list can include this node, which the
-    /// transport ignores.
+    /// Sets the members to which the transport keeps connections. If the list includes this node, the
+    /// transport skips that member.
     fn set_configuration(&mut self, configuration: &Arc<Configuration>);
 
     /// Sets the cluster of this node. From then on, the transport refuses peers of other clusters.
@@ -113,8 +113,8 @@ pub trait Transport {
 
     /// Offers a snapshot to a peer and sends the chunks that the peer lacks. At the end, the transport
     /// reports [`TransportEvent::SnapshotSent`]. Each peer has at most one transfer at a time. If another
-    /// transfer to the same peer is under way, the new one fails at once. The transport reports this failure
-    /// with the same event.
+    /// transfer to the same peer is under way, the new one fails at once: the transport reports
+    /// `SnapshotSent` with `complete: false`.
     fn send_snapshot(&mut self, to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource>);
 
     /// Accepts an offered snapshot and writes it to `sink`. At the end, the transport reports

@@ -6,14 +6,14 @@ use std::str::FromStr;
 
 /// The permanent id of a member: 64 random bits, which are never all zero. A new data folder gets a new id.
 ///
-/// A node that has lost its data folder has also lost its votes. Such a node gets a new id, so it cannot vote
-/// again under the old one. The text form of a node id has 16 hex digits.
+/// A node that has lost its data folder no longer knows how it has voted. Such a node gets a new id, so the
+/// old id cannot vote twice in one term. The text form of a node id has 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(NonZeroU64);
 
 impl NodeId {
-    /// Returns `None` if `bits` is zero, because zero means "no node" in every format.
+    /// Creates an id. Returns `None` if `bits` is zero, which means "no node" on the disk and on the wire.
     #[must_use]
     pub const fn new(bits: u64) -> Option<Self> {
         match NonZeroU64::new(bits) {
@@ -59,8 +59,8 @@ impl FromStr for NodeId {
     }
 }
 
-/// The id of a cluster: a hash of the cluster's first configuration. If a
-/// [lone survivor](crate::lone_survivor) has created the cluster, the id is random instead. Nodes refuse
+/// The id of a cluster: a hash of the cluster's first configuration. A cluster that was recovered from a
+/// [lone survivor](crate::lone_survivor) after the loss of its majority has a random id instead. Nodes refuse
 /// messages and data folders of other clusters. The text form of a cluster id has 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -93,8 +93,8 @@ impl Term {
     /// one corrupt term in a message could raise the term of a whole cluster to just below
     /// [`LIMIT`](Self::LIMIT), and soon no election would be possible.
     ///
-    /// If a cluster holds an election each 100 ms, a disconnected node lags by this number of terms after 13
-    /// years. Replace such a node by a new one. A new node is in term 0 and accepts every term below `LIMIT`.
+    /// Even with an election each 100 ms, a node must be disconnected for 13 years to fall this far behind.
+    /// Replace such a node by a new one. A new node is in term 0, where it accepts every term below `LIMIT`.
     pub const MAX_LEAP: u64 = 1 << 32;
 
     /// The term after this one.
@@ -155,8 +155,8 @@ impl fmt::Display for LogIndex {
 
 /// The id of an entry. Two entries with the same id are identical. (Log Matching, `[Raft §5.3]`)
 ///
-/// Ids are ordered by term, and then by index. A log is "at least as up-to-date" as another one if the id of
-/// its last entry is at least that of the other log's last entry. `[Raft §5.4.1]`
+/// Ids are ordered by term, and then by index. So log A is "at least as up-to-date" as log B if the id of A's
+/// last entry is greater than or equal to the id of B's last entry. `[Raft §5.4.1]`
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct EntryId {

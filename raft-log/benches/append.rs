@@ -1,6 +1,6 @@
-//! Measures appends per second, and compares them with the maximum rate of the disk. To find this rate, a
-//! loop overwrites a file of zeros, with one write and one fdatasync at a time. Each write has as many pages
-//! as a batch of the log. The measurements of the log and of the disk alternate within one run.
+//! Measures appends per second, and compares them with the maximum rate of the disk. To find the rate of the
+//! disk, a loop overwrites a file of zeros, with one write and one fdatasync at a time. Each write has as
+//! many pages as a batch of the log. The measurements of the log and of the disk alternate within one run.
 //!
 //! `cargo bench -p raft-log [-- FOLDER]`: FOLDER is on the disk to measure. The default is the folder for
 //! temporary files.

@@ -1,19 +1,20 @@
 //! Creates the file for the next segment (the *spare file*) in advance, and removes old segments. No write
 //! waits for this work.
 //!
-//! The files of removed segments become the next spare files, because a new file must first be filled with
-//! zeros, which doubles the bytes written. The log keeps fewer of these files when free space is low.
+//! The files of removed segments become the next spare files. Reuse halves the bytes written, because a new
+//! file must first be filled with zeros. The log keeps fewer of these files when free space is low.
 //!
 //! The log always keeps a spare file, see [`spare`](crate::spare). If the disk has no space for this file,
 //! the log reports [`LogEvent::Full`] and continues to write to the current segment. The log tries again to
 //! create the file after a pause, and after each removal of a segment. If the current segment becomes full as
-//! well, writes wait in the queue. Writes also wait if the disk has no space to overwrite an existing file.
+//! well, writes wait in the queue. Writes also wait if overwriting a file needs new space, as on a
+//! copy-on-write file system, and the disk has none.
 //!
 //! Invariant (no gap): the log removes a segment only after the removal of the previous segment is durable.
 //! So after any crash, the segments are contiguous, and a gap always means that a file was lost.
 //!
-//! If an error other than a full disk prevents the creation of the spare file, the log continues to write. It
-//! tries again when it needs the next segment. If this attempt fails too, the log stops.
+//! If an error other than a full disk prevents the creation of the spare file, the log continues to write.
+//! The log retries the creation when it needs the next segment. If this attempt fails too, the log stops.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -54,7 +55,7 @@ struct Shared<F: Fs> {
     sink: Sink<LogEvent>,
     orders: Mutex<Orders<F>>,
     ordered: Condvar,
-    /// Locked while files change, so that only one thread changes them.
+    /// A thread holds this lock while it creates or removes files, so only one thread does so at a time.
     files: Mutex<Files<F>>,
     lacks: Mutex<Lacks>,
     /// Keeps the folder locked while this struct exists, because the background thread may still change
@@ -65,14 +66,15 @@ struct Shared<F: Fs> {
 /// Sets how many bytes the log must leave free on the disk when it creates a segment in advance.
 ///
 /// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
-/// for the next snapshot. If less space is free, the log removes the segment that it has created in advance,
-/// and reports a full disk. When the current segment is full, the log still uses the reserved space for the
-/// next segment.
+/// for the next snapshot. If the free space falls below the reserve, the log removes the segment that it has
+/// created in advance, and reports a full disk. When the current segment is full, the log creates the next
+/// segment even if that takes reserved space.
 #[derive(Clone)]
 pub struct Reserve(Arc<dyn Fn(u64) + Send + Sync>);
 
 impl Reserve {
-    /// Sets how many bytes must stay free, and checks the free space. The initial value is 0.
+    /// Sets how many bytes must stay free, and makes the log check the free space again. The initial value is
+    /// 0.
     pub fn set(&self, bytes: u64) {
         (self.0)(bytes);
     }
@@ -101,7 +103,7 @@ struct Orders<F: Fs> {
 enum Need {
     /// The spare file is missing or too short.
     Now,
-    /// The disk is full, so the next attempt comes after a pause.
+    /// The disk is full, so the next attempt to create the spare file comes after a pause.
     AfterPause,
     /// The spare file is complete, or its creation has failed with an error other than a full disk.
     Nothing,
@@ -250,11 +252,11 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// If the disk has little room, removes the files that are kept for later segments. If less than
-    /// `reserve` bytes are still free, empties the spare file too.
+    /// Removes recycled files while free space is low. If fewer than `reserve` bytes are free after that,
+    /// truncates the spare file to length 0.
     fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
-        // Keeping n files for reuse also requires free space for n - 1 segments.
+        // Keep n recycled files only if the free space covers both `AMPLE` reserves and n - 1 segments.
         while let Some(others) = files.recycled.len().checked_sub(1)
             && folder.available()? < reserve.saturating_mul(AMPLE).max(others as u64 * files.wanted)
         {
@@ -296,8 +298,8 @@ impl<F: Fs> Background<F> {
         if spare.length() >= files.wanted {
             return Ok(());
         }
-        // Do not start if the disk cannot hold the whole spare file, because the next snapshot needs disk
-        // space as well.
+        // Write nothing unless the whole spare file fits, because a partial file would only take space that
+        // the next snapshot needs.
         if folder.available()? < (files.wanted - spare.length()).saturating_add(reserve) {
             return Err(IoFailure::on(Action::Write, &folder.spare_path())(ErrorKind::StorageFull.into()));
         }
@@ -316,8 +318,8 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Returns `None` instead of an error if the disk is full. The caller must then keep the data and write
-    /// all of it again later. The kernel does not write data again after a failed sync.
+    /// Turns a disk-full error in `written` into `None`. The caller must then keep the data and write all of
+    /// it again later, because the kernel does not retry the writes of a failed sync.
     pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
         let written = match written {
             Err(error) if is_full(&error.source) => None,
@@ -384,7 +386,7 @@ impl<F: Fs> Background<F> {
         }))
     }
 
-    /// Removes a segment in the background. The caller must discard the oldest segment first.
+    /// Removes a segment in the background. The caller must pass segments in order, oldest first.
     pub(crate) fn discard(&self, segment: Arc<Segment<F>>) {
         lock(&self.0.orders).unneeded.push_back(segment);
         self.0.ordered.notify_all();
@@ -424,7 +426,7 @@ impl<F: Fs> Background<F> {
 }
 
 /// Locks `mutex`, even if another thread has panicked while it held the lock. At worst, such a panic has
-/// closed the spare file, and the log opens or creates this file again.
+/// dropped the handle of the spare file. The log then opens or creates the file again.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

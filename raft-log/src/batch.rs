@@ -1,4 +1,5 @@
-//! The byte layout of a batch: one header, and the blocks of entries that share it. A mark has no blocks.
+//! The byte layout of a batch: one header, and the blocks of entries that share it. A *mark* is a batch
+//! without blocks, and a *fill* is a batch that repairs damaged entries.
 //!
 //! ```text
 //!  0 magic "RLB1"          4 header CRC-32 u32 (over the place and bytes 8..72)
@@ -22,8 +23,9 @@
 //! offset. Such a batch can come from a misdirected write, a copied file, or a payload that looks like a
 //! batch.
 //!
-//! Invariant (chain): a batch contains the header checksum of the batch before it. The bytes of a discarded
-//! torn tail can stay in the file, but recovery never accepts them as the successor of a different batch.
+//! Invariant (chain): a batch contains the header checksum of the batch before it. Discarded batches of a
+//! torn tail can stay in the file. Once the log has written a different batch in front of one of them, the
+//! checksums do not match, so recovery rejects the discarded batch.
 //!
 //! Invariant (identity): header and table have their own checksums, so that the index and term of an entry
 //! stay readable when its payload is damaged.
@@ -60,8 +62,8 @@ pub enum BatchKind {
     Fill = 3,
     /// Removes all entries of the log, which then starts after the base of the batch.
     Reset = 4,
-    /// Records a newer watermark and has no entries. With the flag `sealed`, it is the last batch of its
-    /// segment.
+    /// Has no entries, and only records which earlier batches are durable. With the flag `sealed`, it is the
+    /// last batch of its segment.
     Mark = 5,
 }
 
@@ -85,7 +87,7 @@ pub enum BatchFault {
     /// There are only zeros, so no batch was written here.
     #[error("found zeros (expected a batch header)")]
     Blank,
-    /// There is neither a batch nor zeros.
+    /// The bytes neither start with the magic number of a batch nor are all zeros.
     #[error("batch magic is {found:#010x} (expected {expected:#010x})")]
     Magic {
         /// The first four bytes at the offset of the batch.
@@ -161,13 +163,13 @@ pub enum BatchFault {
     Base {
         /// The base of the batch, or the entry before one of its blocks.
         found: EntryId,
-        /// The entry that the log has at this index.
+        /// The entry that the log has at the index of `found`, or else the last entry of the log.
         expected: EntryId,
     },
 }
 
 impl BatchFault {
-    /// Whether the checksums match but the contents are invalid. No crash causes that.
+    /// Whether the checksums match but the contents are invalid. A torn write cannot cause such a fault.
     pub(crate) const fn is_whole(&self) -> bool {
         match self {
             Self::Block(error) => !matches!(error, BlockError::PayloadChecksum { .. }),
@@ -182,7 +184,7 @@ impl BatchFault {
     }
 }
 
-/// The place of a batch, which its header checksum covers.
+/// The node, segment and offset at which a batch is stored. The header checksum covers these values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) node_id: NodeId,
@@ -221,7 +223,7 @@ pub(crate) struct Draft {
     pub(crate) kind: BatchKind,
     pub(crate) sealed: bool,
     pub(crate) base: EntryId,
-    /// The last entry with an earlier term than the base, or `None` if it was compacted.
+    /// The last entry with an earlier term than the base, or `None` if that entry was compacted.
     pub(crate) before_term: Option<EntryId>,
     pub(crate) blocks: Vec<Block>,
 }
@@ -312,8 +314,9 @@ fn distance(from: EntryId, to: EntryId) -> Option<(u16, u32)> {
 }
 
 impl BatchHeader {
-    /// Whether the log contained `entry` when it wrote this batch, and all later entries up to the base have
-    /// the term of the base. Recovery uses this method to find the terms of damaged entries.
+    /// Whether this header proves two facts: `entry` was in the log when the batch was written, and all
+    /// entries after `entry`, through the base, have the term of the base. Recovery uses this method to find
+    /// the terms of damaged entries.
     pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
         entry.index < self.base.index
             && (entry.term == self.base.term || distance(entry, self.base) == Some(self.before_term))

@@ -7,7 +7,7 @@ use crate::writer::Writer;
 
 impl<F: Fs> Writer<F> {
     /// Removes the segments that have no entry after `through`. The log always keeps the segment that it
-    /// writes to.
+    /// currently writes to.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         while let Some(segment) = self.durable.oldest_without_entries_after(through) {
             let base = self.durable.forget_oldest();

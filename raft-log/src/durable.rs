@@ -1,4 +1,4 @@
-//! The durable part of the log, which the writer publishes and readers use.
+//! The durable part of the log. The writer adds batches after syncing them, and readers look up entries.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -9,8 +9,8 @@ use raft_core::fs::Fs;
 use crate::index::{Change, Index, Position};
 use crate::segment::{FIRST_BATCH, Segment};
 
-/// The index and the segments, which the writer and the readers share. The writer updates the index after
-/// each sync. A reader holds the lock only for a lookup.
+/// The segments and the [`Index`] of their batches, which the writer and the readers share. The writer
+/// updates the index after each sync. A reader holds the lock only for a lookup.
 pub(crate) struct Durable<F: Fs>(RwLock<State<F>>);
 
 struct State<F: Fs> {

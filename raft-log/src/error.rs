@@ -13,8 +13,8 @@ use crate::page::PageFault;
 
 /// What to do when files of a folder are lost or damaged.
 ///
-/// An older copy of the folder is dangerous. A node that has lost its vote may vote twice in one term. If a
-/// node has lost acknowledged entries, the cluster may lose committed entries.
+/// Restoring an older copy of the folder is unsafe. A node that has lost its vote may vote twice in one term.
+/// If a node has lost acknowledged entries, the cluster may lose committed entries.
 const ADVICE: &str = "restore this folder exactly as it last was, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, replace this node by a new one with an empty folder and a new id, \
     through a membership change";
@@ -105,7 +105,7 @@ pub struct Damage {
 ///
 /// On an error, the folder is unchanged, except that it may have a new, empty lock file. Only
 /// [`Io`](Self::Io) and [`NoRoom`](Self::NoRoom) can also occur after opening has begun to repair the files.
-/// After these two errors, open the log again.
+/// After either error, fix the cause and open the log again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -121,8 +121,8 @@ pub enum OpenError {
         /// The folder.
         dir: PathBuf,
     },
-    /// The disk has no space for a segment. A new log needs a segment. An existing log needs another segment
-    /// if a snapshot replaces all entries and the last segment is full.
+    /// The disk has no space for a segment. Creating a log always needs a new segment. Opening needs one only
+    /// if it must reset the log to a snapshot and the last segment is full.
     #[error("{}: found no room for a segment (expected {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
         /// The folder.
@@ -153,8 +153,8 @@ pub enum OpenError {
         /// Number of segment files in it.
         segments: usize,
     },
-    /// Both copies of one version of the metadata are unreadable. No crash causes that. The copies may have
-    /// contained the newest term and vote.
+    /// Both copies of one version of the metadata are unreadable. A crash can tear only one copy, so the file
+    /// is damaged. The copies may have contained the newest term and vote.
     #[error(
         "{}: both copies in slots {} and {} are damaged (first copy: {first}; second copy: {second}), so the newest term \
          and vote may be lost; {ADVICE}",
@@ -180,7 +180,7 @@ pub enum OpenError {
         /// The other one of the two nodes.
         second: NodeId,
     },
-    /// A newer program wrote the file. Start that program.
+    /// A newer version of this program wrote the file. Run that version.
     #[error(
         "{}: format version is {found} (expected at most {newest}); start the newer program that wrote it",
         path.display()
@@ -236,8 +236,8 @@ pub enum OpenError {
     /// Acknowledged entries are damaged.
     #[error("{0}; these entries were acknowledged; {ADVICE}")]
     Damaged(Damage),
-    /// A configuration entry has a valid checksum but cannot be decoded. A newer program wrote it, or there
-    /// is a bug.
+    /// A configuration entry has a valid checksum but cannot be decoded. A newer version of this program
+    /// wrote the entry, or there is a bug.
     #[error(
         "{}, offset {offset}: configuration entry {index}: {source}; start the newer program that wrote it, or report \
          a bug if there is none",

@@ -102,7 +102,7 @@ impl<F: Fs> Folder<F> {
         })
     }
 
-    /// Opens a file for reading and writing. If the file is read-only, this call fails, instead of a later
+    /// Opens a file for reading and writing. A read-only file therefore causes an error now, not at the first
     /// write.
     pub(crate) fn open(&self, path: &Path) -> Result<F::File, IoFailure> {
         self.fs.open(path, true).map_err(IoFailure::on(Action::Open, path))

@@ -1,4 +1,4 @@
-//! Finds the batch of an entry. The index has one position for each batch.
+//! Maps the log index of an entry to the [`Position`] of the batch that contains the entry.
 
 #[cfg(test)]
 mod tests;
@@ -43,17 +43,18 @@ impl Change {
 
 /// The positions of all batches with entries in the log.
 ///
-/// Invariant (index): the positions cover the entries after `base` without a gap. Segment and offset never
-/// decrease.
+/// Invariant (index): the positions cover the entries after `base` without a gap. The positions are sorted by
+/// segment, then by offset.
 ///
 /// Invariant (original place): a fill (a batch that repairs entries) does not change the positions. The
 /// position of an entry is the batch that first contained the entry, even after a fill has replaced the
-/// entry. So compaction removes the segments oldest first, and never too early.
+/// entry. So the positions stay sorted, and a segment stays until all entries first written to it are
+/// compacted.
 #[derive(Debug)]
 pub(crate) struct Index {
     base: LogIndex,
     positions: VecDeque<Position>,
-    /// Batches that replace damaged entries, oldest first. There are only a few.
+    /// Batches that replace damaged entries, oldest first. They are rare, so a linear search is enough.
     fills: Vec<Position>,
 }
 

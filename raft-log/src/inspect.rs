@@ -1,9 +1,9 @@
-//! Reads the files of a log without opening the log. This works if the log is damaged, and if another process
-//! uses it.
+//! Reads the files of a log without opening the log. An inspection works even if the log is damaged or
+//! another process uses it.
 //!
 //! An inspection runs the same recovery code as opening. Opening refuses a log if recovery cannot determine
-//! all of its entries. An inspection reports the reason, and starts another recovery after the damage. The
-//! entries that one recovery finds are a *part* of the log.
+//! the index and term of every entry. In that case, an inspection reports the reason, and starts another
+//! recovery after the damage. The entries that one recovery finds are a *part* of the log.
 //!
 //! Invariant (look only): an inspection changes no file, and takes no lock. It does not map files into
 //! memory, because another process may change them.
@@ -51,7 +51,7 @@ pub struct Inspection<F: Fs> {
     /// The incomplete write at the end of the log, which the next opening removes.
     pub torn_tail: Option<TornTail>,
     /// The reasons why opening refuses the log. Each reason names a place where entries are lost. Opening can
-    /// also refuse the log because of the metadata or a snapshot, which this list does not cover.
+    /// also refuse the log because of the metadata or a snapshot. This list omits those reasons.
     pub refusals: Vec<OpenError>,
     parts: Vec<Part<F>>,
 }
@@ -64,8 +64,8 @@ pub struct SegmentContents {
     pub path: PathBuf,
     /// The length of the file in bytes.
     pub length: u64,
-    /// The first and the last entry of each range in this segment. There are several ranges only if entries
-    /// between them are lost.
+    /// The first and the last entry of each contiguous range in this segment. There are several ranges only
+    /// if entries between them are lost.
     pub ranges: Vec<(EntryId, EntryId)>,
     sequence: u64,
 }
@@ -92,8 +92,8 @@ struct Part<F: Fs> {
 /// What the metadata file of a log contains.
 #[derive(Debug)]
 pub struct MetadataContents {
-    /// The node id, and the newest term, vote and cluster id. The error is the reason why opening refuses the
-    /// file.
+    /// The node id, and the newest term, vote and cluster id. If the file is invalid, the error that opening
+    /// the log would return.
     pub newest: Result<(NodeId, HardState), OpenError>,
     /// The four slots of the file. Slots 0 and 2 are copies of each other, and so are slots 1 and 3.
     pub slots: Vec<Result<(NodeId, HardState), PageFault>>,
@@ -116,8 +116,8 @@ pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, Op
 /// Reads all segments of the log in `dir`, without changing or locking anything. Verifies every entry.
 ///
 /// If another process writes to the log, the result can lack the newest entries. If that process reuses the
-/// file of an old segment during the inspection, the result reports damage that does not exist. A second
-/// inspection then succeeds.
+/// file of an old segment during the inspection, the result reports damage that does not exist. In that case,
+/// repeat the inspection.
 ///
 /// # Errors
 /// There is no log, or no segment of it has an intact header.
@@ -132,12 +132,13 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
         }
         match Segment::open(&folder, node_id, sequence, false) {
             Ok((segment, owner)) => {
-                // An inspection never writes, so mark the whole file as readable.
+                // Only bytes that are published as durable can be read. An inspection never writes, so it can
+                // publish the whole file.
                 segment.publish(segment.capacity);
                 node_id = Some(owner);
                 segments.push(Arc::new(segment));
             }
-            // The process that uses the log has removed this segment meanwhile.
+            // The process that uses the log has removed this segment since the folder was listed.
             Err(OpenError::Io(failure)) if failure.source.kind() == ErrorKind::NotFound => {}
             Err(refusal) => refusals.push(refusal),
         }
@@ -245,9 +246,9 @@ impl<F: Fs> Part<F> {
     }
 }
 
-/// Finds the place at which reading can continue after a refusal: the next intact batch header after the
-/// damage, or the next segment. Removes the segments before that place, and returns its offset in the first
-/// remaining segment. If there was no damage, no segment remains.
+/// Finds the place at which reading can continue after recovery has failed with `refusal`: the next intact
+/// batch header after the damage, or the next segment. Removes the segments before that place, and returns
+/// its offset in the first remaining segment. If there was no damage, no segment remains.
 fn skip_damage<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
     node_id: NodeId,

@@ -19,22 +19,24 @@
 //! Each header, batch, mark and seal starts on a 4 KiB page. All numbers are little-endian. The modules
 //! `page`, `metadata`, `segment` and `batch` document the byte layouts.
 //!
-//! A *mark* is a batch without entries, which records that all earlier batches are durable. A *seal* is the
-//! mark at the end of a full segment. A *torn tail* is an incomplete write that a crash left at the end of
-//! the log. The *watermark* of a batch is the number of the last batch that was durable when this batch was
-//! encoded. The *base* of a batch is the entry before its first one. *The core* is the consensus code of the
-//! crate raft-core. *Opening* is the work of [`open`], which includes crash recovery.
+//! A *batch* is a range of entries that the log writes under one header. A *mark* is a batch without entries,
+//! which records that all earlier batches are durable. A *seal* is the mark at the end of a full segment. A
+//! *torn tail* is an incomplete write that a crash left at the end of the log. The *watermark* of a batch is
+//! the sequence number of the last batch that was durable when this batch was encoded. The *base* of a batch
+//! is the entry that precedes the batch's first entry. *The core* is the consensus code of the crate
+//! raft-core. *Opening* is the work of [`open`], which includes crash recovery.
 //!
 //! # Guarantees
 //! * Every write that the log has reported as durable survives any crash. A prefix of the writes that are not
 //!   reported yet may survive as well. After a crash, the log never returns an older term or vote than the
 //!   last one that it reported durable.
-//! * Once a later batch or a mark is on disk, damage to a durable batch is never mistaken for a torn tail.
-//!   Opening reports the damaged entries that it finds. A read of a damaged entry fails, and the error names
-//!   segment, offset, index, the value found and the value expected. Damaged data is never returned.
+//! * Once a later batch or mark records a batch as durable, opening never mistakes damage to that batch for a
+//!   torn tail. Opening reports the damaged entries that it finds. A read of a damaged entry fails, and the
+//!   error names segment, offset, index, the value found and the value expected. Damaged data is never
+//!   returned.
 //! * A damaged entry keeps its index and term. The core gets the entry from another node and writes it again
-//!   (a *fill*). Opening refuses a log if the terms of its damaged entries are unknown. It also refuses
-//!   missing segment files, damaged segment headers, and metadata without an intact copy.
+//!   (a *fill*). Opening refuses a log if the terms of its damaged entries are unknown. Opening also fails if
+//!   a segment file is missing, a segment header is damaged, or both copies of a term and vote are damaged.
 //! * A full disk does not stop the log. The log needs new disk space only for the next segment, and it
 //!   creates this segment in advance. If there is no space for this segment, the log reports
 //!   [`LogEvent::Full`](raft_core::storage::LogEvent::Full) and continues to write to the segments that it

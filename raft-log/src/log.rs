@@ -1,5 +1,5 @@
 //! The log without threads. Its methods queue work, and [`SegmentedLog::step`] does the work. In production,
-//! a thread calls `step`. A simulator calls `step` directly.
+//! a thread calls `step`. A simulator calls `step` from its own loop.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -89,7 +89,8 @@ impl<F: Fs> SegmentedLog<F> {
     /// if nothing is left to do, or if the disk is full. So call this again after a pause, even after `false`.
     ///
     /// [`LogThread`](crate::LogThread) calls this on a separate thread. Without these calls, the log never
-    /// removes compacted segments. A write that fills a segment then waits until the next segment is created.
+    /// removes compacted segments. A write that does not fit into the current segment must then also wait
+    /// until the next segment is created.
     pub fn prepare(&mut self) -> bool {
         self.writer.tail.background().step()
     }

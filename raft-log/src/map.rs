@@ -2,13 +2,14 @@
 //!
 //! Invariant (immutable prefix): the durable bytes at the start of a segment never change. Other processes do
 //! not change them either, because this process holds the lock of the folder.
-//! [`Segment`](crate::segment::Segment) is the only caller of [`Map::view`] and the only writer of the file,
-//! and asserts that views cover only durable bytes and writes cover none. The file of a removed segment is
-//! used again only if no view of it is left.
+//! [`Segment`](crate::segment::Segment) is the only caller of [`Map::view`] and the only writer of the file.
+//! It asserts that views cover only durable bytes, and that writes never touch them. The file of a removed
+//! segment is used again only if no view of it is left.
 //!
 //! Two risks remain. Another program may ignore the lock and change or truncate the file. And the kernel may
 //! drop a mapped page that was already loaded, and fail to read it again. In this case, SIGBUS ends the
-//! process. If a page cannot be read during [`Map::view`], that method returns an error instead.
+//! process. If a page cannot be read during [`Map::view`], that method returns an error, and there is no
+//! SIGBUS.
 #![allow(unsafe_code, reason = "a mapped file can only be read through a raw pointer")]
 
 use std::io;
@@ -36,7 +37,7 @@ impl Map {
 
     /// The bytes `start..start + length`, without a copy. This method first loads the bytes from the disk.
     /// The bytes stay valid as long as the returned value exists, even if the file is removed. The caller
-    /// ensures the invariant of this module.
+    /// must request only durable bytes, which never change.
     ///
     /// # Errors
     /// The disk cannot read the bytes, or the kernel is older than 5.14 and cannot load them in advance. The

@@ -6,13 +6,14 @@
 //! slot  12 slot number u32 | 16 generation u64 | 24 node id u64 | 32 current term u64
 //!       40 voted for u64 (0: no vote) | 48 cluster id known u64 (0 or 1) | 56 cluster id u128 | zeros
 //! ```
-//! Each update is a new generation `g`. The log writes it to slot `g % 2`, syncs, writes it to slot
+//! Each update is a new generation `g`. The log writes the update to slot `g % 2`, syncs, writes it to slot
 //! `g % 2 + 2`, and syncs again. A crash therefore leaves at least one intact copy in each pair of slots. A
 //! generation that was reported durable survives damage to one of its copies.
 //!
-//! Invariant (two copies): a generation is reported durable only when both copies are. If both copies of a
-//! pair are unreadable, the cause is damage and not a crash. The pair may have contained the newest vote, so
-//! opening fails. With an older term and vote, a node could vote twice in one term. `[Raft §5.4.1]`
+//! Invariant (two copies): a generation is reported durable only when both of its copies are synced. If both
+//! copies of a pair are unreadable, the cause is damage and not a crash. The pair may have contained the
+//! newest vote, so opening fails. With an older term and vote, a node could vote twice in one term.
+//! `[Raft §5.4.1]`
 
 #[cfg(test)]
 mod tests;
@@ -116,8 +117,8 @@ impl<F: Fs> Metadata<F> {
         Ok((Self { file, path, newest }, repairs))
     }
 
-    /// Reads all slots. This function does not use the page cache, which may contain bytes that never reach
-    /// the disk.
+    /// Reads all slots from the disk. First drops the file from the page cache, because after a failed sync
+    /// the cache may hold bytes that are not on the disk.
     pub(crate) fn read(folder: &Folder<F>) -> Result<(F::File, Slots), OpenError> {
         let path = folder.metadata_path();
         let file = folder.open(&path)?;

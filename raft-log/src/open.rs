@@ -92,8 +92,8 @@ pub fn identify<F: Fs>(dir: &Path, fs: F) -> Result<Option<(NodeId, HardState)>,
 }
 
 /// Opens a log. `floor` is the newest verified snapshot, or [`SnapshotMeta::NONE`]. If the log contains the
-/// last entry of this snapshot, all entries stay. Otherwise, opening removes all entries, and the log starts
-/// after the snapshot.
+/// last entry of this snapshot, the log keeps all its entries. Otherwise, opening removes all entries, and
+/// the log starts after the snapshot.
 ///
 /// Opening reads all headers, and all of the last segment. With [`Verify::All`](crate::Verify::All), it reads
 /// every file completely.
@@ -146,8 +146,8 @@ pub fn open<F: Fs>(
     Ok((SegmentedLog::new(writer, node_id, sink), Opened { node_id, recovered, report }))
 }
 
-/// Fails if there are segments without metadata, because the vote of this node is lost. A single segment
-/// without a batch is allowed, because a crash during [`create`] can leave one.
+/// Fails if there are segments without metadata, which means that this node has lost its term and vote. A
+/// single segment without a batch is allowed, because a crash during [`create`] can leave one.
 fn refuse_orphans<F: Fs>(folder: &Folder<F>, listing: &Listing) -> Result<(), OpenError> {
     let blank = match listing.segments[..] {
         [] => true,
@@ -229,8 +229,8 @@ impl<F: Fs> Changes<'_, F> {
     }
 
     /// Removes unfinished files. If the last segment was never used, turns it back into the spare file. The
-    /// log does not use this segment directly, because its name may not be durable after a failed sync of the
-    /// folder.
+    /// log cannot keep that segment as it is: if an earlier sync of the folder failed, the segment's name may
+    /// not be durable.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
         if let Some(unused) = &recovery.unused {
             let unused = self.folder.open_or_create(unused.path.clone())?;
@@ -270,8 +270,8 @@ impl<F: Fs> Changes<'_, F> {
 }
 
 /// Zeroes the first page of each batch in the discarded torn tail. The caller must write a mark first. One of
-/// these batches may contain the only record that an earlier, damaged batch was durable, and the mark
-/// replaces this record.
+/// these batches may contain the only record that an earlier, damaged batch was durable. The mark preserves
+/// that information.
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
     for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {

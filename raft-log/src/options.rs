@@ -26,8 +26,8 @@ pub struct LogOptions {
     /// gets a larger segment.
     ///
     /// The log always creates one segment in advance, so it needs at least twice this size on the disk. With
-    /// smaller segments, compaction frees disk space sooner and opening reads less. With larger segments,
-    /// there are fewer files.
+    /// smaller segments, compaction frees disk space sooner and opening is faster, because it reads the whole
+    /// last segment. With larger segments, there are fewer files.
     pub segment_bytes: u64,
     /// The size of a group commit, in bytes of entries. Default 4 MiB. A group commit takes queued writes
     /// until they reach this size. The log never splits a write between groups, so the group can be larger.
@@ -39,8 +39,9 @@ pub struct LogOptions {
     /// [mark](crate::SegmentedLog::mark). Default 20 ms. The thread writes one mark per idle period. With
     /// [`Duration::MAX`], it writes a mark only when the log closes.
     ///
-    /// Until the mark is written, damage to the newest batches looks like a torn tail after a crash. If
-    /// `idle_mark` is shorter than the pauses between writes, each write costs a second sync.
+    /// If the node crashes before the mark is written, opening cannot distinguish damage to the newest
+    /// batches from an incomplete write. If `idle_mark` is shorter than the pauses between writes, each write
+    /// costs a second sync.
     pub idle_mark: Duration,
 }
 
@@ -51,7 +52,7 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// Size of a segment that has space for a batch of `batch_bytes`, which must be whole pages. The size
+    /// Size of a segment that has space for a batch of `batch_bytes`, a multiple of the page size. The size
     /// includes the header page and the reserved pages at the end.
     pub(crate) fn capacity_for(&self, batch_bytes: u64) -> u64 {
         page_multiple(self.segment_bytes).max(FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64)

@@ -5,14 +5,14 @@
 //! 0 magic 8 bytes | 8 format version u32 | 12 … contents, by page kind … | 4092 CRC-32 u32 of bytes 0..4092
 //! ```
 //! Magic number, version and checksum have the same offsets in every format version. So an old program can
-//! distinguish a newer page from a damaged one. The checksum is at the end of the page, so that the check
-//! fails if a crash left only some sectors of the page written.
+//! distinguish a page in a newer format from a damaged one. The checksum is at the end of the page, so that
+//! the check fails if a crash left only some sectors of the page written.
 
 use std::fmt;
 
 use raft_core::fs::{u32_at, u64_at};
 
-/// Bytes of a page. Every batch is page-aligned, so that no write touches a page that holds durable bytes.
+/// Page size in bytes. Every batch is page-aligned, so that no write touches a page that holds durable bytes.
 pub(crate) const PAGE: usize = 4096;
 /// The format version that this program writes, and the newest one that it reads.
 pub(crate) const FORMAT_VERSION: u32 = 1;
@@ -34,7 +34,7 @@ pub enum PageFault {
     Magic {
         /// The first eight bytes of the page.
         found: Magic,
-        /// The first eight bytes of the expected kind.
+        /// The first eight bytes that a page of the expected kind has.
         expected: Magic,
     },
     /// The page is torn or damaged.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use raft_core::fs::{File, Fs};
 
-/// Reads another file system, and refuses changes and locks. Syncs do nothing.
+/// Wraps a file system: forwards reads, and returns an error for changes and locks. Syncs do nothing.
 ///
 /// Its files cannot be mapped into memory, because another process may change them.
 #[derive(Clone)]

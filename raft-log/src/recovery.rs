@@ -1,9 +1,10 @@
 //! Reads the files of a log and decides which contents are valid. This module writes nothing.
 //!
 //! Recovery follows the chain of batches from the first segment to the end of the log. If a batch cannot be
-//! read, the *watermark* decides whether the batch is damaged or torn. The watermark is the number of the
-//! last batch that is known to be durable. Each batch header contains a watermark, and recovery uses the
-//! highest one that it finds in the whole log.
+//! read, the *watermark* decides whether the batch is damaged (corrupted after it was durable) or torn
+//! (incompletely written before a crash). The watermark is the sequence number of the last batch that is
+//! known to be durable. Each batch header contains a watermark, and recovery uses the highest one that it
+//! finds in the whole log.
 //!
 //! | batch that cannot be read | meaning | reason |
 //! |---|---|---|
@@ -21,10 +22,10 @@
 //!
 //! Two kinds of damage look exactly like a torn tail:
 //!
-//! * Damage to the newest batches. These batches are above the watermark until another batch or a mark
-//!   follows. The log writes a mark when it is opened, closed or idle. So opening can mistake such damage for
-//!   a torn tail only after a crash within [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a
-//!   write.
+//! * Damage to the newest batches. These batches are above the watermark until another batch or a mark (a
+//!   batch without entries) follows. The log writes a mark when it is opened, closed or idle. So opening can
+//!   mistake such damage for a torn tail only after a crash within
+//!   [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write.
 //! * Damage to a batch and to all later batches, because only later batches record that a batch was durable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -55,7 +56,7 @@ pub(crate) struct Recovery<F: Fs> {
     pub(crate) segments: VecDeque<Arc<Segment<F>>>,
     pub(crate) span: Span,
     pub(crate) index: Index,
-    /// Entries in the log that cannot be read.
+    /// The indexes of the entries that are in the log but cannot be read.
     pub(crate) damaged: BTreeSet<LogIndex>,
     /// All readable configuration entries in the log.
     configurations: BTreeMap<LogIndex, ConfigurationEntry>,
@@ -63,8 +64,8 @@ pub(crate) struct Recovery<F: Fs> {
     /// The sequence number and the checksum that the next batch must contain. `None` if the first segments
     /// were compacted and recovery has found no batch yet.
     pub(crate) link: Option<Link>,
-    /// The first damaged batch for which recovery has not determined the lost entries yet.
-    /// [`Recovery::bridge`] determines them.
+    /// The first damaged batch whose entries are still unknown. [`Recovery::bridge`] infers their indexes and
+    /// terms from the next intact header.
     lost: Option<Damage>,
     /// Header of the last batch.
     pub(crate) newest: Option<BatchHeader>,
@@ -215,7 +216,7 @@ impl<F: Fs> Recovery<F> {
     }
 
     /// Removes the last segment from the list if it was created but never used. The log writes to a segment
-    /// only after the seal of the previous segment is durable.
+    /// only after the final batch (the seal) of the previous segment is durable.
     fn set_aside_unused(&mut self) -> Result<(), IoFailure> {
         let Some(before_last) = self.segments.len().checked_sub(2) else { return Ok(()) };
         let last = &self.segments[before_last + 1];
@@ -228,8 +229,9 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Reads the batches of a segment from `self.offset` on. `durable` is the number of the last batch that
-    /// was durable. Returns where the log ends, or `None` if the log continues in the next segment.
+    /// Reads the batches of a segment from `self.offset` on. Batches with sequence numbers up to `durable`
+    /// are known to have been durable. Returns where the log ends, or `None` if the log continues in the next
+    /// segment.
     fn read(&mut self, segment: &Segment<F>, durable: u64, check: bool) -> Result<Option<Stop>, OpenError> {
         let mut window = Window::new(segment, self.node_id);
         let mut offset = self.offset;
@@ -311,13 +313,14 @@ impl<F: Fs> Recovery<F> {
     /// these batches. Its *base* is the entry that directly precedes the entries of `next`.
     ///
     /// * If the log contains the base, no entry is missing, because two logs with the same entry are equal up
-    ///   to that entry. `[Raft §5.3, Log Matching]` In this case, the damaged batches have truncated all
+    ///   to that entry. `[Raft §5.3, Log Matching]` In this case, the damaged batches must have truncated any
     ///   entries after the base.
     /// * If the base is after the end of the log, the entries up to the base are missing. Their terms are
-    ///   known if they all have the term of the base. So the recovered log must end either in that term, or
-    ///   with the last entry before that term, which `next` records. Otherwise a damaged batch may have
-    ///   replaced the last recovered entry.
-    /// * Otherwise, the damaged batches may have truncated entries as well, and recovery refuses the log.
+    ///   known if they all have the term of the base. That is certain in two cases: the last recovered entry
+    ///   has the term of the base, or `next` records it as the last entry before that term. In any other
+    ///   case, a damaged batch may have replaced the last recovered entry.
+    /// * If neither rule applies, the damaged batches may have truncated unknown entries, so recovery refuses
+    ///   the log.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
         let (last, base) = (self.span.last(), next.base);
@@ -394,8 +397,8 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Appends the entries of a batch. A fill appends nothing, because its entries are in the log already, or
-    /// were compacted.
+    /// Appends the entries of a batch. A fill (a batch that repairs entries) appends nothing, because its
+    /// entries are in the log already, or were compacted.
     fn add_entries(&mut self, batch: &Scanned) -> Result<(), BatchFault> {
         for block in &batch.blocks {
             if batch.header.kind == BatchKind::Fill {

@@ -26,7 +26,7 @@ pub struct RecoveryReport {
     pub segments: usize,
     /// Number of valid batches in these files.
     pub batches: u64,
-    /// The watermark: number of the last batch that was known to be durable.
+    /// The sequence number of the last batch that the files record as durable.
     pub watermark: u64,
     /// Number of entries in the log that are damaged. The core gets them again from other nodes.
     pub damaged: usize,
@@ -34,8 +34,8 @@ pub struct RecoveryReport {
     pub torn_tail: Option<TornTail>,
     /// Whether a copy of term and vote was torn or damaged. Opening has repaired it from the other copy.
     pub metadata_repaired: bool,
-    /// Set if the log did not contain the last entry of the newest snapshot. The log now starts after this
-    /// entry.
+    /// The last entry of the newest snapshot, if the log did not contain that entry. Opening has then removed
+    /// all entries, and the log starts after the snapshot.
     pub reset_to: Option<EntryId>,
     /// The temporary files of an earlier run, which opening has removed.
     pub removed: Vec<PathBuf>,
@@ -43,10 +43,11 @@ pub struct RecoveryReport {
 
 /// An incomplete write at the end of the log, which opening has removed.
 ///
-/// Damage to the newest batches looks like an incomplete write if no mark follows them. Without a mark,
-/// nothing on disk records that these batches were durable. Opening can mistake damage for an incomplete
-/// write only after a crash within [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. The
-/// leader then sends the lost entries again. In a cluster of one node, these entries are lost permanently.
+/// Damage to the newest batches looks like an incomplete write if no [mark](crate::SegmentedLog::mark)
+/// follows them. Without a mark, nothing on disk records that these batches were durable. Opening can mistake
+/// damage for an incomplete write only after a crash within
+/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. The leader then sends the lost entries
+/// again. In a cluster of one node, these entries are lost permanently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The segment file.

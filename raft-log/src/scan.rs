@@ -9,7 +9,7 @@ use crate::error::IoFailure;
 use crate::page::PAGE;
 use crate::segment::Segment;
 
-/// Bytes per read.
+/// The number of bytes that a [`Window`] normally reads from the file at once.
 const WINDOW_BYTES: u64 = 256 << 10;
 
 /// A batch that has an intact header and table. Its payloads are not checked.
@@ -24,7 +24,7 @@ pub(crate) struct Scanned {
 /// A summary of all intact batch headers in a segment, including those of a torn tail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Remains {
-    /// The highest watermark in any intact batch header.
+    /// The highest batch sequence number that any intact header records as durable.
     pub(crate) watermark: u64,
     /// Whether there is an intact seal, the batch that ends a full segment.
     pub(crate) is_sealed: bool,

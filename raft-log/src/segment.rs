@@ -8,8 +8,8 @@
 //! The log writes the whole file before giving it a segment name (see `spare`). Later writes only overwrite
 //! bytes, so the length never changes. If the length has changed, another program has changed the file.
 //!
-//! The file of a removed segment can become a new segment. The old batches in it are invalid, because the
-//! checksum of a batch also covers the sequence number of its segment.
+//! The file of a removed segment can become a new segment. The old batches in the file then fail their
+//! checksums, because the checksum of a batch also covers the sequence number of its segment.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +25,7 @@ use crate::map::Map;
 use crate::page::{Magic, PAGE, Page, PageFault};
 
 const MAGIC: Magic = Magic(*b"RAFTSEGM");
-/// Bytes per read.
+/// The number of bytes that [`is_blank`] reads from the file at once.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// Offset of the first batch.
@@ -66,7 +66,7 @@ impl<F: Fs> Segment<F> {
     ///
     /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the
     /// page cache. The page cache may contain bytes that an earlier process wrote but never synced. After a
-    /// failed sync, it may also contain bytes that never reach the disk.
+    /// failed sync, the cache may also contain bytes that the kernel will never write to the disk.
     pub(crate) fn open(
         folder: &Folder<F>,
         node_id: Option<NodeId>,

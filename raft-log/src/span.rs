@@ -1,5 +1,5 @@
-//! Records index and term of all entries in the log. The writer checks new entries against them, and recovery
-//! reports them to the core.
+//! Records index and term of all entries in the log. The writer checks new entries against this record, and
+//! recovery reports the record to the core.
 
 #[cfg(test)]
 mod tests;
@@ -9,8 +9,8 @@ use raft_core::{EntryId, LogIndex};
 
 /// The entries after `base`, up to and including `last`.
 ///
-/// Invariant (span): the runs start right after `base`, increase strictly in index and term, and end at
-/// `last`. Each run is a range of entries with the same term. Without entries, there are no runs.
+/// Invariant (span): each *run* is a range of entries with the same term. The runs start right after `base`,
+/// increase strictly in index and term, and end at `last`. Without entries, there are no runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     base: EntryId,
@@ -48,7 +48,7 @@ impl Span {
         Some(EntryId::new(self.runs[started - 1].term, index))
     }
 
-    /// The last entry with an earlier term than `entry`, or `None` if it is before the base.
+    /// The last entry with an earlier term than `entry`, or `None` if that entry is before the base.
     pub(crate) fn before_term(&self, entry: EntryId) -> Option<EntryId> {
         let run = self.runs.partition_point(|run| run.first <= entry.index).checked_sub(1)?;
         self.entry(self.runs[run].first.prev()).filter(|before| before.term < entry.term)
@@ -85,7 +85,7 @@ impl Span {
         self.last = entry;
     }
 
-    /// Removes all entries up to and including `base`, which must be the base or in the span.
+    /// Removes all entries through the new `base`, which must be the current base or in the span.
     pub(crate) fn forget_through(&mut self, base: EntryId) {
         let gone = self.runs.partition_point(|run| run.first <= base.index);
         if let Some(partly) = gone.checked_sub(1) {

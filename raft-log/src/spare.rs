@@ -24,7 +24,7 @@ use crate::segment::Segment;
 const PIECE_BYTES: usize = 1 << 20;
 
 /// The zeros that one write adds to the spare file. The buffer is small, because Linux caches the data of a
-/// write as one unit. With larger units, each later sync of a single page takes longer.
+/// write as one unit. The larger the unit, the longer it later takes to sync one changed page in it.
 static ZEROS: [u8; 64 << 10] = [0; _];
 
 /// The file that becomes the next segment.
@@ -71,7 +71,7 @@ impl<F: Fs> Spare<F> {
     }
 
     /// Extends the file by at most one piece, but not past `length`. Each piece has its own sync, so that a
-    /// sync of the log waits for at most one piece.
+    /// concurrent sync of entries waits for at most one piece to reach the disk.
     pub(crate) fn extend(&mut self, length: u64) -> Result<(), IoFailure> {
         let bytes = (length - self.length).min(PIECE_BYTES as u64);
         for done in (0..bytes).step_by(ZEROS.len()) {

@@ -2,8 +2,8 @@
 
 use raft_core::metrics::{Counter, Histogram};
 
-/// What the log has done since it was opened. Each counter is exact, but a reader sees the values of several
-/// counters at slightly different times.
+/// What the log has done since it was opened. Each counter is exact, but reading several counters is not
+/// atomic.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct LogStats {
@@ -21,7 +21,8 @@ pub struct LogStats {
     pub entries: Counter,
     /// Bytes written to segments in batches, padding included.
     pub bytes_written: Counter,
-    /// Marks written: at most one for each idle period, and one at closing.
+    /// Marks (batches that only record earlier batches as durable) that the log has written: at most one for
+    /// each idle period, and one at closing.
     pub marks: Counter,
     /// Segment files that the log has started to use.
     pub segments_created: Counter,

@@ -1,13 +1,13 @@
 //! Writes batches to the end of the log. The log first encodes several batches into a buffer. Then it writes
 //! the buffer with one write and makes it durable with one sync.
 //!
-//! Invariant (watermark): the watermark in a batch is the number of the last batch that was durable when this
-//! batch was encoded. Only [`Tail::commit`] increases the watermark, after a successful sync.
+//! Invariant (watermark): the watermark in a batch is the sequence number of the last batch that was durable
+//! when this batch was encoded. Only [`Tail::commit`] increases the watermark, after a successful sync.
 //!
-//! Invariant (sealed): the last batch of a full segment is its seal. Before the log writes the seal, all
-//! other batches of the segment and the file of the next segment are durable. So invalid bytes before a seal
-//! are always damage, and a seal without a next segment means that a segment was lost. Only the last segment
-//! can have a torn tail.
+//! Invariant (sealed): the last batch of a full segment is its *seal*, an empty batch with the flag `sealed`.
+//! Before the log writes the seal, all other batches of the segment and the file of the next segment are
+//! durable. So invalid bytes before a seal are always damage, and a seal without a next segment means that a
+//! segment was lost. Only the last segment can have a torn tail.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ pub(crate) struct Tail<F: Fs> {
     offset: u64,
     /// The sequence number and the checksum that the next batch must contain.
     link: Link,
-    /// Number of the last durable batch.
+    /// Sequence number of the last durable batch.
     watermark: u64,
     /// The last entry of the log, including the entries in the buffer.
     last: EntryId,
@@ -106,8 +106,8 @@ impl<F: Fs> Tail<F> {
     /// the disk is full and the batch must wait.
     pub(crate) fn frame(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
         let bytes = draft.disk_bytes();
-        // A reset without entries may use the page that is reserved for a mark, because opening must succeed
-        // on a full disk.
+        // A reset without entries may use the page that is reserved for a mark, because opening may have to
+        // write a reset, and must succeed on a full disk.
         let is_reset = draft.kind == BatchKind::Reset && draft.blocks.is_empty();
         let reserved = if is_reset { 1 } else { RESERVED_PAGES };
         let fits = self.end() + bytes + reserved * PAGE as u64 <= self.segment.capacity;
@@ -119,8 +119,8 @@ impl<F: Fs> Tail<F> {
     }
 
     /// Encodes a mark into the buffer. A mark records that all earlier batches are durable. Does nothing if
-    /// the segment has no page left for the mark. The page can be used up only directly after another mark or
-    /// after a reset. In both cases, the log has no entry that needs the mark.
+    /// the segment has no page left for the mark. Only another mark or a reset without entries can have taken
+    /// that page. In both cases, no entry is left that a mark would need to record as durable.
     pub(crate) fn frame_mark(&mut self) {
         if self.end() + 2 * PAGE as u64 <= self.segment.capacity {
             self.encode(&self.mark(false));

@@ -2,7 +2,7 @@
 //! write. The third creates the next segment in advance and removes old segments, so that this work does not
 //! delay writes either.
 //!
-//! While a sync runs, the writes of the next group wait in the channel.
+//! Writes that arrive during a sync wait in the channel, and then share the next sync (group commit).
 
 use std::any::Any;
 use std::io;

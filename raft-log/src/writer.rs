@@ -1,7 +1,9 @@
-//! Group commit: decides which writes share a sync, and in which order their parts become durable.
+//! Group commit: decides which writes share a sync, and in which order their hard states and entries become
+//! durable.
 //!
 //! Invariant (hard state first): the log syncs the hard state (term and vote) of a write before it writes
-//! that write's entries or any later write. So if an entry survives a crash, its term survives as well.
+//! that write's entries or any later write. So if an entry survives a crash, the stored current term is at
+//! least the term of that entry.
 //!
 //! Invariant (queue order): the log stores a hard state only after all entries of earlier writes are durable.
 //! So after a crash, the durable writes are always a prefix of the queue. If several hard states have no
@@ -45,11 +47,11 @@ pub(crate) struct Writer<F: Fs> {
 pub(crate) struct Group {
     hard_state: Option<HardState>,
     drafts: VecDeque<Draft>,
-    /// Bytes of all entries in the group, plus one page for each batch.
+    /// The group's size, to compare with `group_bytes`: the bytes of all entries, plus one page per batch.
     bytes: usize,
     /// The writes in the group, each with the value that `written` must reach before the write is complete.
     writes: VecDeque<(WriteId, u64)>,
-    /// Number of batches that were encoded since the log was opened.
+    /// Number of batches from `drafts` that were encoded since the log was opened.
     written: u64,
 }
 

@@ -28,8 +28,8 @@ pub type BoxStream = Box<dyn ByteStream>;
 /// Opens outgoing streams.
 #[async_trait]
 pub trait Connector: Send + Sync + 'static {
-    /// Connects to `address` (`host:port` for TCP). Resolves the host name on every call. The caller sets the
-    /// time limit.
+    /// Connects to `address` (`host:port` for TCP). Resolves the host name on every call. This method has no
+    /// timeout, so the caller must apply one.
     ///
     /// # Errors
     /// The operating system's error. The caller retries later.
@@ -49,12 +49,12 @@ pub struct Accepted {
     pub stream: BoxStream,
     /// A description of the remote end, for logs.
     pub remote: String,
-    /// Whether the caller may use the node.
+    /// Whether the remote end may use the node.
     pub access: Access,
 }
 
 impl Accepted {
-    /// Wraps an accepted stream, and grants access to its caller.
+    /// Wraps an accepted stream, and grants access to the remote end.
     pub fn new(stream: impl ByteStream, remote: String) -> Self {
         Self { stream: Box::new(stream), remote, access: Access::default() }
     }
@@ -96,8 +96,8 @@ pub trait Listener: Send + 'static {
     async fn accept(&mut self) -> io::Result<Accepted>;
 }
 
-/// Writes some bytes to the stream, or flushes the stream if no bytes remain. Returns whether bytes
-/// may still wait, in `out` or in the buffer of the stream. The call can be cancelled safely.
+/// Writes some bytes of `out` to the stream, or flushes the stream if `out` is empty. Returns `true` if
+/// unsent bytes may remain in `out` or in the stream's buffer. The call can be cancelled safely.
 ///
 /// # Errors
 /// The error of the stream, or [`WriteZero`](io::ErrorKind::WriteZero) if the stream accepts no more bytes.
@@ -111,7 +111,8 @@ pub async fn write_some(writer: &mut (impl AsyncWrite + Unpin), out: &mut impl B
     if out.has_remaining() {
         return Ok(true);
     }
-    // A plain TCP stream has no buffer of its own, so the first attempt to flush it succeeds.
+    // Try to flush once, without waiting. On plain TCP this always succeeds, because the stream has no
+    // user-space buffer.
     match Pin::new(writer).poll_flush(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(flushed) => flushed.map(|()| false),
         Poll::Pending => Ok(true),

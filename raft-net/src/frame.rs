@@ -32,7 +32,7 @@ pub const HEADER_BYTES: usize = 12;
 /// A frame that was read. Both parts share the memory of the read buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// Headers and tables. The CRC has been verified.
+    /// The message header and the metadata of any entries. The CRC has been verified.
     pub head: Bytes,
     /// Payload bytes. This module does not verify them.
     pub tail: Bytes,
@@ -71,7 +71,7 @@ impl FrameLimits {
 /// One of the two parts of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FramePart {
-    /// Headers and tables.
+    /// The message header and the metadata of any entries.
     Head,
     /// Payload bytes.
     Tail,

@@ -3,7 +3,8 @@
 //! A stream starts with four bytes that identify its protocol ([`preamble`]). The rest of the stream consists
 //! of [frames](frame). The modules `preamble` and `frame` do no I/O and need no Cargo feature.
 //!
-//! Feature `connector` adds byte streams, with TCP as the default. Feature `tls` encrypts them.
+//! Feature `connector` adds traits that open and accept byte streams, and implements them for TCP. Feature
+//! `tls` encrypts these streams.
 //!
 //! Feature `transport` (on by default) adds `NetTransport`, which implements raft-core's `Transport` over
 //! byte streams:
@@ -15,7 +16,8 @@
 //!   newer connection from the same node for the same lane replaces the older one.
 //! * Queues have limits in messages and bytes. A message that does not fit is rejected at once. After a
 //!   connection breaks, the node reconnects after a random pause, and resolves the peer's name again.
-//! * Messages are verified before delivery: block invariants, payload checksums, chunk checksums.
+//! * Before delivering a message, the receiver checks the structure of its entries, and the checksums of
+//!   payloads and snapshot chunks.
 //! * Snapshots are sent in chunks on a connection of their own. The sender sends only as many chunks as the
 //!   receiver has allowed. A transfer has no total time limit, but it fails if it makes no progress.
 

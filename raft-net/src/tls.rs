@@ -1,9 +1,9 @@
 //! Encrypts connections with TLS, and checks the certificates of both ends.
 //!
-//! All certificates come from one certificate authority (CA). The certificate of a node also contains the
-//! name [`NODE_NAME`], which certificates of clients must not contain. So a client cannot pretend to be a
-//! node. The connecting side verifies this name instead of the node's host name. So a node can change its
-//! address without a new certificate.
+//! All certificates come from one certificate authority (CA). The certificate of a node contains the DNS name
+//! [`NODE_NAME`], which certificates of clients must not contain. So a client cannot pretend to be a node.
+//! The connecting side verifies `NODE_NAME` instead of the node's host name. So a node can change its address
+//! without a new certificate.
 //!
 //! The certificate files are reloaded when they change. Existing connections keep their certificates.
 
@@ -40,7 +40,8 @@ impl<C: Connector> TlsConnector<C> {
         Self { inner, tls, is_http2: false }
     }
 
-    /// Connects to HTTP/2 servers. Their certificates must contain the host name of the address.
+    /// Connects to HTTP/2 servers. Their certificates must contain the host name of the address that is
+    /// passed to `connect`.
     pub const fn for_http2(inner: C, tls: Arc<Tls>) -> Self {
         Self { inner, tls, is_http2: true }
     }
@@ -62,14 +63,15 @@ impl<C: Connector> Connector for TlsConnector<C> {
     }
 }
 
-/// The callers that a [`TlsListener`] accepts.
+/// Which connecting peers (*callers*) a [`TlsListener`] accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Callers {
     /// Only nodes.
     Nodes,
-    /// All callers. [`Access`] shows whether the caller has a certificate that the CA has signed.
+    /// All callers may connect, but [`Access`] is granted only to those with a certificate that the CA has
+    /// signed.
     Certified,
-    /// All callers, with or without a certificate.
+    /// All callers. [`Access`] is granted with or without a certificate.
     All,
 }
 
@@ -94,7 +96,7 @@ impl Listener for TlsListener {
         let Accepted { stream, remote, .. } = self.inner.accept().await?;
         let handshake = TlsAcceptor::from(self.tls.for_accepting(self.callers)).accept(stream);
         let access = if self.callers == Callers::Certified { Access::refused() } else { Access::default() };
-        // The first read or write does the handshake. So a slow caller does not delay the next one.
+        // The first read or write does the handshake. So a slow caller does not block the next `accept`.
         let stream = Box::new(Accepting::new(handshake, self.callers, access.clone()));
         Ok(Accepted { stream, remote, access })
     }

@@ -2,7 +2,8 @@
 //! and what to do.
 //!
 //! Opening returns an [`OpenError`]. [`SnapshotEvent::Failed`] contains a [`JobError`]. The `io::Error` of a
-//! source, sink or reader contains a [`FileError`], [`TransferError`] or [`FsError`].
+//! `ChunkSource`, a `ChunkSink` or a snapshot reader contains a [`FileError`], [`TransferError`] or
+//! [`FsError`].
 //!
 //! [`SnapshotEvent::Failed`]: raft_core::storage::SnapshotEvent::Failed
 
@@ -93,7 +94,8 @@ pub enum JobError {
         /// Last entry of the published snapshot.
         latest: EntryId,
     },
-    /// No transfer of this snapshot was finished since this process started. The leader must offer it again.
+    /// The snapshot to publish has not been received completely since this process started. The leader must
+    /// offer the snapshot again.
     #[error(
         "snapshot of entry {last}: no transfer of it was finished since this process started; the leader must offer it again"
     )]
@@ -126,7 +128,7 @@ pub enum JobError {
     Busy {
         /// Last entry of the snapshot.
         last: EntryId,
-        /// Number of waiting jobs, which is the limit.
+        /// Number of waiting jobs, which equals the capacity of the queue.
         waiting: usize,
     },
     /// The store is closing. Open it again, then retry the job.
@@ -153,19 +155,20 @@ impl JobError {
     }
 }
 
-/// Why a sink refuses a snapshot or a chunk, or why a source has no such chunk. For a damaged file, the error
-/// is a [`FileError`]. For an error of the file system, it is an [`FsError`].
+/// Why a `ChunkSink` refuses a snapshot or a chunk, or why a `ChunkSource` cannot return a chunk. For a
+/// damaged file, the error is a [`FileError`]. For an error of the file system, it is an [`FsError`].
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The offer has an impossible value. The sender has a bug, or is an incompatible program.
+    /// The leader's snapshot offer has a chunk size or a chunk count that is out of range. The sender has a
+    /// bug, or is an incompatible program.
     #[error(
         "snapshot offer of entry {last}: {field} is {found} (expected {least} to {greatest}); check the program of the sender"
     )]
     Offer {
         /// Last entry of the offered snapshot.
         last: EntryId,
-        /// Name of the value.
+        /// Name of the field that is out of range.
         field: &'static str,
         /// The value in the offer.
         found: u64,
@@ -191,15 +194,15 @@ pub enum TransferError {
         /// Last entry of the snapshot.
         last: EntryId,
     },
-    /// The caller used the sink in the wrong order. `have` must be the first call, and no call may follow
-    /// `finish` or an error.
+    /// The caller called the methods of `ChunkSink` in the wrong order. `have` must be the first call, and no
+    /// call may follow `finish` or an error.
     #[error(
         "snapshot transfer of entry {last}: {called} called before `have`, after `finish` or after an error; report this bug"
     )]
     OutOfOrder {
         /// Last entry of the snapshot.
         last: EntryId,
-        /// Name of the call.
+        /// Name of the method that was called out of order.
         called: &'static str,
     },
     /// The file has no chunk of this number, or the chunk has the wrong length.
@@ -209,7 +212,7 @@ pub enum TransferError {
     Chunk {
         /// Number of the chunk, from 0.
         number: u64,
-        /// Length in bytes of the chunk that the caller has passed. 0 if the caller reads the chunk.
+        /// Length in bytes of the chunk that was passed to `write_chunk`. 0 for an error of `read_chunk`.
         found: u64,
         /// Expected length in bytes. 0 if the file has no such chunk.
         expected: u64,
@@ -231,15 +234,15 @@ pub enum TransferError {
 }
 
 impl From<FsError> for io::Error {
-    /// The new error has the same kind as the operating system's error.
+    /// Keeps the `ErrorKind` of the operating system's error.
     fn from(error: FsError) -> Self {
         Self::new(error.source.kind(), error)
     }
 }
 
 impl From<TransferError> for io::Error {
-    /// The new error is `InvalidData` if the peer has caused it. It is `InvalidInput` if the request does not
-    /// match the state of this store.
+    /// Uses the kind `InvalidData` for an error that the peer has caused, and `InvalidInput` for a request
+    /// that does not match the state of this store.
     fn from(error: TransferError) -> Self {
         let kind = match &error {
             TransferError::Offer { .. } | TransferError::Chunk { .. } | TransferError::Missing { .. } => {

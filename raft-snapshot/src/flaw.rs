@@ -27,9 +27,9 @@ pub enum Flaw {
     /// The operating system cannot read the file.
     #[error("cannot read {length} bytes at offset {offset}: {source}; check the disk")]
     Read {
-        /// Offset of the bytes.
+        /// Offset at which the failed read starts.
         offset: u64,
-        /// Number of bytes.
+        /// Number of bytes that the read requested.
         length: u64,
         /// The error of the operating system.
         source: io::Error,
@@ -39,7 +39,7 @@ pub enum Flaw {
     Length {
         /// Length of the file in bytes.
         found: u64,
-        /// Least expected length in bytes.
+        /// Minimum expected length in bytes.
         expected: u64,
     },
     /// The file does not start or end like a snapshot file.
@@ -48,7 +48,7 @@ pub enum Flaw {
         found.escape_ascii().to_string(), expected.escape_ascii().to_string()
     )]
     Magic {
-        /// Offset of the bytes.
+        /// Offset at which the magic number should be.
         offset: u64,
         /// The bytes in the file.
         found: [u8; 8],
@@ -62,7 +62,7 @@ pub enum Flaw {
     Checksum {
         /// The damaged part.
         part: Part,
-        /// Start of this part.
+        /// Offset of the damaged part.
         offset: u64,
         /// CRC-32 of the bytes in the file.
         found: u32,
@@ -72,7 +72,7 @@ pub enum Flaw {
     /// A value contradicts other parts of the file.
     #[error("offset {offset}: {field} is {found} (expected {expected}); check the disk")]
     Field {
-        /// Name of the value.
+        /// Name of the field that contains the value.
         field: &'static str,
         /// Offset of the value.
         offset: u64,
@@ -81,7 +81,7 @@ pub enum Flaw {
         /// The value that matches the rest of the file, or the nearest allowed value.
         expected: u64,
     },
-    /// Each part is intact, but the file is not the one that was written or offered.
+    /// All CRCs match, but the digest shows that the file differs from the one that was written or offered.
     #[error(
         "BLAKE3 digest is {} (expected {}); check the disk",
         Hash::from_bytes(*found), Hash::from_bytes(*expected)
@@ -173,8 +173,8 @@ impl fmt::Display for Stands<'_> {
 }
 
 impl From<FileError> for io::Error {
-    /// For a failed read, the new error has the kind of the operating system's error. For a file of a newer
-    /// program it is `Unsupported`, and otherwise `InvalidData`.
+    /// For a failed read, the `io::Error` has the kind of the operating system's error. The kind is
+    /// `Unsupported` if a newer program wrote the file, and `InvalidData` in all other cases.
     fn from(error: FileError) -> Self {
         let kind = match &error.flaw {
             Flaw::Read { source, .. } => source.kind(),

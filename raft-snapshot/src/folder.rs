@@ -1,7 +1,7 @@
 //! The folder of a store: its lock, its file names, and file operations whose errors name the path.
 //!
-//! The store, its worker and every sink keep a reference to the folder. So the folder stays locked until all
-//! of them are dropped.
+//! The store, its worker and every `ChunkSink` keep a reference to the folder. So the folder stays locked
+//! until all of them are dropped.
 //!
 //! Invariant (failed-sync): after a failed sync of the folder, the store never syncs the folder again. A
 //! later success would not prove that the file names are durable.
@@ -26,8 +26,8 @@ pub(crate) struct Folder<F: Fs> {
 impl<F: Fs> Folder<F> {
     /// Locks the folder, and creates it if it does not exist. Also syncs the folder and its parent folder.
     ///
-    /// The syncs are needed because a killed process may have left file names that are only in the page
-    /// cache.
+    /// The syncs are needed because a killed process may have created or renamed files without syncing the
+    /// folder.
     pub(crate) fn open(fs: F, path: &Path) -> Result<Self, OpenError> {
         fs.create_dir_all(path).map_err(failed("create the folder", path))?;
         if let Some(above) = folder_above(path) {
@@ -85,8 +85,8 @@ impl<F: Fs> Folder<F> {
         }
     }
 
-    /// Removes a file after another error. If the removal fails too, this method only logs the second error,
-    /// because the first one is more important.
+    /// Removes a partial file that is no longer needed. A failure is only logged, so that it does not hide an
+    /// earlier error that the caller is handling.
     pub(crate) fn discard(&self, path: &Path) {
         if let Err(error) = self.remove(path) {
             tracing::warn!(%error, "cannot remove a partial snapshot; the next opening will remove it");

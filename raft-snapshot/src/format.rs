@@ -1,8 +1,8 @@
 //! The fixed parts of a snapshot file: preamble and header at its start, trailer at its end.
 //!
 //! The documentation of the crate describes the layouts. The preamble has its own checksum, which is at the
-//! same offset in every format version and is checked first. So a program can distinguish a newer file from a
-//! damaged one.
+//! same offset in every format version and is checked first. So a program can distinguish a file in a newer
+//! format from a damaged one.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ const HEADER_FIXED_BYTES: usize = PREAMBLE_BYTES + 8;
 pub(crate) struct Preamble {
     /// Bytes of each page except the last.
     pub(crate) page_bytes: u32,
-    /// Bytes of content before the body, including this preamble.
+    /// Length of preamble and header together, in bytes, without page checksums.
     pub(crate) header_bytes: u32,
     /// The last entry that the snapshot covers.
     pub(crate) last: EntryId,

@@ -1,11 +1,11 @@
 //! The state of received snapshots, shared by the worker and the sinks. A *sink* writes one incoming file.
 //!
-//! Invariant (one-writer): at most one sink writes. A call of `have` on a newer sink replaces the older sink,
-//! whose next call then returns an error. No sink writes to a finished file, so a verified file never
-//! changes.
+//! Invariant (one-writer): at most one sink writes. A newer sink takes over when its `ChunkSink::have` is
+//! called. Later calls on the older sink return an error. No sink writes to a finished file, so a verified
+//! file never changes.
 //!
-//! Each call of a sink locks the inbox, and so does the publication of a received file. No other operation of
-//! the store waits for this lock.
+//! Each method of a sink locks the [`Inbox`], and so does the publication of a received file. No other
+//! operation of the store waits for this lock.
 
 use std::path::PathBuf;
 
@@ -17,7 +17,8 @@ use crate::scan::Verified;
 /// The sink that may write, and the received file that waits for its publication.
 #[derive(Debug)]
 pub(crate) struct Inbox<F> {
-    /// Ticket of the sink that may write. Newer sinks have higher tickets, and the first ticket is 1.
+    /// The ticket (sequence number) of the sink that may write. Newer sinks have higher tickets, and the
+    /// first ticket is 1.
     owner: u64,
     /// A verified and durable file that waits to be published.
     pub(crate) finished: Option<Received<F>>,

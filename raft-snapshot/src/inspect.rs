@@ -62,9 +62,9 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
     Ok(inspected)
 }
 
-/// Returns how many bytes in `dir` the next snapshot can use in addition to the free space of the disk. The
-/// result counts the partial file of a snapshot that is being created, and the snapshots before the newest
-/// one. Unreadable files do not count.
+/// Returns how many bytes in `dir` the store can reclaim for the next snapshot. The result counts the partial
+/// file of a snapshot that is being created, and the snapshots before the newest one. Unreadable files do not
+/// count.
 pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
     let names = fs.read_dir(dir).unwrap_or_default();
     let names: Vec<Name> = names.iter().filter_map(|name| name.parse().ok()).collect();

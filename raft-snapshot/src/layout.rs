@@ -12,7 +12,7 @@ use crate::page::{self, Pages};
 pub(crate) struct Layout {
     /// The pages. The trailer follows them at the end of the file.
     pub(crate) pages: Pages,
-    /// Bytes of page content before the body.
+    /// Length of preamble and header together, in bytes, without page checksums.
     pub(crate) header_bytes: u32,
 }
 

@@ -1,5 +1,6 @@
-//! Stores snapshots in files. The store writes a snapshot from a frozen view of the state machine, verifies
-//! the file, and publishes it atomically. It also sends and receives snapshots in chunks.
+//! Stores snapshots in files. The store writes a snapshot from an immutable, point-in-time *view* of the
+//! state machine, verifies the file, and *publishes* it: an atomic rename makes the file the newest snapshot.
+//! The store also sends and receives snapshots in chunks.
 //!
 //! [`SnapshotFiles`] implements [`SnapshotStore`](raft_core::storage::SnapshotStore) on any
 //! [`Fs`](raft_core::fs::Fs). It does its work inside [`SnapshotFiles::step`], so that a simulator can run it
@@ -9,7 +10,7 @@
 //! # Files
 //!
 //! A folder contains the newest two snapshots (`<index>-<term>.snap`) and a lock file. It may also contain
-//! partial files (`.part`), which opening never accepts as snapshots, and damaged snapshots (`.damaged`).
+//! partial files (`.part`), which the store never accepts as snapshots, and damaged snapshots (`.damaged`).
 //!
 //! ```text
 //! file      pages | trailer
@@ -28,16 +29,18 @@
 //!           60 bytes
 //! ```
 //! All numbers are little-endian. If a file has a newer format, an unknown feature or a newer state version,
-//! opening fails and asks for a newer program. Opening never reports such a file as damaged. Tests compare
+//! opening the store fails with an error that asks for a newer program. Opening never reports such a file as
+//! damaged. Tests compare
 //! the layout with golden files.
 //!
 //! The digest in [`SnapshotInfo`](raft_core::snapshot::SnapshotInfo) identifies a file. It is the BLAKE3 hash
 //! of the whole file. The bytes of a file do not depend on a clock, node, cluster or random number. So every
-//! node writes the same file for the same state at the same entry. A chunk is a range of the file.
+//! node writes the same file for the same state at the same entry. A *chunk* is a byte range of the file that
+//! is sent in one message.
 //!
 //! # Guarantees
 //!
-//! * **Opening changes nothing if it fails.** To open a log together with the snapshots, call
+//! * **If opening the store fails, nothing changes.** To keep this guarantee when a log must open too, call
 //!   [`SnapshotFiles::look`], then open the log, and then call [`Findings::mend`].
 //! * **Publication is atomic.** Before the store reports a snapshot as published, it reads the file back from
 //!   the disk and verifies it. The file and its name are also durable before the report. See `worker`.
@@ -45,7 +48,8 @@
 //!   for each chunk that is sent. Errors name the file, the offset, the value found and the value expected.
 //! * **A crash or an error never loses a published snapshot.** The store keeps two snapshots, in case the
 //!   newer one is damaged.
-//! * **Sources and readers stay valid** when their snapshot is removed, because they keep the file open.
+//! * **Sources and readers stay valid** when their snapshot is removed, because they keep the file open. A
+//!   *source* reads chunks for sending, and a *reader* reads the state for restoring.
 //! * **Transfers resume**, even after a restart. A later transfer with the same digest continues the partial
 //!   file, and requests only the chunks that are missing or damaged.
 //!

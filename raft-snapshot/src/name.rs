@@ -25,7 +25,8 @@ pub(crate) enum Name {
     Snapshot(EntryId),
     /// A snapshot that is being created.
     Creating(EntryId),
-    /// A snapshot that is being received. Two offers of the same entry may have different digests.
+    /// A snapshot that is being received. The name includes the file's digest, because two different files
+    /// may end at the same entry.
     Receiving(EntryId, [u8; 32]),
 }
 
@@ -66,8 +67,8 @@ impl FromStr for Name {
             }
             _ => return Err(Foreign),
         };
-        // The parser also accepts signs, capital letters and missing zeros, but this store never writes such
-        // names.
+        // The code above also accepts `+`, capital letters and missing leading zeros. Reject such names,
+        // because this store never writes them.
         if name.to_string() == text { Ok(name) } else { Err(Foreign) }
     }
 }

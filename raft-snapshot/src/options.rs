@@ -15,8 +15,8 @@ pub const MAX_CHUNK_BYTES: u32 = 16 << 20;
 pub struct Options {
     /// Bytes of each page of a new file, checksum included. 64 bytes to 1 MiB.
     pub page_bytes: u32,
-    /// Bytes of each chunk that this node offers. 1 byte to 16 MiB. Use a multiple of `page_bytes`. Otherwise
-    /// the sender reads some pages twice, and a resumed transfer repeats some chunks.
+    /// Size of the chunks in which this node sends a snapshot. 1 byte to 16 MiB. Use a multiple of
+    /// `page_bytes`. Otherwise the sender reads some pages twice, and a resumed transfer repeats some chunks.
     pub chunk_bytes: u32,
     /// Version of the data format that the state machine writes. Each file contains this version. A node
     /// refuses files with a newer version, so raise this option only after all members support the new

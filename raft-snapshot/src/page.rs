@@ -30,8 +30,8 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// The pages of the snapshot that ends at entry `last`. Each page except the last has `page_bytes`, and
-    /// the last page ends at offset `end`.
+    /// The pages of the snapshot that ends at entry `last`. Each page except the last is `page_bytes` long,
+    /// and the last page ends at offset `end`.
     pub(crate) const fn new(last: EntryId, page_bytes: u32, end: u64) -> Result<Self, Flaw> {
         let rest = end % page_bytes as u64;
         if end == 0 || (rest > 0 && rest <= CHECKSUM_BYTES as u64) {

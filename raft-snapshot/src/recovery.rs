@@ -1,5 +1,5 @@
 //! Opens a folder in two steps. The first step finds and verifies the newest snapshot. The second step
-//! renames damaged files and removes useless ones.
+//! renames damaged files and removes partial files that no transfer can resume.
 //!
 //! Opening syncs the newest snapshot and its name, then reads and verifies the whole file. If the snapshot is
 //! damaged, opening tries the next older one. It reads no snapshot that is older than the one it accepts.
@@ -36,9 +36,10 @@ pub struct OpenReport {
     pub latest: Option<SnapshotInfo>,
     /// Damaged snapshots that are newer than `latest`.
     pub damaged: Vec<Damaged>,
-    /// Partial files of received snapshots. A later transfer of the same file continues them.
+    /// Partial files of received snapshots. A later transfer of the same file resumes from the chunks already
+    /// received.
     pub resumable: Vec<PathBuf>,
-    /// Useless partial files that opening removed.
+    /// Partial files that opening removed, because no transfer can resume them.
     pub removed: Vec<PathBuf>,
     /// Files that could not be renamed or removed. The store still works. Check the permissions of the
     /// folder.
@@ -48,8 +49,8 @@ pub struct OpenReport {
 /// A published snapshot that is damaged now.
 #[derive(Debug)]
 pub struct Damaged {
-    /// The last entry of the snapshot, according to its name. If entries are missing between the newest
-    /// intact snapshot and the log, the damaged snapshot contained those up to this entry.
+    /// The last entry of the snapshot, according to its file name. The log may already be compacted through
+    /// this entry, which would leave a gap between an older snapshot and the log.
     pub last: EntryId,
     /// The file, and what is wrong with it.
     pub reason: FileError,
@@ -124,15 +125,16 @@ impl<F: Fs> Findings<F> {
         &self.damaged
     }
 
-    /// Like [`damaged`](Self::damaged), for a caller that does not continue with [`mend`](Self::mend).
+    /// Like [`damaged`](Self::damaged), but consumes the findings. Use it if you will not call
+    /// [`mend`](Self::mend).
     #[must_use]
     pub fn into_damaged(self) -> Vec<Damaged> {
         self.damaged
     }
 
     /// Renames damaged snapshots, removes useless partial files, and returns the open store. The store
-    /// reports the result of each job to `events`. The report names the files that could not be renamed or
-    /// removed.
+    /// reports the result of each job to `events`. The returned [`OpenReport`] lists the files that could not
+    /// be renamed or removed.
     pub fn mend(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
         let Self { folder, options, names, latest, published, damaged } = self;
         let found = latest.as_ref().map(|snapshot| snapshot.info.clone());
@@ -179,8 +181,8 @@ fn examine<F: Fs>(
 }
 
 impl OpenReport {
-    /// Renames damaged snapshots. The new names are durable only after the store publishes its next snapshot.
-    /// After a crash, opening may find the damaged snapshots again.
+    /// Renames damaged snapshots. This method does not sync the folder, so a crash may undo the renames. The
+    /// next opening then finds the damaged snapshots again.
     fn set_aside<F: Fs>(&mut self, folder: &Folder<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {
             let mut aside = found.reason.path.clone().into_os_string();

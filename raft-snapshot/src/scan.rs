@@ -18,8 +18,8 @@ use crate::format::{TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
 use crate::page::{self, Pages};
 
-/// One pass over a file. It verifies the header first, each page before it returns the content of the page,
-/// and the digest before it reports the end.
+/// One pass over a file. The scan verifies the header first. It verifies each page before returning the
+/// page's content, and the digest before reporting the end of the file.
 pub(crate) struct Scan<F> {
     file: Arc<F>,
     layout: Layout,
@@ -92,7 +92,7 @@ impl<F: File> Scan<F> {
     }
 }
 
-/// A file that was verified as a whole. It stays open, so that it can be read after its name is removed.
+/// A file that was verified as a whole. It stays open, so that it can be read even after it is unlinked.
 #[derive(Debug)]
 pub(crate) struct Verified<F> {
     pub(crate) info: SnapshotInfo,

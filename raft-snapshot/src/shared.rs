@@ -68,7 +68,7 @@ impl<F: Fs> Shared<F> {
         read.map_err(|flaw| flaw.of(path).into())
     }
 
-    /// Locks the inbox. This may wait for a call of a sink, or for a publication.
+    /// Locks the inbox. Blocks while a sink method runs, or while the worker publishes a received file.
     pub(crate) fn inbox(&self) -> MutexGuard<'_, Inbox<F::File>> {
         lock(&self.inbox)
     }

@@ -1,11 +1,11 @@
 //! Receives a snapshot.
 //!
-//! The name of the partial file contains the digest of the offer. A later sink for the same digest continues
-//! the file, even after a restart. The sink verifies the pages of the file to find the chunks that have
-//! already arrived.
+//! The name of the partial file contains the digest from the leader's snapshot offer. A later sink for the
+//! same digest resumes writing to this file, even after a restart. The sink verifies the pages of the file to
+//! find the chunks that have already arrived.
 //!
 //! If an operation on the file fails, the sink removes the file. The removal frees space on a full disk. It
-//! also discards pages that a failed sync left in the page cache.
+//! also discards cached pages that look valid but, after a failed sync, are not on the disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,12 +28,12 @@ use crate::page::Pages;
 use crate::scan::Verified;
 use crate::shared::Shared;
 
-/// The maximum number of chunks in an accepted snapshot. With this limit, a set of chunks needs less than 2
-/// MiB.
+/// The maximum number of chunks in an accepted snapshot. With this limit, the bitmap of a `ChunkSet` needs at
+/// most 2 MiB.
 const MAX_CHUNKS: u64 = 1 << 24;
 
-/// Receives the file of one offer. It accesses the disk only after the first call of
-/// [`have`](ChunkSink::have).
+/// Receives the file of one snapshot offer. The sink does no disk I/O until [`have`](ChunkSink::have) is
+/// called.
 pub(crate) struct FileSink<F: Fs> {
     shared: Arc<Shared<F>>,
     info: SnapshotInfo,
@@ -109,7 +109,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         check_numbers(&self.info)?;
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
-        // The offer of an old snapshot must not end another transfer that is in progress.
+        // Check this before `take_over`, so that an outdated offer does not abort a transfer in progress.
         if !shared.is_newer(self.last()) {
             return Err(TransferError::NotNewer { last: self.last(), latest: shared.last() }.into());
         }

@@ -13,7 +13,7 @@ use crate::layout::read_range;
 use crate::scan::Verified;
 
 /// Reads the chunks of a published snapshot. The source verifies each chunk, so that damage is found before
-/// the chunk is sent. It keeps the file open, because the store may remove the file name during the transfer.
+/// the chunk is sent. It keeps the file open, because the store may unlink the file during the transfer.
 pub(crate) struct FileSource<F> {
     path: PathBuf,
     snapshot: Arc<Verified<F>>,

@@ -20,7 +20,8 @@ use crate::scan::Verified;
 use crate::shared::Shared;
 use crate::worker::{Job, Worker};
 
-/// The maximum number of waiting jobs. Each job keeps a frozen view in memory, so further jobs fail at once.
+/// The maximum number of waiting jobs. Further jobs fail at once. The limit exists because a waiting job can
+/// keep a view of the state machine in memory.
 pub(crate) const MAX_WAITING: usize = 16;
 
 /// The snapshot files in one folder. The documentation of the crate describes the files and the guarantees.
@@ -35,7 +36,7 @@ impl<F: Fs> SnapshotFiles<F> {
     /// already be synced to disk. The store reports the result of each job to `events`.
     ///
     /// Opening reads and verifies the whole newest snapshot. If this snapshot is damaged, the store renames
-    /// it, names it in the report, and uses the next older one. To open a log as well, call
+    /// it, lists it in the [`OpenReport`], and uses the next older one. If you also open a log, call
     /// [`look`](Self::look) instead, so that nothing changes if the log cannot be opened.
     ///
     /// # Errors

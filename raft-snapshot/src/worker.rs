@@ -4,9 +4,9 @@
 //! 1. Write the partial file and sync it.
 //! 2. Read the file back from the disk and verify all of it.
 //! 3. Give the file its final name and sync the folder. From now on, opening finds the snapshot.
-//! 4. Make the file the newest snapshot of the store, and report the event.
-//! 5. Remove all snapshots except the newest two. The removal is not synced. If a removed file exists again
-//!    after a crash, a later job removes it again.
+//! 4. Make the file the newest snapshot of the store, and send the `Created` or `Published` event.
+//! 5. Remove all snapshots except the newest two. The removal is not synced. If a crash undoes the removal of
+//!    a file, a later job removes it again.
 //!
 //! Invariant (never-less): the store removes a published snapshot only after two newer ones are durable. On a
 //! full disk, one newer snapshot is enough.
@@ -39,9 +39,9 @@ const KEPT: usize = 2;
 
 /// A job for the worker.
 pub(crate) enum Job {
-    /// Write a view to a file and publish it.
+    /// Write a view of the state machine to a file, and publish the file.
     Create { meta: SnapshotMeta, view: Box<dyn SnapshotView> },
-    /// Publish a file that a sink has finished.
+    /// Publish a file that was completely received from the leader.
     Publish { info: SnapshotInfo },
 }
 
@@ -66,8 +66,8 @@ pub(crate) struct Worker<F: Fs> {
     pub(crate) events: Sink<SnapshotEvent>,
     /// Set when the store is closing. The current job then stops soon, and the waiting jobs fail.
     pub(crate) closing: Arc<AtomicBool>,
-    /// Last entries of the published snapshots, ascending. The store has verified only the last of these
-    /// snapshots.
+    /// Last entries of the published snapshots, ascending. Older snapshots may be damaged, because opening
+    /// verifies only the newest one.
     pub(crate) published: Vec<EntryId>,
 }
 
@@ -117,8 +117,9 @@ impl<F: Fs> Worker<F> {
         self.retire();
         let mut written = self.write(&part, meta, view);
         if written.as_ref().is_err_and(JobError::is_full) && self.published.len() > 1 {
-            // The disk has no space for a third snapshot, so remove the older published one. File systems
-            // with a journal reuse the space of a removed file only after the removal is durable.
+            // The disk has no space for a third snapshot, so remove the older published one. Sync the folder,
+            // because journaling file systems reuse the space of a removed file only after the removal is
+            // durable.
             self.shared.folder.remove(&part)?;
             self.keep(1);
             self.shared.folder.sync()?;
@@ -172,8 +173,8 @@ impl<F: Fs> Worker<F> {
     }
 
     /// Removes old snapshots. Keeps the newest two, or only the newest one if the disk has no space for two
-    /// more snapshots of that size. Without this exception, a server that refuses writes because of a nearly
-    /// full disk might never accept writes again. Also removes partial files that no transfer can continue.
+    /// more snapshots of that size. Otherwise the older snapshot could keep the disk so full that the server
+    /// refuses writes permanently. Also removes partial files that no transfer can continue.
     fn retire(&mut self) {
         let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);

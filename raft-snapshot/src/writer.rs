@@ -1,8 +1,8 @@
 //! Writes one file from start to end, page by page, and computes its digest.
 //!
-//! Invariant (canonical): the bytes of the file depend only on the header and on the bytes that the view
-//! writes. They do not depend on a clock, node, cluster or random number, or on how the view splits its
-//! writes.
+//! Invariant (canonical): the bytes of the file depend only on the header and on the bytes that the state
+//! machine's view writes. They do not depend on a clock, node, cluster or random number, or on how the view
+//! splits its writes.
 //!
 //! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece of
 //! [`PIECE_BYTES`]. Then it pauses for as long as writing the piece took, but at most for [`LONGEST_PAUSE`].
@@ -25,7 +25,7 @@ const PIECE_BYTES: u64 = 4 << 20;
 /// The longest pause after a piece.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
-/// A file that is being written. [`Write`] takes the header first, then the body.
+/// A file that is being written. The caller writes the header, then the body, through [`Write`].
 pub(crate) struct FileWriter<'a, F> {
     file: &'a F,
     /// Set when the store is closing. The next write then fails.
@@ -37,7 +37,7 @@ pub(crate) struct FileWriter<'a, F> {
     pages: u64,
     /// Offset of the current page.
     offset: u64,
-    /// Offset and time at which the current piece began.
+    /// Offset and time at which writing started or resumed after the last sync.
     piece: (u64, Instant),
     header_bytes: u64,
     hasher: blake3::Hasher,

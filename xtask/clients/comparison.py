@@ -19,7 +19,7 @@ from random_requests import Requests
 STEPS = 300
 UNAVAILABLE = 14
 
-# Why a store refuses a valid transaction.
+# The errors with which a server can refuse a well-formed transaction.
 REFUSALS = {
     "etcdserver: key not found",
     "etcdserver: requested lease not found",
@@ -94,10 +94,10 @@ class Comparison:
             until("the node has the last revision", lambda: node.revision() >= self.requests.revision)
         found = [comparable(path, message) for message in node.call(path, request)]
         if found[0].get("message") == CHANGED_TWICE and deletes_in_nested(request):
-            # A documented difference: etcd does not notice every key that is changed twice.
+            # Unlike kvd, etcd accepts some transactions that change a key twice (docs/etcd.md).
             return
         expected = [comparable(path, message) for message in self.etcd.call(path, request)]
-        # A documented difference: a transaction with several errors reports any of them.
+        # If a transaction has several errors, the servers may report different ones (docs/etcd.md).
         errors = {response[0].get("message") for response in (expected, found)}
         if path != "kv/txn" or not errors <= REFUSALS:
             self.compare(path, request, expected, found)
@@ -120,7 +120,7 @@ class Comparison:
         self.compare("watch", request, *created)
         for _ in range(self.random.randint(0, 5)):
             self.call(*self.requests.call())
-        # The last change is always visible, so its event ends the comparison.
+        # End with a change that passes the watch's filter, so that `events` knows when to stop reading.
         last = {"key": request["key"] or b"\0"}
         self.call("kv/put", last)
         self.call("kv/deleterange", last)
@@ -135,7 +135,7 @@ class Comparison:
     def events(self, watch):
         """Returns all events through the current revision, or the reason why the watch has ended.
 
-        Two documented differences: kvd returns the events of a revision in the order of their keys,
+        Unlike etcd (see docs/etcd.md), kvd returns the events of a revision in the order of their keys,
         and cannot start a watch at the compacted revision, but only after it.
         """
         events = []

@@ -14,7 +14,7 @@ import nodes
 from etcd_cluster import Etcd
 from etcd_json import until
 
-# The parts of the output that differ between two clusters of etcd, too.
+# Output that differs even between two etcd clusters, and the placeholders that replace it.
 VARIABLE = {
     r"127\.0\.0\.1:\d+": "ADDRESS",
     r" *\b[0-9a-f]{11,16}\b": " ID",
@@ -127,7 +127,7 @@ def maintenance(session):
 
 
 def members(session, peer, start):
-    """Adds, changes and removes a fourth member. The function `start` starts it after it was added."""
+    """Adds, changes and removes a fourth member. `start` launches the member once it is added."""
 
     def succeeded(line):
         """Repeats a command while the new member starts or catches up."""

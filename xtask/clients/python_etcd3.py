@@ -44,7 +44,8 @@ def leases(client):
 
 
 def locks(client):
-    # The library cannot wait for a lock with the current version of its dependency tenacity.
+    # The test never waits for a lock: in etcd3, waiting fails with the current version of the package
+    # `tenacity`.
     with client.lock("py", ttl=60) as lock:
         assert lock.is_acquired()
     assert not lock.is_acquired()

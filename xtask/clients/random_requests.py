@@ -21,14 +21,14 @@ class Requests:
 
     def __init__(self, random):
         self.random = random
-        # The revisions of the store, which the caller updates.
+        # The store's current revision and its compacted revision. The caller keeps both up to date.
         self.revision = self.compacted = 1
 
     def maybe(self, probability):
         return self.random.random() < probability
 
     def some(self, fields, probability):
-        """Chooses each of the fields with the same probability."""
+        """Returns a random subset of `fields`, which includes each field with `probability`."""
         return {name: make() for name, make in fields.items() if self.maybe(probability)}
 
     def key(self):
@@ -63,7 +63,7 @@ class Requests:
                          for end in ("min", "max") for of in ("mod", "create")}, 0.1),
         }
         if "limit" in request and request.get("sort_order", "NONE") == "NONE":
-            # A documented difference: without an order, etcd sorts only the first keys of the range.
+            # Without a sort order, etcd applies the limit before it sorts, unlike kvd (docs/etcd.md).
             request.pop("sort_target", None)
         return request
 
@@ -102,7 +102,8 @@ class Requests:
                 return {"request_txn": self.txn(depth + 1)} if depth < 2 else {"request_put": self.put()}
             request = getattr(self, kind)()
             if kind == "delete_range" and request.get("range_end") == b"\0":
-                # A documented difference: etcd does not notice that such a range contains a written key.
+                # Unlike kvd, etcd lets an open-ended delete overlap a put of the same transaction
+                # (docs/etcd.md).
                 request["range_end"] = b"d"
             return {f"request_{kind}": request}
 
@@ -144,7 +145,7 @@ class Requests:
     def watch(self):
         def start():
             revision = min(self.past(), self.revision + 2)
-            # A documented difference: the changes of the compacted revision itself are gone.
+            # Unlike etcd, kvd cannot start a watch at exactly the compacted revision (docs/etcd.md).
             return revision + 1 if revision == self.compacted else revision
 
         request = {

@@ -14,7 +14,7 @@ import urllib.request
 import nodes
 from etcd_cluster import Etcd
 
-# The operation, the callers and the connections.
+# Each load is (operation, number of callers, number of connections).
 LOADS = [("put", 256, 32), ("get", 256, 32), ("put", 1, 1), ("get", 1, 1)]
 PROGRAM = os.path.join(os.path.dirname(__file__), "rust/target/release/load")
 

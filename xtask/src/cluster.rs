@@ -47,7 +47,7 @@ impl Location {
         std::path::absolute(&dir).with_context(|| format!("folder {}", dir.display()))
     }
 
-    /// The `--dir` option for the xtask commands that messages suggest, so that they use the same cluster.
+    /// Returns ` --dir DIR` if the user gave this option. Messages append it to the commands they suggest.
     pub(crate) fn flag(&self) -> String {
         self.dir.as_ref().map_or_else(String::new, |dir| format!(" --dir {}", quoted(&dir.to_string_lossy())))
     }

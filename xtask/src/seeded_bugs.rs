@@ -1,7 +1,7 @@
 //! Reads the catalogues of seeded bugs. Each bug breaks one rule, and a check must detect it.
 //!
-//! Each crate in [`CRATES`] has a catalogue. The catalogue of raft-core describes the format. [`copy`] builds
-//! a copy of these crates that contains all bugs. An environment variable enables one of these bugs.
+//! Each crate in [`CRATES`] has a catalogue. `raft-core/tests/seeded-bugs.txt` describes the format. [`copy`]
+//! builds a copy of these crates that contains all bugs. An environment variable enables one of these bugs.
 
 pub(crate) mod copy;
 mod planting;
@@ -62,7 +62,7 @@ impl Fault {
 /// Reads the catalogue.
 ///
 /// # Errors
-/// The first line that does not follow the format.
+/// A line does not follow the format. The error names the first such line.
 pub(crate) fn parse(text: &str) -> Result<Vec<Bug>, Fault> {
     Parser { lines: text.lines(), line: 0, bugs: Vec::new() }.run()
 }

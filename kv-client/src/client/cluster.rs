@@ -1,9 +1,8 @@
 //! The list of nodes that a client uses, and the node that serves its requests.
 //!
-//! The list of nodes starts with the endpoints that the caller has passed. On each new connection,
-//! the client requests the members of the cluster and adds them to the list. A follower that
-//! refuses a request returns the address of the leader. The list can be outdated until a node
-//! answers.
+//! At first, the list contains only the endpoints: the addresses passed to `Client::new`. On each new
+//! connection, the client requests the members of the cluster and adds them to the list. The client also adds
+//! any leader to which a follower redirects it. Between these updates, the list can become outdated.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fmt, mem};
@@ -39,7 +38,7 @@ struct View {
     /// while the client searches for a node that serves requests.
     serving: Option<Arc<Node>>,
     search: Search,
-    /// The first cluster id that a listed node has reported. The client refuses nodes with another id.
+    /// The first cluster id reported by any of `nodes`. The client refuses nodes of another cluster.
     cluster_id: Option<u128>,
 }
 
@@ -88,7 +87,7 @@ impl Cluster {
     /// serves requests. Returns `None` when the time limit is reached.
     pub(super) async fn choose(&self, round: &mut Round, limit: Limit) -> Option<(Arc<Node>, bool)> {
         loop {
-            // The future is created before the check, so that the caller misses no notification.
+            // Subscribes before checking the view, so that a notification in between is not lost.
             let found = self.found.notified();
             if limit.is_over() {
                 return None;
@@ -97,7 +96,7 @@ impl Cluster {
                 Ok(choice) => return Some(choice),
                 Err(begins_at) => begins_at,
             };
-            // The caller checks again after a notification and after a timeout.
+            // Waits until another caller finds a node, or until the next search round may start.
             drop(timeout_at(next_round.min(limit.ends_at), found).await);
         }
     }
@@ -124,8 +123,8 @@ impl Cluster {
             .map_or_else(|| Node::new(address), Arc::clone)
     }
 
-    /// Records that `node` has served a request. A follower also serves reads, so a served read
-    /// does not replace the node that already gets the requests.
+    /// Records that `node` has served a request, and sends future requests to `node`. A read has
+    /// this effect only if no node is chosen yet, because serving a read does not prove leadership.
     pub(super) fn serves(&self, node: &Arc<Node>, is_write: bool) {
         let mut view = self.view();
         if is_write || view.serving.is_none() {
@@ -139,7 +138,7 @@ impl Cluster {
     /// this caller in time.
     pub(super) async fn found(&self, round: &Round) {
         loop {
-            // The future is created before the check, so that the caller misses no notification.
+            // Subscribes before checking the view, so that a notification in between is not lost.
             let found = self.found.notified();
             if self.view().serving.as_ref().is_some_and(|node| !round.has_left(node)) {
                 return;
@@ -168,8 +167,8 @@ impl Cluster {
         if view.serving.is_some() { None } else { view.search.cause().cloned() }
     }
 
-    /// Returns the node that another node has named as leader. Finds a node with an open connection
-    /// by its id, even if its address in the list differs.
+    /// Returns the node for the leader named in a redirect, and adds the node to the list if needed. Looks
+    /// for the id first, because the client may be connected to the leader under another address.
     pub(super) fn named(&self, leader: &Leader) -> Arc<Node> {
         let mut view = self.view();
         let by_id = view.nodes.iter().find(|node| node.has_id(leader.id));
@@ -189,8 +188,8 @@ impl Cluster {
             (Some(expected), Some(found)) if found != expected => {
                 return Err(Problem::WrongCluster { found, expected });
             }
-            // Only a listed node sets the cluster id. An unlisted node gets only status requests,
-            // and may belong to another cluster.
+            // The client adopts the cluster id only from a node in its list. `Client::status` can
+            // also connect to any other address, which may belong to another cluster.
             (None, found) if view.lists(node) => view.cluster_id = found,
             _ => {}
         }
@@ -212,8 +211,8 @@ impl Cluster {
         }
     }
 
-    /// Updates the list with the members of the cluster. The endpoints and the node that serves
-    /// requests stay in the list.
+    /// Adds new members to the list of nodes, and removes nodes that are not members. Never removes
+    /// an endpoint or the node that currently serves requests.
     fn learn(&self, members: &[Member]) {
         let mut view = self.view();
         let View { nodes, endpoints, serving, .. } = &mut *view;

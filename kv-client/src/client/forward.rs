@@ -10,8 +10,8 @@ use crate::protocol::{Answer, Body};
 use crate::store::Response;
 
 impl Client {
-    /// Sends a request to the leader on behalf of `user`. Returns the answer and the tail of its
-    /// frame. Only a node can send requests for other users.
+    /// Sends a request to the leader on behalf of `user`. Returns the answer and the reply's tail
+    /// (its raw payload). Only a node of the cluster may send requests for other users.
     ///
     /// The client does not repeat a write without a session tag if an attempt may have been
     /// applied. The store could otherwise apply the write twice.
@@ -29,8 +29,8 @@ impl Client {
         trial.once = matches!(body, Body::Write { tag: None } | Body::ChangeAccess(_));
         let response = self.perform(&mut trial, body, tail, |answer, tail| Ok((answer, tail))).await?;
         match response.value.0 {
-            // An earlier attempt may have been applied. The client must therefore not repeat the
-            // write in another session.
+            // An earlier attempt may have been applied. Passing on `SessionUnknown` would make the
+            // original client repeat the write in a new session, so the call fails instead.
             Answer::Applied(Outcome::SessionUnknown { session }) if trial.maybe_applied => {
                 Err(trial.fail(Cause::SessionLost { session }))
             }

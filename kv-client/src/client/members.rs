@@ -10,11 +10,10 @@ use crate::protocol::{Body, ChangeRefusal, MemberChange, MoveRefusal, Refusal};
 impl Client {
     /// Changes the members. Either all of `changes` take effect, or none. Waits until the change is
     /// complete, and returns the index of its first log entry. Returns `None` if an earlier
-    /// attempt, whose reply was lost, has already made the change. The leader makes a promotable
-    /// learner a voter later, when the learner has caught up.
+    /// attempt, whose reply was lost, has already made the change. The call does not wait for
+    /// automatic promotion: a promotable learner becomes a voter later, when it has caught up.
     ///
-    /// With `force`, the cluster makes the change even if too few of the new voters can be reached
-    /// to commit entries.
+    /// With `force`, the leader makes the change even if it cannot reach a majority of the new voters.
     ///
     /// # Errors
     /// * [`Error::NotApplied`]: the leader has refused the change, and
@@ -33,8 +32,8 @@ impl Client {
             Ok(response) => return Ok(Some(response.index)),
             Err(error) => error,
         };
-        // An attempt without an answer may have taken effect. The next attempt then finds the
-        // members already changed.
+        // An attempt without an answer may have taken effect. The leader then refuses the retry,
+        // because nothing is left to change. Such a refusal counts as success.
         match refusal(&error).filter(|_| trial.maybe_applied) {
             Some(Refusal::MembersUnchanged(
                 ChangeRefusal::Unchanged

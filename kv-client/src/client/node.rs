@@ -53,8 +53,8 @@ impl Node {
         *self.in_vain_since() = None;
     }
 
-    /// Records that a request that started at `began` got no answer. Returns the time since the
-    /// start of the first request that got no answer.
+    /// Records that a request sent at `began` got no answer. Returns how long requests to this node
+    /// have gone unanswered, counted from `in_vain_since`.
     pub(super) fn was_in_vain(&self, began: Instant) -> Duration {
         self.in_vain_since().get_or_insert(began).elapsed()
     }
@@ -79,7 +79,7 @@ impl Node {
     pub(super) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> Dialed {
         let mut dialing = match &mut *self.link() {
             Link::Open(open) if open.is_open() => return Ok(Arc::clone(open)),
-            // The channel is closed if the runtime that was opening the connection was shut down.
+            // Joins the running attempt, unless a shutdown of its tokio runtime has closed the channel.
             Link::Dialing(dialing) if dialing.has_changed().is_ok() => dialing.clone(),
             idle => {
                 let (sender, receiver) = watch::channel(None);

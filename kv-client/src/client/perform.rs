@@ -21,8 +21,8 @@ use crate::store::Response;
 pub(super) const PATIENCE: Duration = Duration::from_millis(100);
 
 impl Client {
-    /// Sends a request to one node after the other until a node serves it. `view` converts the
-    /// answer and the tail of its frame to the result.
+    /// Sends a request to one node after the other until a node serves it. `view` builds the result
+    /// from the answer and the reply's tail (its raw payload).
     pub(super) async fn perform<T>(
         &self,
         trial: &mut Trial,
@@ -41,8 +41,8 @@ impl Client {
                 // Another caller has found a node that serves requests, so this caller uses that
                 // node.
                 () = self.cluster.found(&trial.round), if !is_known => continue,
-                // The attempt to connect continues in the background, and a later round can use the
-                // connection.
+                // Connecting is slow, so the caller tries the next node. The slow attempt continues
+                // in the background, and a later search round can use its connection.
                 () = sleep(PATIENCE), if !is_known => {
                     self.cluster.failed(node.failure(Problem::ConnectTimeout(PATIENCE)));
                     continue;
@@ -80,9 +80,8 @@ impl Client {
             if error.is_none() && trial.maybe_applied && (trial.once || !may_be_repeated(body)) {
                 return Err(trial.refused(failure));
             }
-            // A single slow request can time out at a healthy node. After a timeout, the client
-            // therefore keeps the node, unless the node has served no request for
-            // `attempt_timeout`.
+            // A single slow request can time out at a healthy node. After a timeout, the client therefore
+            // keeps using the node, unless the node has served no request for `attempt_timeout`.
             let was_in_vain = || node.was_in_vain(began) >= self.cluster.options().attempt_timeout;
             if !is_for_later(&failure.problem) && (!failure.problem.is_timeout() || was_in_vain()) {
                 self.cluster.leave(&node);
@@ -94,9 +93,10 @@ impl Client {
         }
     }
 
-    /// Whether the call waits for a reply until its own time limit. A write that cannot be repeated gains
-    /// nothing from a shorter attempt. The exception is a follower that forwards the write: without a
-    /// leader, it answers "not applied" at the end of the attempt, and the call can try another node.
+    /// Whether one attempt may use the whole time limit of the call, instead of `attempt_timeout`. True for a
+    /// write that cannot be retried, because giving up early would only leave its result unknown. With
+    /// `endpoints_only`, attempts stay short: a follower that finds no leader to forward to answers "not
+    /// applied" when the attempt ends. The call then still has time to try another node.
     fn stays(&self, trial: &Trial) -> bool {
         trial.once && !self.cluster.options().endpoints_only
     }
@@ -180,8 +180,8 @@ const fn may_be_repeated(body: &Body) -> bool {
     !matches!(body, Body::MoveLeader { to: None })
 }
 
-/// Whether every node would refuse the request again. Serializable reads are an exception, because
-/// a follower can reach a missing revision later (see `ask_endpoints`).
+/// Whether retrying is useless, because every node would refuse the request. `ask_endpoints` still
+/// retries a serializable read after `RevisionNotReached`, because the node may only be behind.
 pub(super) const fn is_final(problem: &Problem) -> bool {
     match problem {
         Problem::Refused(Refusal::MembersUnchanged(

@@ -65,8 +65,8 @@ impl Client {
         self.read(Query::Range(self.pinned(query)), view::page).await
     }
 
-    /// Counts the keys that start with `prefix`, without reading them. At the newest revision, the
-    /// node does not have to visit each key.
+    /// Counts the keys that start with `prefix`, without reading them. Counting takes O(log n) at
+    /// the newest revision, and up to O(n) at an earlier one.
     ///
     /// # Errors
     /// See [`range`](Self::range).

@@ -1,10 +1,10 @@
 //! The search for a node that serves requests. The client searches while it knows no such node.
 //!
 //! All callers of a client share one search, which consists of rounds. In a round, one caller tries
-//! each node once, and the other callers wait for the result. If a round finds no node that serves
-//! requests, the next round starts after a pause. The next round does not wait for the end of the
-//! previous round, so a node that hangs does not delay the search. During an outage, a client with
-//! many callers therefore sends as few requests as a client with one caller.
+//! each node once, and the other callers wait. During an outage, a client with many callers
+//! therefore sends as few requests as a client with one caller. Until a node is found, new rounds
+//! start with exponential backoff. A waiting caller can start the next round before the previous
+//! round ends, so a node that hangs does not delay the search.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +37,7 @@ pub(super) struct Search {
 /// The state of the search for one caller.
 #[derive(Debug, Default)]
 pub(super) struct Round {
-    /// The nodes that the caller has tried in its current round, or `None` if the caller has no
-    /// round.
+    /// The nodes that the caller has tried in its current round. `None` while it is not running a round.
     asked: Option<Vec<Arc<Node>>>,
     /// The node that another node has named as leader.
     hinted: Option<Arc<Node>>,
@@ -52,11 +51,11 @@ impl Search {
         Self { first, ..Self::default() }
     }
 
-    /// Returns the next node for the caller. Starts a new round if the caller has no round, or if
-    /// its round has ended.
+    /// Returns the next node that the caller should try. Starts a new round if the caller is not in
+    /// the middle of one.
     ///
     /// # Errors
-    /// The earliest start of the next round, if the round cannot start yet.
+    /// It is too early for a new round. The error value is the time at which the round may start.
     pub(super) fn next(&mut self, nodes: &[Arc<Node>], round: &mut Round) -> Result<Arc<Node>, Instant> {
         if let Some(node) = round.next(nodes, self.first) {
             return Ok(node);
@@ -119,9 +118,8 @@ impl Round {
     fn next(&mut self, nodes: &[Arc<Node>], first: usize) -> Option<Arc<Node>> {
         let asked = self.asked.take()?;
         let was_asked = |node: &Arc<Node>| asked.iter().any(|asked| Arc::ptr_eq(asked, node));
-        // The caller has already tried the named leader in this round. The named leader may have
-        // won an election since then. The round ends, so that the next round starts with the named
-        // leader.
+        // A redirect names a leader that the caller has already tried in this round. That node may have won
+        // an election since then. The round ends early, so that the next round tries that node first.
         if self.hinted.as_ref().is_some_and(|node| was_asked(node) && node.is_open()) {
             return None;
         }

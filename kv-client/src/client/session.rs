@@ -1,9 +1,9 @@
 //! The client's state of a session. With a session, the store applies each write exactly once.
 //! `[Ongaro §6.3]`
 //!
-//! Invariant (window): The difference between a new sequence number and the lowest one in flight is
-//! less than the size of the window. The server refuses tags outside of the window. Because of this
-//! invariant, the server never refuses a tag of this client, in whatever order replies arrive.
+//! Invariant (window): A new write's sequence number is less than the lowest one in flight plus the
+//! window size. The server refuses writes outside of this sliding window. The client delays a new
+//! write until it fits, so this refusal never occurs, in whatever order replies arrive.
 
 #[cfg(test)]
 mod tests;
@@ -18,13 +18,13 @@ use crate::command::SessionTag;
 #[derive(Debug)]
 pub(super) struct Session {
     id: u64,
-    /// The size of the window, as a number of sequence numbers.
+    /// The window size: how many consecutive sequence numbers can be in use at the same time.
     most: usize,
     window: Mutex<Window>,
     moved: Notify,
 }
 
-/// The state of all writes, starting with the lowest sequence number in flight.
+/// Tracks the writes from the oldest one still in flight through the newest one.
 #[derive(Debug, Default)]
 struct Window {
     lowest: u64,
@@ -69,7 +69,7 @@ impl Session {
     /// Waits until `look` returns a value.
     async fn when<T>(&self, mut look: impl FnMut(&mut Window) -> Option<T>) -> T {
         loop {
-            // The future is created before the check, so that the caller misses no notification.
+            // Subscribes before calling `look`, so that a notification in between is not lost.
             let moved = self.moved.notified();
             let found = look(&mut self.window());
             match found {

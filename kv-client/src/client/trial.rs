@@ -22,15 +22,16 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) struct Trial {
     pub(super) limit: Limit,
-    /// The user of a forwarded request.
+    /// The user on whose behalf a node forwards the request. `None` for the client's own requests.
     pub(super) user: Option<UserId>,
     /// The state of the search for a node that serves this call.
     pub(super) round: Round,
-    /// Whether the request must not be sent again if it may have been applied.
+    /// Whether retries must stop once an attempt may have been applied, as for a write without a session.
     pub(super) once: bool,
     /// Whether an attempt may have been applied.
     pub(super) maybe_applied: bool,
-    /// Whether an attempt has failed at a node known to serve requests. Further such failures cause a pause.
+    /// Whether an attempt has failed at the node that serves the client's other requests. After
+    /// each further failure of this kind, the call pauses before it retries.
     pub(super) failed_before: bool,
     /// Whether the call has logged in again, because its first login was no longer valid.
     pub(super) has_logged_in: bool,
@@ -62,8 +63,8 @@ impl Trial {
         if attempt.ends_at < self.limit.ends_at { attempt } else { self.limit }
     }
 
-    /// Records the error of an attempt. Returns whether the time limit of the call has ended the attempt. In
-    /// that case, the method keeps any earlier error, which explains more than the timeout.
+    /// Records the error of an attempt. Returns true if the attempt timed out because the whole call ran out
+    /// of time. Such a timeout does not replace an earlier error, which is more informative.
     pub(super) fn failed(&mut self, failure: &NodeError, attempt: Limit) -> bool {
         let is_cut_short = attempt == self.limit && failure.problem.is_timeout();
         if !is_cut_short || self.last.is_none() {

@@ -27,7 +27,7 @@ use crate::store::Response;
 /// before the limit.
 const POLL: Duration = Duration::from_secs(10);
 
-/// The maximum pause after all nodes have failed to answer.
+/// The longest pause before a watch retries, after it has tried every node without success.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Limits how many watches share one set of connections (see [`Lines`]), as a count of `Arc`
@@ -40,7 +40,7 @@ const REFERENCES: usize = 1024;
 pub(super) struct Lines(Mutex<Vec<Weak<Cluster>>>);
 
 impl Lines {
-    /// Returns a line that has room for another watch.
+    /// Returns a set of connections with room for another watch. Creates a new set if all are full.
     fn join(&self, cluster: &Cluster) -> Arc<Cluster> {
         let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.retain(|line| line.strong_count() > 0);
@@ -58,8 +58,7 @@ pub(crate) struct Watcher {
     client: Client,
     /// The number of failed requests. Modulo the number of nodes, it is the index of the node to ask next.
     turn: usize,
-    /// The request in flight. If the caller stops waiting, the next call waits for the same
-    /// request.
+    /// The request in flight. It is stored here so that it survives a cancelled call of `ask`.
     asking: Option<Asking>,
 }
 
@@ -77,7 +76,7 @@ impl Watcher {
     ///
     /// # Errors
     /// All nodes would refuse the query, for example because its revision was compacted. The call
-    /// also fails if this client cannot use any of the nodes.
+    /// also fails if every node has a permanent problem, such as an incompatible protocol version.
     pub(crate) async fn ask(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
         let begin = || -> Asking { Box::pin(ask(self.client.clone(), self.turn, query.clone())) };
         let (turn, answered) = self.asking.get_or_insert_with(begin).await;
@@ -97,7 +96,7 @@ async fn ask(client: Client, mut turn: usize, query: WatchQuery) -> Asked {
         return (turn, Err(Error::NotApplied(Cause::Invalid(error))));
     }
     let body = Body::Watch(query);
-    // The number of consecutive nodes that this client cannot use.
+    // `unusable` counts the nodes in a row that have failed with a permanent problem.
     let (mut unusable, mut has_logged_in) = (0, false);
     loop {
         let nodes = client.cluster.nodes();

@@ -4,7 +4,7 @@
 //!   see the write.
 //! * [`Error::NotApplied`] and [`Error::Rejected`]: the write has changed nothing, and will never
 //!   change anything.
-//! * [`Error::Unknown`]: the write is applied at most once.
+//! * [`Error::Unknown`]: the write may or may not take effect, but never more than once.
 //! * Every call ends no later than its time limit. A caller can cancel a call by dropping its
 //!   future. A cancelled write is applied at most once.
 
@@ -20,8 +20,8 @@ impl Client {
     /// Runs a transaction.
     ///
     /// # Errors
-    /// [`Error::Rejected`]: an operation has failed, and nothing has changed.
-    /// [`Error::ResultsLost`]: the transaction was applied. For other errors, see [`Error`].
+    /// [`Error::Rejected`]: an operation has failed, and nothing has changed. [`Error::ResultsLost`]: the
+    /// transaction was applied, but its results were too long. For other errors, see [`Error`].
     pub async fn transaction(
         &self,
         transaction: Transaction<'_>,
@@ -161,8 +161,8 @@ impl Client {
         })
     }
 
-    /// Skips revisions, so that the next change gets a revision after `revision`. Removes the history.
-    /// Has no effect if the store has already reached this revision.
+    /// Advances the store's revision to `revision` without changing any key, and compacts the
+    /// history before it. Has no effect if the store has already reached this revision.
     ///
     /// # Errors
     /// See [`Error`].

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::codec::limit;
 use super::{CommandError, Field, KeyRange, MAX_KEY_BYTES};
 
-/// The name of the role that permits everything, and of the administrator, who must have this role.
+/// The name of the role that permits everything. It is also the user name of the administrator.
 pub const ROOT: &str = "root";
 
 /// The maximum length of the name of a user or a role, in bytes. The minimum is 1.
@@ -77,7 +77,7 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// The keys of the permission.
+    /// The range of keys that the permission covers.
     #[must_use]
     pub fn keys(&self) -> KeyRange<'_> {
         KeyRange { start: &self.start, end: &self.end }
@@ -88,10 +88,10 @@ impl Permission {
 /// clients send a [`Secret`], and the log contains a [`PasswordHash`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange<P = Secret> {
-    /// From now on, each request needs a user, and all users must log in again. The user [`ROOT`]
-    /// needs a password and the role [`ROOT`].
+    /// Turns access control on: clients must log in, and earlier logins become invalid. The user
+    /// [`ROOT`] must already have a password and the role [`ROOT`].
     Enable,
-    /// From now on, each client may do everything.
+    /// Turns access control off: every client may do everything.
     Disable,
     /// Adds a user without roles.
     AddUser {
@@ -131,7 +131,7 @@ pub enum AccessChange<P = Secret> {
         /// The name of the role.
         name: String,
     },
-    /// Removes a role, also from its users.
+    /// Removes a role, and revokes it from all users who have it.
     RemoveRole {
         /// The name of the role.
         name: String,
@@ -214,9 +214,9 @@ impl AccessChange {
 /// The users and roles of a cluster, without secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessList {
-    /// Whether each request needs a user.
+    /// Whether access control is on, so that clients must log in.
     pub enabled: bool,
-    /// The number of changes of the users and roles.
+    /// A counter that increases with each change of the users or roles.
     pub revision: u64,
     /// The users with their roles, both in ascending order.
     pub users: Vec<(String, Vec<String>)>,
@@ -231,7 +231,7 @@ pub enum AccessError {
     /// The client has not logged in.
     #[error("the cluster requires a user: log in with a name and a password")]
     NoUser,
-    /// The user has a new password, or was removed.
+    /// The login is no longer valid, for example because the user has a new password or was removed.
     #[error("the login is no longer valid: log in again")]
     LoggedOut,
     /// The name or the password is wrong.
@@ -258,16 +258,16 @@ pub enum AccessError {
     /// The role has no permission for exactly this range.
     #[error("the role has no permission for exactly these keys")]
     PermissionUnknown,
-    /// Access control needs the user `root`.
+    /// Access control cannot be enabled, because the user `root` does not exist.
     #[error("there is no user root: add it first")]
     NoRootUser,
-    /// Access control needs a user `root` with the role `root`.
+    /// Access control cannot be enabled, because the user `root` lacks the role `root`.
     #[error("the user root does not have the role root: grant it first")]
     NoRootRole,
-    /// Access control needs a user `root` who can log in.
+    /// Access control cannot be enabled, because the user `root` has no password.
     #[error("the user root has no password: set one first")]
     NoRootPassword,
-    /// The cluster would have no user who may do everything.
+    /// The change would remove the user `root` or its role `root` while access control is enabled.
     #[error("the user root needs its role while access control is enabled")]
     RootNeeded,
 }

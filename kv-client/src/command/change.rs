@@ -14,7 +14,7 @@ use crate::layout::Reader;
 
 const PREVIOUS: u8 = 1;
 
-/// The change of a key at one revision, which is the `mod_revision` of the new version.
+/// One change of a key. The revision of the change is `new.meta.mod_revision`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChangeRecord<'a> {
     /// The new version.
@@ -54,7 +54,7 @@ impl<'a> ChangeRecord<'a> {
     }
 }
 
-/// Iterates over the changes in the tail of a reply. Ends after the first error.
+/// Iterates over the changes in a reply's tail (its raw payload). Ends after the first error.
 #[derive(Clone, Debug)]
 pub struct ChangeRecords<'a>(Reader<'a>);
 

@@ -32,9 +32,9 @@ const NESTED: u8 = 6;
 
 /// A flag of puts and deletes: the result contains the previous values.
 const PREVIOUS: u8 = 1;
-/// A flag of puts: the key keeps its value, and the field `value` is missing.
+/// A flag of puts: the key keeps its value, and the encoding omits the field `value`.
 const KEEP_VALUE: u8 = 2;
-/// A flag of puts: the key keeps its lease, and the field `lease` is missing.
+/// A flag of puts: the key keeps its lease, and the encoding omits the field `lease`.
 const KEEP_LEASE: u8 = 4;
 /// A flag of puts: the key gets the lease in the field `lease`. If neither this flag nor
 /// [`KEEP_LEASE`] is set, the key gets no lease, and the field is missing.
@@ -141,8 +141,8 @@ impl<'a> Command<'a> {
             found => return Err(CommandError::Newer { field: Field::Version, found }),
         }
         let command = match reader.u8(Field::Kind)? {
-            // This short form cannot contain a nested transaction. Starting at the depth
-            // `MAX_DEPTH` makes the parser refuse any nesting.
+            // `OPERATION` is the short form for a single operation, which must not be a nested
+            // transaction. Starting at the depth `MAX_DEPTH` makes the parser refuse any nesting.
             OPERATION => Self::Transaction(Transaction::of(Operation::parse(&mut reader, MAX_DEPTH)?)),
             TRANSACTION => Self::Transaction(Transaction::parse(&mut reader, 1)?),
             COMPACT => Self::Compact { revision: reader.u64(Field::Revision)? },
@@ -209,8 +209,8 @@ impl<'a> Command<'a> {
         1
     }
 
-    /// Whether an encoded command may visit many keys, or copy existing values. The method checks
-    /// only the first bytes, so the result is also true for some fast commands.
+    /// Whether applying an encoded command may be slow, because it visits many keys or copies values. The
+    /// method checks only the first bytes, so the result is also true for some fast commands.
     #[must_use]
     pub const fn may_take_long(bytes: &[u8]) -> bool {
         match bytes {

@@ -32,9 +32,8 @@ pub struct SessionTag {
 }
 
 impl SessionTag {
-    /// Checks that the session is not 0, and that the sequence number is within the window of
-    /// [`SESSION_WINDOW`]. The store therefore keeps at most [`SESSION_WINDOW`] replies for a
-    /// session.
+    /// Checks that the session id is not 0, and that `sequence` is one of the [`SESSION_WINDOW`] numbers
+    /// starting at `lowest_unacknowledged`. This check bounds the replies that the store keeps per session.
     ///
     /// # Errors
     /// [`CommandError::SessionTag`]: the server must refuse the request.
@@ -51,8 +50,8 @@ impl SessionTag {
 /// The part of a log entry before its command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// The session and the sequence number of the request. The store applies a command without a
-    /// tag once for each log entry that contains the command.
+    /// The session and the sequence number of the request. Without a tag, the store cannot detect
+    /// duplicates: a command that is in the log twice is applied twice.
     pub tag: Option<SessionTag>,
     /// The user who has sent the request.
     pub user: UserId,

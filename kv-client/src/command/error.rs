@@ -12,7 +12,7 @@ pub enum Field {
     EnvelopeVersion,
     /// The flags of the envelope.
     EnvelopeFlags,
-    /// The other fields of the envelope.
+    /// Any field of the envelope after the version and the flags.
     Envelope,
     /// The format version of the command.
     Version,
@@ -28,7 +28,7 @@ pub enum Field {
     Depth,
     /// The byte that states whether one key or a range follows.
     Keys,
-    /// The relation of a comparison.
+    /// The operator of a comparison, such as "equal" or "less".
     Relation,
     /// The property of a key that is compared.
     Target,
@@ -40,7 +40,7 @@ pub enum Field {
     Value,
     /// The lease of the key.
     Lease,
-    /// The number to add.
+    /// The number that an increment adds to a value.
     Delta,
     /// The first key of a range.
     Start,
@@ -48,7 +48,7 @@ pub enum Field {
     End,
     /// The query of a read.
     Query,
-    /// The revision.
+    /// The target revision of `Compact` or `SkipRevisions`.
     Revision,
     /// The session to close.
     Session,
@@ -56,13 +56,13 @@ pub enum Field {
     Command,
     /// The key after which a page starts.
     After,
-    /// The number of ranges.
+    /// The number of key ranges in a transaction.
     Ranges,
     /// The time to live of a lease.
     TimeToLive,
-    /// The term of a leader.
+    /// The term in which a leader created `ExpireLeases` or `SetDeadlines`.
     Term,
-    /// A cluster time.
+    /// The deadline of a lease, or the `idle_since` time of `EndSessions`.
     Time,
     /// A change of the users and roles.
     Access,
@@ -136,7 +136,7 @@ pub enum CommandError {
         /// The number of additional bytes.
         found: u64,
     },
-    /// The bytes of a read are not a query.
+    /// The query of a read operation cannot be decoded.
     #[error("the query of a read cannot be decoded")]
     Query,
     /// A transaction changes a key twice.
@@ -165,11 +165,11 @@ pub enum CommandError {
     Limit {
         /// The field that exceeds its limits.
         field: Field,
-        /// The length of the field in bytes, or the number itself.
+        /// The length of the field in bytes, or its value if the field is a number.
         found: u64,
-        /// The minimum of the length or the number.
+        /// The lowest allowed value of `found`.
         least: u64,
-        /// The maximum of the length or the number.
+        /// The highest allowed value of `found`.
         most: u64,
     },
     /// A client has sent a command that only a leader can propose.
@@ -178,7 +178,7 @@ pub enum CommandError {
         /// The kind of the command.
         kind: u8,
     },
-    /// The bytes are not a change of the users and roles.
+    /// The change in a `ChangeAccess` command cannot be decoded.
     #[error("the change of users and roles cannot be decoded")]
     Access,
 }

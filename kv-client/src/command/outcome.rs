@@ -6,8 +6,8 @@
 //! ```text
 //! code u8 | first u64 | second u64
 //! ```
-//! All numbers are little-endian. The comment of each variant contains its code, and codes never
-//! change. Unused numbers are 0.
+//! All numbers are little-endian. The comment of each variant states its code, and codes never
+//! change. `first` and `second` hold the variant's fields, and are 0 if unused.
 
 use serde::{Deserialize, Serialize};
 
@@ -42,9 +42,9 @@ pub enum Outcome {
     /// Code 3: a put asks to keep the value or the lease of its key, but the key does not exist.
     /// The store has not changed.
     KeyMissing,
-    /// Code 4: the value is not the decimal text of an `i64`. The store has not changed.
+    /// Code 4: the value to increment is not the decimal text of an `i64`. The store has not changed.
     NotANumber,
-    /// Code 5: the sum does not fit into an `i64`. The store has not changed.
+    /// Code 5: the result of an increment does not fit into an `i64`. The store has not changed.
     Overflow,
     /// Code 6: the new value would exceed the maximum length. The store has not changed.
     ValueTooLong {

@@ -67,9 +67,9 @@ pub struct RangeQuery {
 /// The order of the keys in a page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
-    /// The property to sort by. Keys with equal properties are sorted by key.
+    /// The property to sort by. Ties are ordered by key.
     pub by: SortBy,
-    /// Whether the key with the greatest property comes first.
+    /// Whether to sort in descending instead of ascending order.
     pub descending: bool,
 }
 
@@ -134,7 +134,7 @@ impl Query {
     }
 }
 
-/// Checks the lengths of the keys that describe a part of a range.
+/// Checks that none of the three keys of a range query is too long.
 pub(crate) fn check_range(start: &[u8], end: &[u8], after: &[u8]) -> Result<(), CommandError> {
     limit(Field::Start, start.len(), 0, MAX_KEY_BYTES)?;
     limit(Field::End, end.len(), 0, MAX_KEY_BYTES)?;

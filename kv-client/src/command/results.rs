@@ -50,9 +50,9 @@ pub enum OperationResult {
         /// The new length of the value in bytes.
         length: u64,
     },
-    /// The number was added.
+    /// The value was incremented.
     Incremented {
-        /// The new number.
+        /// The value after the increment.
         value: i64,
     },
     /// The key that was read, if it exists.
@@ -72,7 +72,7 @@ impl TransactionResult {
     /// Decodes the results of `transaction`. The records share the memory of `bytes`.
     ///
     /// # Errors
-    /// [`ResultsError`]: the bytes are the results of another transaction.
+    /// [`ResultsError`]: the bytes do not match the operations of `transaction`.
     pub fn decode(
         transaction: &Transaction<'_>,
         succeeded: bool,
@@ -156,13 +156,13 @@ impl ResultWriter {
         self.0.len() > MAX_RESULT_BYTES
     }
 
-    /// Adds a number: the length of an appended value, the sum of an increment, or the number of
-    /// deleted keys.
+    /// Writes a numeric result: a value's length after an append, the value after an increment, or
+    /// the number of deleted keys.
     pub fn number(&mut self, number: u64) {
         self.0.extend_from_slice(&number.to_le_bytes());
     }
 
-    /// Adds whether the comparisons of a nested transaction held.
+    /// Writes a flag that says whether the comparisons of a nested transaction held.
     pub fn succeeded(&mut self, succeeded: bool) {
         self.0.push(u8::from(succeeded));
     }

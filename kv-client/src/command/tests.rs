@@ -207,7 +207,7 @@ fn a_comparison_and_a_put_of_maximum_length_are_within_the_limit() {
     assert!(encoded(&Command::Transaction(longest)).len() <= MAX_COMMAND_BYTES);
 }
 
-/// Both lists of a transaction can change the same key, because only one of them runs.
+/// `then` and `or_else` may change the same key, because only one of the two branches runs.
 #[test]
 fn a_transaction_changes_each_key_at_most_once() {
     let put = || Operation::put(b"k", b"v");
@@ -249,7 +249,7 @@ fn results_that_are_too_long_are_not_collected() {
     assert!(results.into_bytes().len() <= MAX_RESULT_BYTES + 2 * MAX_VALUE_BYTES);
 }
 
-/// Applies transactions to the simple store, and decodes their results.
+/// Applies transactions to the reference model of the store, and decodes their results.
 #[test]
 fn results_are_decoded_with_the_operations_that_ran() {
     let mut model = Model::default();

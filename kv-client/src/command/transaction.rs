@@ -1,4 +1,4 @@
-//! Transactions, which consist of comparisons and of operations that depend on the comparisons.
+//! Transactions: comparisons decide which of two lists of operations the store runs.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -86,7 +86,7 @@ pub struct Delete<'a> {
 pub struct Comparison<'a> {
     /// The keys.
     pub keys: Keys<'a>,
-    /// The relation that must hold, with the property of the key on its left side.
+    /// The comparison operator. Its left side is the key's property, and its right side is the constant.
     pub relation: Relation,
     /// The property, and the constant to compare it with.
     pub target: Target<'a>,
@@ -189,7 +189,7 @@ impl<'a> Transaction<'a> {
         })
     }
 
-    /// Checks the invariant (one change a key).
+    /// Checks that no branch changes a key twice; see the invariant (one change a key) on `Transaction`.
     pub(super) fn check_changes(&self) -> Result<(), CommandError> {
         for operations in [&self.then, &self.or_else] {
             // A single operation changes each key at most once, so it needs no check.
@@ -222,7 +222,7 @@ impl<'a> Operation<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Creates a comparison that holds if `key` has this property.
+    /// Creates a comparison that holds if the property of `key` equals the constant in `target`.
     #[must_use]
     pub const fn equal(key: &'a [u8], target: Target<'a>) -> Self {
         Self { keys: Keys::One(key), relation: Relation::Equal, target }
@@ -266,7 +266,7 @@ struct Changes<'a> {
 }
 
 impl<'a> Changes<'a> {
-    /// The keys that a list of operations changes.
+    /// Collects the keys that `operations` change. Fails if a key is changed twice.
     fn of(operations: &[Operation<'a>]) -> Result<Self, CommandError> {
         let mut all = Self::default();
         for operation in operations {
@@ -278,7 +278,7 @@ impl<'a> Changes<'a> {
                 Operation::Delete(delete) => own.deleted.push(delete.keys),
                 Operation::Read(_) => continue,
                 Operation::Transaction(nested) => {
-                    // Only one of the two lists runs, so both lists may change the same key.
+                    // Either `then` or `or_else` runs, so the two branches may change the same key.
                     own = Self::of(&nested.then)?;
                     own.add(Self::of(&nested.or_else)?);
                 }

@@ -28,9 +28,8 @@ const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 /// driver treats the node as failed. A working node sends a frame at least every [`SIGN_OF_LIFE`].
 const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
-/// The maximum difference between the time limit of the caller and the time limit that the node
-/// gets. The node gets a shorter limit, so that its answer can arrive before the caller stops
-/// waiting.
+/// The driver tells the node a time limit that is 10% shorter than the caller's, so that the answer
+/// can arrive before the caller stops waiting. This constant caps the reduction.
 const MOST_MARGIN: Duration = Duration::from_millis(100);
 
 /// The bytes that were read and not decoded yet.
@@ -59,9 +58,9 @@ pub(super) struct Driver {
     writer: WriteHalf<BoxStream>,
     incoming: Incoming,
     out: WriteBuffer,
-    /// Whether the stream may still buffer written bytes.
+    /// Whether `out` or the stream's own buffer may still contain unsent bytes.
     unflushed: bool,
-    /// A reused buffer for encoded heads.
+    /// A scratch buffer for encoding requests, reused to avoid allocations.
     head: Vec<u8>,
     queue: mpsc::UnboundedReceiver<Call>,
     /// Requests that were not sent yet.
@@ -74,8 +73,8 @@ pub(super) struct Driver {
     /// The time by which the node must send something, or count as failed. `None` while no reply is
     /// outstanding.
     silent_until: Option<Instant>,
-    /// Whether `silent_until` has passed once. The driver then waits a little longer before it
-    /// closes the connection.
+    /// Whether the node has missed `silent_until` once, and is in a short grace period. If the node
+    /// stays silent, the driver closes the connection.
     is_doubted: bool,
     /// Expires at the earliest time limit of a request, or at `silent_until` if that is earlier.
     /// The timer runs while `armed` is set.
@@ -236,9 +235,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Checks that the node still sends something. A slow node sends empty frames while it works on
-    /// a request. A node that hangs or is partitioned sends nothing, even if its kernel still
-    /// acknowledges bytes. The check continues after the callers have stopped waiting.
+    /// Fails if the node has been silent for too long. A slow node sends empty keepalive frames while it
+    /// works on a request. A node that hangs or is partitioned sends nothing, even if its kernel still
+    /// acknowledges TCP segments. The check stays active even if all unanswered requests have timed out.
     fn check_for_life(&mut self, now: Instant) -> Result<(), Problem> {
         if self.silent_until.is_none_or(|until| now < until) {
             return Ok(());
@@ -252,8 +251,8 @@ impl Driver {
     }
 
     async fn fail_all(&mut self, problem: &Problem) {
-        // The closed queue accepts no further requests. A caller may still be adding a request. The
-        // loop therefore uses `recv`, because `try_recv` would miss that request.
+        // Closing the queue rejects new requests, but another thread may be in the middle of a
+        // `send`. `recv` waits for that request, whereas `try_recv` would miss it.
         self.queue.close();
         let mut queued = mem::take(&mut self.waiting);
         while let Some(call) = self.queue.recv().await {

@@ -33,8 +33,8 @@ impl Durations {
         Self { counts: self.counts.iter().zip(before).map(|(now, then)| now.saturating_sub(then)).collect() }
     }
 
-    /// Returns the upper bound of the bucket that contains `quantile` (0 to 1). For the last
-    /// bucket, returns the lower bound. Returns `None` if there are no durations.
+    /// Returns the upper bound of the bucket that contains `quantile` (0 to 1). The last bucket has
+    /// no upper bound, so its lower bound is used. Returns `None` if the histogram is empty.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let rank = (self.count() as f64 * quantile).ceil().max(1.0) as u64;

@@ -47,7 +47,7 @@ pub enum Credentials {
         /// The password.
         password: Secret,
     },
-    /// A token, which a node has issued for a user, or for itself.
+    /// A login token that a node has issued, either for a user or for its own requests to other nodes.
     Token(Secret),
 }
 

@@ -13,7 +13,7 @@ pub enum MemberChange {
         /// The id of the member.
         id: u64,
     },
-    /// Records the newest cluster version that a member supports.
+    /// Records the newest cluster version (the version of the shared data formats) that a member supports.
     Upgrade {
         /// The id of the member.
         id: u64,
@@ -63,7 +63,7 @@ pub enum ChangeRefusal {
     /// The leader has not committed an entry of its own term yet.
     #[error("the new leader has not yet committed an entry of its term: try again")]
     TooEarly,
-    /// The members already match the request.
+    /// The request would change nothing: the membership is already as requested.
     #[error("the members already match the request")]
     Unchanged,
     /// No member has this id.
@@ -93,7 +93,7 @@ pub enum ChangeRefusal {
     /// Another member has the same name, or a name or an address is empty or too long.
     #[error("another member has that name, or a name or address is empty or longer than 65535 bytes")]
     BadText,
-    /// The new member does not support the cluster version.
+    /// The new member's program is too old for the current cluster version.
     #[error(
         "node {id:016x} supports at most cluster version {found}, but the cluster needs {needed}: upgrade the node first"
     )]
@@ -163,7 +163,7 @@ pub enum MoveRefusal {
     /// Another transfer is in progress.
     #[error("leadership is already being moved to node {to:016x}")]
     InProgress {
-        /// The id of the successor in the transfer that is in progress.
+        /// The id of the node to which leadership is already being transferred.
         to: u64,
     },
     /// The chosen node did not win an election within an election timeout.

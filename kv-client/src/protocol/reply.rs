@@ -1,4 +1,4 @@
-//! The replies of a node.
+//! The replies of a node. The *tail* of a reply is the raw payload after the encoded message.
 
 use std::fmt;
 
@@ -49,12 +49,11 @@ pub enum Answer {
     Changes {
         /// The number of records.
         count: u32,
-        /// The revision for the next query. The node has sent all requested changes before this
-        /// revision.
+        /// The revision at which the watch's next query must start. The node has sent all requested
+        /// changes before this revision.
         next: u64,
-        /// The last key whose change at the revision `next` the node has sent. The next query
-        /// continues after this key. The field is empty if the node has sent no change of the
-        /// revision `next`.
+        /// If only some changes of the revision `next` fit into the answer, the last key that was
+        /// sent. The watch's next query continues after this key. Otherwise the field is empty.
         #[serde(with = "serde_bytes")]
         after: Vec<u8>,
     },
@@ -79,15 +78,15 @@ pub enum Answer {
         /// The id of the new leader.
         to: u64,
     },
-    /// A lease. The tail contains its keys in ascending order, each after its length (`u16`,
-    /// little-endian).
+    /// The status and the keys of one lease. The tail contains the keys in ascending order, each
+    /// prefixed with its length (`u16`, little-endian).
     Lease {
         /// The lease.
         status: LeaseStatus,
         /// Whether more keys follow.
         more: bool,
     },
-    /// The hash of all keys.
+    /// A hash of the store's contents, for comparing nodes.
     Hash {
         /// The hash.
         hash: u128,
@@ -182,7 +181,8 @@ pub enum Refusal {
         "no room: disks are full, or the store has reached its quota (see kvctl status); delete keys, which still works"
     )]
     NoRoom,
-    /// Some members cannot apply this kind of command yet, so the node has refused the command.
+    /// The command needs a newer cluster version, because some members may run a program that
+    /// cannot apply it.
     #[error(
         "the command needs cluster version {needed}, and the cluster has {found}: upgrade the program of all members"
     )]
@@ -246,7 +246,7 @@ pub enum BadRequest {
     /// The command, its session tag or a key is invalid.
     #[error(transparent)]
     Command(CommandError),
-    /// The head is not a request of the agreed protocol version.
+    /// The message cannot be decoded as a request of the protocol version agreed in the handshake.
     #[error("the frame is not a request of protocol {protocol}")]
     Undecodable {
         /// The versions that the node supports.

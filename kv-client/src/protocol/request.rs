@@ -11,11 +11,11 @@ pub struct Request {
     /// The id of the request, which the reply repeats.
     pub id: u64,
     /// The time limit of the request, in milliseconds after its arrival at the node. After this
-    /// time, the node refuses the request and states whether the request may still be applied. The
-    /// value 0 means the default time limit of the node.
+    /// time, the node replies with an error that states whether the request may still be applied.
+    /// The value 0 means the default time limit of the node.
     pub deadline_ms: u32,
-    /// The user of a request that a node forwards, or `None` for a request of the caller itself.
-    /// A node ignores this field if the request comes from a client.
+    /// The user on whose behalf a node forwards the request, or `None` for the sender's own
+    /// request. The receiver ignores this field unless the sender is a node.
     pub user: Option<UserId>,
     /// The content of the request.
     pub body: Body,
@@ -24,7 +24,7 @@ pub struct Request {
 /// The content of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
-    /// Proposes the command that the tail of the frame contains.
+    /// Proposes a command. The encoded command is in the frame's tail (its raw payload).
     Write {
         /// The session and the sequence number of the request. Without a tag, the store cannot
         /// detect a retry, and applies the command again.
@@ -115,8 +115,8 @@ pub enum Consistency {
     Linearizable,
     /// The read sees the state of the node that answers, which may be outdated.
     Serializable,
-    /// The read is linearizable. If the configuration of the nodes allows it, the leader relies on
-    /// its lease instead of a quorum round. A read with the lease is correct only if the speeds of
-    /// the nodes' clocks differ by no more than the configured limit.
+    /// The read is linearizable. If lease reads are enabled, the leader relies on its leader lease
+    /// instead of confirming its leadership with a majority. Such a read is correct only if the
+    /// clock drift between the nodes stays within the configured limit.
     Lease,
 }

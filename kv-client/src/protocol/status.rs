@@ -17,8 +17,8 @@ use super::Durations;
 pub struct NodeStatus {
     /// The id of the cluster as 32 hex digits, or `None` if the node belongs to no cluster yet.
     pub cluster_id: Option<String>,
-    /// The ids of the clusters that `kvd recover` has replaced with this cluster, each as 32 hex
-    /// digits. Only the node on which the operator ran `kvd recover` knows these ids.
+    /// The former ids of this cluster, each as 32 hex digits. `kvd recover` gives a cluster a new
+    /// id, and only the node on which the operator ran that command knows the former ones.
     pub ancestors: Vec<String>,
     /// The id of the node as 16 hex digits.
     pub node_id: String,
@@ -55,7 +55,7 @@ pub struct NodeStatus {
     pub memory_bytes: u64,
     /// The time of the node's clock, in milliseconds since 1970.
     pub clock_ms: u64,
-    /// The durations that the node has measured since it started. [`times`] lists the names.
+    /// Latency histograms since the start of the node. The module [`times`] defines the keys of the map.
     pub durations: BTreeMap<String, Durations>,
     /// The settings that must be the same on all members, keyed by the name of the command-line flag.
     pub shared_settings: BTreeMap<String, String>,
@@ -81,11 +81,11 @@ impl NodeStatus {
 
 /// The names of the measured durations in [`NodeStatus::durations`].
 pub mod times {
-    /// Reads, from the request to the answer.
+    /// The latency of a read, from the request to the answer.
     pub const READ: &str = "read";
-    /// Writes, from the request to the answer.
+    /// The latency of a write, from the request to the answer.
     pub const WRITE: &str = "write";
-    /// The syncs of the node's log.
+    /// The time that one sync of the node's log to disk takes.
     pub const SYNC: &str = "sync";
     /// How late the node's task woke up. The delays are long if the process gets too little CPU time.
     pub const DELAY: &str = "delay";
@@ -161,7 +161,7 @@ pub struct StoreStatus {
     pub keys: u64,
     /// The size of all keys and values in bytes.
     pub bytes: u64,
-    /// An estimate of the memory for the history, in bytes.
+    /// The estimated memory that old versions of keys use, in bytes.
     pub history_bytes: u64,
     /// The maximum size of the store in bytes.
     pub quota: u64,
@@ -177,12 +177,12 @@ pub struct StoreStatus {
     pub sessions: u64,
     /// The number of watches on this node that wait for a change.
     pub watches: u64,
-    /// The cluster time in microseconds.
+    /// The cluster time in microseconds: the replicated clock by which sessions and leases expire.
     pub cluster_time_micros: u64,
     /// The hash of the current state.
     pub state_hash: StateHash,
-    /// The hashes of the state at certain log indexes, in ascending order. At the same index, all
-    /// nodes must have the same hash.
+    /// Recent hashes of the state, taken at regular intervals of the log index, oldest first. At
+    /// the same index, all nodes must have the same hash.
     pub checkpoints: Vec<StateHash>,
 }
 

@@ -9,8 +9,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Checks that a message is encoded as the expected bytes, and decoded again. Truncated and
-/// extended bytes must be refused.
+/// Checks that a message encodes to the hex string `golden`, and decodes back to itself. Decoding
+/// must fail if bytes are missing or added at the end.
 #[track_caller]
 fn check<T>(message: &T, golden: &str)
 where

@@ -7,9 +7,8 @@ use crate::command::{CommandError, check_range};
 /// Requests the next changes of the keys from `start` to `end`. The node answers as soon as one of
 /// these keys changes. If no key changes before the time limit of the request, the answer is empty.
 ///
-/// [`Answer::Changes`](super::Answer::Changes) contains the position of the next query. A client
-/// that uses this position in its next query receives each change once and in order, even from
-/// another node.
+/// [`Answer::Changes`](super::Answer::Changes) contains the `revision` and `after` for the next query. A
+/// client that uses these values receives each change once and in order, even if it switches to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchQuery {
     /// The first key of the range. An empty `start` means the first key of the store.
@@ -19,11 +18,11 @@ pub struct WatchQuery {
     /// the store.
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
-    /// The first revision whose changes the client requests. The value 0 means the next revision of
-    /// the node that answers.
+    /// The first revision whose changes the client requests. With 0, the watch starts after the
+    /// current revision of the node that answers.
     pub revision: u64,
-    /// The last key whose change at `revision` the client has already received. The answer
-    /// continues after this key.
+    /// If the client has received only some changes of `revision`, the last key that it has
+    /// received. The answer continues after this key. Otherwise the field is empty.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// Whether the changes contain the previous versions.
@@ -53,8 +52,8 @@ impl WatchQuery {
     /// # Errors
     /// [`CommandError::Limit`]: the server must refuse the request.
     pub fn check(&self) -> Result<(), CommandError> {
-        // For a single key, the end of the range is one byte longer than the key. The end can
-        // therefore be longer than the maximum length of a key.
+        // The range for a single key ends at that key plus a zero byte. This extra byte must not
+        // count towards the length limit, so the check uses the key itself.
         let end = if self.single().is_some() { &self.start } else { &self.end };
         check_range(&self.start, end, &self.after)
     }

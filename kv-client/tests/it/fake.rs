@@ -161,18 +161,17 @@ impl Fake {
         self.shared.state.lock().unwrap()
     }
 
-    /// Uses `script` for all further requests, except for requests for the members, which the nodes
-    /// always serve.
+    /// Uses `script` for all further requests. `Body::Members` requests bypass it and are always served.
     pub(crate) fn script(&self, script: impl FnMut(&Seen) -> Action + Send + 'static) {
         self.state().script = Box::new(script);
     }
 
-    /// Makes the nodes wait before each read, to simulate a slow connection.
+    /// Makes the nodes pause before each read from their streams, to simulate a slow connection.
     pub(crate) fn pauses_before_reads(&self, milliseconds: u64) {
         self.shared.read_pause.store(milliseconds, Relaxed);
     }
 
-    /// Makes node `n0` hang, or continue. A node that hangs reads no requests and sends nothing.
+    /// Makes node `n0` hang if `deaf` is true, and resume otherwise. A hung node reads and sends nothing.
     pub(crate) fn deaf(&self, deaf: bool) {
         self.shared.deaf.send_replace(deaf);
     }
@@ -221,8 +220,8 @@ impl Fake {
         let mut signs = interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
         loop {
             let is_deaf = *deaf.borrow() && node == 0;
-            // The fake node sends empty frames only while a reply is outstanding, or while it has
-            // read only a part of a request. A real node does the same.
+            // Like a real node, the fake node sends keepalives (empty frames) only while a reply is
+            // outstanding, or while it has read only a part of a request.
             if owes != (greeted && (owed > 0 || !buffer.is_empty())) {
                 owes = !owes;
                 signs.reset();

@@ -25,8 +25,8 @@ async fn failures_before_success(client: &Client) -> usize {
     failures
 }
 
-/// The time limit of the calls is shorter than the time after which a client gives up on a silent
-/// node. The client must still stop using the silent node after a few calls.
+/// Some of these calls time out before the client can detect that the leader hangs. The client must
+/// nevertheless switch to another node after a few calls.
 #[tokio::test(start_paused = true)]
 async fn callers_with_short_time_limits_leave_a_hung_leader_too() {
     for (limit, most) in [(100, 10), (300, 4), (600, 2), (1500, 0)] {
@@ -108,8 +108,8 @@ async fn carry(
     }
 }
 
-/// The first frame of a slow node arrives only after one round trip plus the keepalive interval
-/// `SIGN_OF_LIFE`. The client must wait that long.
+/// Over a high-latency link, a healthy node can seem silent for one round trip plus the keepalive
+/// interval `SIGN_OF_LIFE`. The client must not close the connection during that time.
 #[tokio::test(start_paused = true)]
 async fn a_distant_node_is_not_taken_for_a_hung_one() {
     for travel in [1, 250, 400, 1000].map(Duration::from_millis) {
@@ -154,8 +154,8 @@ async fn callers_that_connect_to_a_lost_node_learn_of_the_next_leader() {
     }
 }
 
-/// `n1` is the new leader, but refuses the first request, because it does not know yet that it leads. `n2`
-/// then names `n1` as leader. The client must try `n1` again before it tries the failed node.
+/// The old leader `n0` has failed. The new leader `n1` refuses the first request, because it does not know
+/// yet that it leads. `n2` then redirects to `n1`. The client must retry `n1` before it tries `n0`.
 #[tokio::test(start_paused = true)]
 async fn a_node_that_was_named_as_leader_is_tried_again_before_a_failed_one() {
     let fake = Fake::three();

@@ -16,12 +16,12 @@ use tokio::runtime::Runtime;
 
 use crate::fake::{Action, Fake};
 
-/// Three nodes on loopback, and a folder for files.
+/// A test bed: three fake nodes on loopback, and a temporary folder.
 pub(crate) struct Bed {
     pub(crate) fake: Fake,
     pub(crate) addresses: Vec<String>,
     folder: TempDir,
-    // The runtime serves the nodes, so it must be the last field, which Rust drops last.
+    // Fields are dropped in order. The runtime comes last, so that the fake nodes run until the end.
     runtime: Runtime,
 }
 
@@ -481,7 +481,7 @@ fn a_signal_ends_a_put_that_waits_for_its_value() {
     assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
     kvctl.args(["-e", &bed.addresses[0], "put", "k", &format!("@{}", fifo.display())]);
     let child = kvctl.stderr(Stdio::piped()).spawn().unwrap();
-    // The call returns when `kvctl` has also opened the named pipe.
+    // Opening a named pipe for writing blocks until `kvctl` has opened it for reading.
     let writer = fs::File::create(&fifo).unwrap();
     kill(&child, "-INT");
     let output = child.wait_with_output().unwrap();

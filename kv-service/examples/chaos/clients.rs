@@ -43,7 +43,8 @@ pub(crate) struct Shared {
     began: Instant,
     /// The client addresses of all nodes.
     addresses: Vec<String>,
-    /// How often each node was started. The count identifies the process that answers a serializable read.
+    /// How often each node was started. The judge uses the count to tell apart reads from before and after a
+    /// restart.
     pub(crate) starts: Vec<AtomicU64>,
     pub(crate) changes: AtomicU64,
     /// The highest revision that an answer has contained.
@@ -99,8 +100,8 @@ impl Shared {
         self.next_id.fetch_add(1, SeqCst)
     }
 
-    /// Creates a client whose list of endpoints starts with node `first`. Every second client stays
-    /// at that node, which then forwards the client's writes to the leader.
+    /// Creates a client whose list of endpoints starts with node `first`. Every second client does not look
+    /// for the leader, so the node to which it connects forwards the client's writes to the leader.
     pub(crate) fn client(&self, first: usize, deadline: Duration) -> Client {
         let mut endpoints = self.addresses.clone();
         endpoints.rotate_left(first);
@@ -170,7 +171,7 @@ impl Clients {
 /// A client that makes one call at a time, and records each call with its outcome.
 struct Recorder {
     number: usize,
-    /// The position of the node that is the first endpoint of the client.
+    /// The index of the node to which the client connects first.
     home: usize,
     client: Client,
     shared: Arc<Shared>,
@@ -205,7 +206,7 @@ impl Recorder {
         let done = perform(&self.client, &command, reads).await;
         let ended = self.shared.now();
         if is_serializable && source != process() {
-            // The node was restarted during the call, so the process that has answered is unknown.
+            // The node was restarted during the call, so the old or the new process may have answered.
             return None;
         }
         let outcome = match done {

@@ -18,10 +18,10 @@ use crate::clients::Shared;
 use crate::sandbox;
 
 pub(crate) const NODES: usize = 5;
-/// The first members are the nodes 0 to 2. All other nodes are spare nodes, which faults can add to
+/// The initial members are the nodes 0 to 2. All other nodes are spare nodes, which faults can add to
 /// the cluster.
 const FIRST_MEMBERS: usize = 3;
-/// Frequent snapshots and small log files, so that even a short run creates many of both.
+/// Flags of `kvd` for frequent snapshots and small log files, so that even a short run creates many of both.
 const FLAGS: &str =
     "--snapshot-bytes 256KiB --snapshot-every 64 --log-retain 256 --log-segment 1MiB --lease-drift 10";
 const CLIENT_PORT: u16 = 7101;
@@ -32,7 +32,7 @@ const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// The time limit for the election of a leader, and for all members to reach the same state.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 
-/// The time limit for the end of all leases after their owners have stopped.
+/// The time limit for all leases to expire after the clients have stopped renewing them.
 const LEASE_LIMIT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Cluster {
@@ -62,7 +62,7 @@ struct Node {
 }
 
 impl Cluster {
-    /// Starts the first members, and waits for a leader.
+    /// Starts the initial members, and waits for a leader.
     pub(crate) fn start_all(dir: PathBuf, network: &str, runtime: Handle) -> Result<Self> {
         let addresses = (0..NODES).map(|node| format!("{network}.{}", node + 1)).collect::<Vec<_>>();
         let shared =

@@ -88,7 +88,8 @@ static GROUPS: [Group; 5] = [
 ];
 
 impl Group {
-    /// Returns the programs and rights that this machine lacks, or an empty text.
+    /// Lists the programs and rights that these faults need but this machine lacks. Empty if nothing is
+    /// missing.
     fn missing(&self) -> String {
         let absent = self.tools.iter().filter(|(program, _)| !is_installed(program));
         let root =

@@ -55,10 +55,10 @@ impl Historian {
         self
     }
 
-    /// Reads the history since the last compaction again, and adds the whole history to the record.
+    /// Rereads all revisions that are not compacted yet, and adds the whole history to the record.
     pub(crate) async fn finish(mut self, record: &mut Record) -> Result<(), Error> {
-        // While disks are full, the cluster compacts its history by itself. So the oldest revision
-        // may have changed.
+        // While disks are full, the cluster compacts its history by itself. So the oldest readable revision
+        // may be later than `self.oldest`.
         if let Err(error) = keys_at(self.client.clone(), self.oldest as u64).await {
             self.oldest = compacted(&error).ok_or(error)? as usize;
         }

@@ -1,8 +1,8 @@
 //! Runs a real cluster under faults, and checks the answers that its clients receive.
 //! `cargo xtask chaos` builds and starts this program.
 //!
-//! `nemesis` injects the faults of `fault` into the `cluster`. At the same time, the `clients`
-//! record all answers, and `history` reads every revision of the store. Then `judge` checks the
+//! The module `nemesis` injects faults into the `cluster`; `fault` lists their kinds. At the same time, the
+//! `clients` record all answers, and `history` reads every revision of the store. Then `judge` checks the
 //! answers and the history, and `report` shows the result.
 
 mod clients;

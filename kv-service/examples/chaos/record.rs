@@ -50,7 +50,7 @@ pub(crate) struct Call {
 pub(crate) enum Source {
     /// The whole cluster. The call is linearizable.
     Cluster,
-    /// One process of a node, which answers from its own state. The call is a serializable read.
+    /// One node, which answers a serializable read from its own state. `start` counts the node's starts.
     Process { node: usize, start: u64 },
 }
 

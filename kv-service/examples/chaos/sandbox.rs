@@ -15,9 +15,9 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cluster::NODES;
 
-/// The first part of all addresses. Node 1 has the address 10.77.0.1.
+/// The first three bytes of all IP addresses. Node 1 has the address 10.77.0.1.
 pub(crate) const NETWORK: &str = "10.77.0";
-/// The last part of the address from which the clients connect.
+/// The last byte of the IP address from which the clients connect.
 pub(crate) const CLIENTS: usize = 100;
 
 /// The nftables rules of each node. They drop packets from the addresses in the set `cut`, and

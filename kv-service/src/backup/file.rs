@@ -24,10 +24,10 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    /// Measures the length of a state. The measurement takes as long as writing the state to memory.
+    /// Measures the length of a state. This method encodes the whole state, and discards the bytes.
     ///
     /// # Errors
-    /// None, except for bugs.
+    /// Fails only because of a bug, since the measurement performs no I/O.
     pub(crate) fn of(state: Box<dyn SnapshotView>) -> io::Result<Self> {
         let mut length = Length(0);
         state.write_to(&mut length)?;

@@ -29,14 +29,15 @@ use crate::store::Stats;
 const UNFINISHED: &str = "restore.part";
 
 /// The minimum number of revisions and log entries that a restored store skips. The lost cluster may have
-/// used numbers after those of the backup. The new cluster must not use these numbers again. Otherwise, a
-/// client that watches would miss changes, and a session could answer the requests of another client.
+/// used revisions and log indexes after those in the backup. The new cluster must not use these numbers
+/// again. Otherwise, a watch would miss changes, and two clients could get the same session id, which is a
+/// log index.
 const SKIPPED: u64 = 1_000_000_000;
 
 /// The term of the restored state.
 const TERM: Term = Term(1);
 
-/// The node that continues from a backup.
+/// The settings of the node that [`restore`] creates from a backup.
 #[derive(Clone, Debug)]
 pub struct NewNode {
     /// The data folder, which must be empty.
@@ -88,8 +89,9 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 /// Writes the term, the id of the new cluster, and the snapshot.
 fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    // An earlier restore of the same backup may also have used revisions and log indexes. So the new revision
-    // is at least the Unix time in microseconds, which grows faster than the revision of any cluster.
+    // A cluster that was restored earlier from the same backup may have used further revisions and log
+    // indexes. So the new revision is at least the Unix time in microseconds, which grows faster than the
+    // revision of any cluster.
     let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
     store.skip(SKIPPED.max(now.saturating_sub(store.stats().revision)));
     let stats = store.stats();
@@ -119,19 +121,20 @@ fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupE
     let (configuration_index, configuration) = (last.index, Some(Arc::new(alone)));
     open()?.save(SnapshotMeta { last, configuration_index, configuration }, store.freeze());
     check()?;
-    // Opening the folder once more makes the log start after the snapshot.
+    // Opening the folder again resets the empty log, so that it starts after the snapshot's last entry.
     open()?;
     check()?;
     Ok(Restored { member, cluster, stats })
 }
 
-/// The sinks that opening a folder requires. The receiver gets the errors of both stores.
+/// Creates the callbacks (sinks) for the events of the log and of the snapshot store. The returned receiver
+/// gets the errors of both.
 fn sinks() -> (Sinks, Receiver<StoreError>) {
     let (log_errors, errors) = channel();
     let snapshot_errors = log_errors.clone();
     let (transport, _receiver) = tokio::sync::mpsc::channel(1);
     let sinks = Sinks {
-        // The receiver is dropped only when no more events are needed.
+        // A send fails only after the restore has dropped the receiver, so the result is ignored.
         log: Arc::new(move |event| {
             if let LogEvent::Failed(reason) = event {
                 drop(log_errors.send(reason));

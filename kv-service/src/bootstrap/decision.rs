@@ -1,17 +1,16 @@
 //! Decides whether a new node creates a cluster. The decision depends only on the data that is
 //! passed to it.
 //!
-//! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first
-//! configuration. This founder is the node whose listed address is the first in sorted order. The
-//! founder waits until all listed nodes are connected. Each listed node must have reported its id,
-//! the same list, and that it belongs to no cluster. If a listed node belongs to a cluster, no node
-//! creates a new cluster.
+//! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first configuration.
+//! That node is the founder: the node whose listed address is the first in sorted order. The founder waits
+//! until all listed nodes are connected. Each listed node must have reported its id, the same list, and that
+//! it belongs to no cluster. If a listed node belongs to a cluster, no node creates a new cluster.
 //!
 //! Nodes with different lists cannot create two clusters that have a node in common, because a
 //! founder waits until all listed nodes report the same list.
 //!
-//! A node with `--join-existing` is not in its own list, so it creates no cluster. No other node
-//! creates a cluster with it either, because their lists differ.
+//! A node with `--join-existing` removes itself from its list, so it creates no cluster. A founder that lists
+//! this node creates no cluster either, because the two lists differ.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -49,8 +48,8 @@ pub(crate) enum Contact {
     Met {
         /// The node's description of itself.
         introduction: Introduction,
-        /// The reason why the listed node does not accept this node as a member, or `None` if it
-        /// does.
+        /// The reason why the listed node does not accept this node as a member, or `None` if it has no
+        /// objection.
         objection: Option<String>,
     },
 }
@@ -225,8 +224,8 @@ fn same_node(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option
     })
 }
 
-/// Returns a listed node that must answer before a cluster can be created, but has not answered.
-/// The founder needs the answers of all nodes. The other nodes need only the answer of the founder.
+/// Returns a reason to wait if this node still needs the answer of a listed node. The founder needs the
+/// answers of all nodes. The other nodes need only the answer of the founder.
 fn out_of_reach(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
     let founder = founder(own);
     let founds = *founder == own.peer_address;

@@ -23,9 +23,8 @@ impl Address {
         &self.0
     }
 
-    /// Whether the host means all addresses of this machine, or the port is 0, so that the
-    /// operating system chooses one. A node can listen on such an address, but other machines
-    /// cannot connect to it.
+    /// Whether the host is a wildcard such as `0.0.0.0`, or the port is 0 (any free port). A node can listen
+    /// on such an address, but other machines cannot connect to it.
     #[must_use]
     pub fn is_unspecified(&self) -> bool {
         let (host, port) = self.parts();

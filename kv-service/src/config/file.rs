@@ -5,7 +5,7 @@
 //! join = ["10.0.0.1:7201", "10.0.0.2:7201", "10.0.0.3:7201"]
 //! quota = "16GiB"
 //! ```
-//! The parser of each flag also checks the value of the same setting in the file.
+//! Each value in the file is checked by the parser of the corresponding flag.
 
 use std::any::TypeId;
 use std::error::Error;
@@ -28,7 +28,7 @@ pub(super) struct SettingsFile(Vec<Entry>);
 struct Entry {
     place: Place,
     name: String,
-    /// The values as texts, as on the command line.
+    /// The values of the setting, in the string form that they would have on the command line.
     values: Vec<String>,
 }
 
@@ -151,8 +151,7 @@ impl Kind {
         }
     }
 
-    /// Converts a TOML value to texts, as on the command line. Returns `None` if the value has a
-    /// wrong type.
+    /// Converts a TOML value to command-line strings. Returns `None` if the value has a wrong type.
     fn values(self, value: &DeValue<'_>) -> Option<Vec<String>> {
         match (self, value) {
             (Self::Boolean, DeValue::Boolean(value)) => Some(vec![value.to_string()]),
@@ -171,7 +170,7 @@ impl Kind {
         }
     }
 
-    /// Converts texts, as on the command line, to a TOML value.
+    /// Converts command-line strings to a TOML value.
     pub(super) fn toml(self, values: Vec<String>) -> toml::Value {
         if self == Self::List {
             return values.into();

@@ -165,8 +165,8 @@ impl Default for Settings {
     }
 }
 
-/// Returns the folder for a user's data according to the XDG Base Directory Specification, which
-/// ignores relative paths. The folder does not depend on the working directory, so that a node
+/// Returns the default data folder, as the XDG Base Directory Specification defines it. Relative paths in the
+/// environment variables are ignored. The folder does not depend on the working directory, so that a node
 /// always finds its data.
 fn usual_folder() -> PathBuf {
     let folder = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());

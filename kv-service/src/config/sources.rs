@@ -15,7 +15,7 @@ use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
 use super::file::{Kind, SettingsFile};
 use super::{Address, Cli, Command, Config, Settings};
 
-/// The column at which [`Invocation::effective`] prints the origins.
+/// The column at which [`Invocation::effective`] prints where each value comes from.
 const ORIGIN_COLUMN: usize = 40;
 
 /// The parsed command line, and the origins of its settings.
@@ -59,10 +59,10 @@ impl Invocation {
     /// Returns the settings of `kvd run` or `kvd config` as the text of a settings file. A comment
     /// in each line shows the origin of the value.
     ///
-    /// `config` is the configuration that results from the settings, or `None` if the settings are
-    /// invalid. The values of unset addresses are derived from other settings, so the output
-    /// contains them only as comments. If the user changes the other settings in the output, the
-    /// derived addresses change too.
+    /// `config` is the configuration that results from the settings, or `None` if the settings are invalid.
+    /// The values of unset addresses are derived from other settings, so the output contains them only as
+    /// comments. So the addresses are derived again when the user edits the output and uses it as a settings
+    /// file.
     ///
     /// # Panics
     /// Panics in debug builds if the subcommand is neither `kvd run` nor `kvd config`.
@@ -101,7 +101,8 @@ impl Invocation {
     }
 }
 
-/// Replaces the defaults of a subcommand by the settings of the file. `names` is the subcommand's path.
+/// Replaces the defaults of a subcommand by the settings of the file. `names` selects the subcommand, for
+/// example `["snapshot", "restore"]`.
 fn with_defaults(command: clap::Command, names: &[&str], file: &SettingsFile) -> clap::Command {
     match names {
         [] => command.mut_args(|flag| file.replace_default(flag)),

@@ -12,8 +12,7 @@ pub enum RunError {
     /// The node could not start.
     #[error("cannot start: {0}")]
     Start(#[source] Box<StartError>),
-    /// The node stopped because it could otherwise contradict its own earlier messages or the
-    /// messages of other nodes.
+    /// The node stopped to protect the safety of Raft. [`Halt`] contains the cause.
     #[error("stopped: {0}")]
     Halted(#[from] Halt),
     /// A task has panicked, which is a bug.

@@ -1,9 +1,9 @@
 //! Reports the state of the node to systemd, with the protocol of `sd_notify(3)`: each message is
 //! one datagram to the socket in `$NOTIFY_SOCKET`. Without this variable, the node sends nothing.
 //!
-//! systemd restarts a node that does not send `WATCHDOG=1` in time. The node sends this message
-//! only after an answer of its consensus loop, so a loop that hangs causes a restart. The loop
-//! never waits for a disk or another node. So a slow disk or a lost majority causes no restart.
+//! systemd restarts a node that does not send `WATCHDOG=1` in time. The node sends this message only after
+//! its consensus loop has answered a status request, so a loop that hangs causes a restart. The loop never
+//! waits for a disk or another node. So a slow disk or a lost majority causes no restart.
 
 use std::convert::Infallible;
 use std::env;
@@ -77,7 +77,7 @@ impl Supervisor {
     fn send(&self, message: &str) {
         let Some((socket, receiver)) = &self.socket else { return };
         let mut sent = socket.send_to_addr(message.as_bytes(), receiver);
-        // The node retries, because the queue of systemd is full for a moment after a start of the machine.
+        // Retries, because the queue of systemd's socket can be full for a moment after the machine boots.
         for _ in 0..ATTEMPTS {
             if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
                 std::thread::sleep(PAUSE);

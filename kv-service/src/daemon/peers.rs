@@ -17,10 +17,10 @@ use crate::advice::LEFT_BEHIND;
 /// the start for long.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Refuses the start if the data folder belongs to another cluster than the listed nodes. If one of
-/// the listed nodes belongs to the same cluster as the folder, the node starts. Listed nodes
-/// without a cluster are ignored. Nodes of an ancestor cluster, to which this node belonged before
-/// `kvd recover`, are also ignored.
+/// Refuses the start if the data folder belongs to another cluster than the listed nodes. If one of the
+/// listed nodes belongs to the same cluster as the folder, the node starts. Listed nodes without a cluster
+/// are ignored. So are nodes of an ancestor cluster: a cluster to which this node belonged before
+/// `kvd recover`.
 pub(super) async fn refuse_other_cluster(
     dir: &Path,
     local: &Local,

@@ -8,7 +8,7 @@ use std::thread;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The exit code after a second signal. No acknowledged write is lost.
+/// The exit code after a second signal. The immediate exit loses no acknowledged write.
 const EXIT_AT_ONCE: i32 = 1;
 
 /// SIGTERM and SIGINT.

@@ -1,6 +1,6 @@
-//! The earlier clusters of this node. The command `kvd recover` creates a new cluster from one node
-//! of an old cluster. The command also adds an empty file to the data folder, whose name contains
-//! the id of the old cluster.
+//! The earlier clusters of this node. The command `kvd recover` creates a new cluster from one node of an old
+//! cluster. The command also adds an empty file to the data folder. The file's name contains the id of the
+//! old cluster.
 //!
 //! A peer can still belong to such an old cluster, because the recovery changes only one node. So
 //! the peer's different cluster id does not mean that this node has the wrong data folder.

@@ -38,7 +38,7 @@ fn a_folder_cannot_be_created_inside_a_file() {
 #[test]
 fn the_names_of_existing_folders_are_made_durable_too() {
     let fs = SimFs::new(7);
-    // Another process created the folder, and was killed before the name was durable.
+    // Another process created the folder, and was killed before it synced the parent folder.
     fs.create_dir_all(Path::new("/a/b/data")).unwrap();
     for path in ["/a/b/data", "/a/b/data/"] {
         make_folder(&fs, Path::new(path)).unwrap();

@@ -33,7 +33,7 @@ use crate::store::Rights;
 /// The header with the token of a gRPC client. JSON clients send the token in `authorization`.
 const TOKEN: &str = "token";
 
-/// The name of the scheme in which browsers and Prometheus send a name and a password.
+/// The prefix of HTTP Basic authentication, with which browsers and Prometheus send name and password.
 const BASIC: &str = "Basic ";
 
 /// The calls with which a client logs in.
@@ -106,7 +106,7 @@ impl Api {
         Err(response)
     }
 
-    /// Checks that the user may do everything, according to the entries that this node has applied.
+    /// Checks that the user has all permissions, according to the entries that this node has applied.
     pub(super) fn check_operator(&self) -> Result<(), Status> {
         self.service.access().rights(self.user).and_then(Rights::everything).map_err(errors::access)
     }
@@ -281,8 +281,9 @@ pub(super) async fn forbid(
     Ok(AuthRoleRevokePermissionResponse { header: change(call, forbidden).await? })
 }
 
-/// Returns the keys of a permission. In etcd, an empty end means that the range is one key, and a
-/// single zero byte as the start or the end means that the range is unbounded on that side.
+/// Converts the key range of an etcd permission to a start and an exclusive end. In etcd, an empty end means
+/// that the range is one key, and a single zero byte as the start or the end means that the range is
+/// unbounded on that side.
 fn range(key: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     match end {
         [] => (key.to_vec(), [key, &[0]].concat()),
@@ -290,7 +291,7 @@ fn range(key: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     }
 }
 
-/// Converts a permission to the form in which [`range`] reads it.
+/// Converts a permission of the store to one of etcd. For the key range, this is the inverse of [`range`].
 fn theirs(permission: Permission) -> authpb::Permission {
     let Permission { start, end, read, write } = permission;
     let kind = match (read, write) {

@@ -27,7 +27,7 @@ use crate::service::Unsent;
 /// The length of the fields before each gRPC message, in bytes.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// How long the node keeps a copy of the store for a client that has stopped reading its answer.
+/// How long a handler waits for a client that has stopped reading. See [`Answers::room_soon`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The format of the messages in a request and in its response.
@@ -43,7 +43,7 @@ pub(super) enum Outgoing {
     Text(Bytes),
     /// A complete gRPC answer. The trailers with the result of the call follow the answer.
     Message(Bytes),
-    /// The trailers of a successful call.
+    /// The state after `Message` was sent: only the trailers remain, which report success.
     Result,
     /// A stream to which the handler adds answers.
     Stream(Box<Stream>),
@@ -100,9 +100,9 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     [0, a, b, c, d]
 }
 
-/// Runs a handler as its own task, which ends when the returned future is dropped. A handler that
-/// calls [`Answers::room_soon`] needs its own task, because the connection polls no stream whose
-/// client does not read.
+/// Runs a handler as its own task, which ends when the returned future is dropped. A handler that calls
+/// [`Answers::room_soon`] needs its own task, because the connection stops polling a stream while the client
+/// does not read. Without the task, the timeout would never fire.
 pub(super) fn in_task(
     handler: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> impl Future<Output = Result<(), Status>> {
@@ -142,8 +142,8 @@ impl Answers {
         self.0.unsent.room().await;
     }
 
-    /// Like [`room`](Self::room), but fails if the client reads nothing for a minute. A client that
-    /// has stopped reading must not keep a copy of the store in memory.
+    /// Like [`room`](Self::room), but fails if the client reads nothing for a minute. The handler then ends,
+    /// and releases the copy of the store from which it was answering.
     pub(super) async fn room_soon(&self) -> Result<(), Status> {
         let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the client does not read the answer");
         timeout(STALL_TIMEOUT, self.room()).await.map_err(late)

@@ -31,7 +31,8 @@ pub(super) struct Served<T = Answer> {
 }
 
 impl Call {
-    /// Creates a call with the default time limit. The node uses such calls to serve a stream.
+    /// Creates a call with the default time limit. The node uses such calls for the individual steps of a
+    /// long-lived stream.
     pub(super) fn within(api: &Arc<Api>) -> Self {
         Self { api: Arc::clone(api), deadline: api.service.deadline(0), share: Share::none() }
     }
@@ -62,8 +63,8 @@ impl Call {
         timeout_at(self.deadline, self.api.unsent.room()).await.map_err(|_elapsed| late())
     }
 
-    /// Waits until this node has applied everything that was acknowledged before this call. The
-    /// user needs no permission for this wait.
+    /// Waits until this node has applied all writes that were acknowledged before this call. The user needs
+    /// no permission for this wait.
     pub(super) async fn catch_up(&mut self) -> Result<(), Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
@@ -145,7 +146,7 @@ impl Served<TransactionResult> {
 impl Api {
     /// Creates a response header with this revision and this term.
     pub(super) fn header(&self, revision: u64, term: u64) -> ResponseHeader {
-        // Cluster ids of etcd have only 64 bits, so the client receives the lower half of this id.
+        // Cluster ids of etcd have only 64 bits, so the client receives the lower half of our 128-bit id.
         let cluster_id = self.service.cluster_id().map_or(0, |cluster_id| cluster_id.0 as u64);
         let member_id = self.service.local().node_id.get();
         ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: term }

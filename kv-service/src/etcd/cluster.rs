@@ -122,7 +122,7 @@ async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Statu
     Ok((ResponseHeader { revision: 0, ..served.header }, members.into_iter().map(member).collect()))
 }
 
-/// Returns the current properties of a member.
+/// Returns the current properties of the member `wanted`, in the form that a membership change takes.
 async fn wished(call: &mut Call, wanted: u64) -> Result<WishedMember, Status> {
     let (_, NodeStatus { members, .. }) = node_status(call).await?;
     let found = members.into_iter().find(|member| id(&member.node_id) == wanted);

@@ -29,8 +29,9 @@ pub(crate) enum Version {
     Http2,
 }
 
-/// The maximum number of concurrent calls on one connection. The client delays further calls. Some
-/// clients use one connection for everything, and open a call for each watch and each waiting lock.
+/// The maximum number of concurrent calls on one connection. The client delays further calls. The limit is
+/// high because some clients use one connection for everything, and open a call for each watch and each
+/// waiting lock.
 const MOST_CALLS: u32 = 1 << 14;
 
 /// The maximum number of bytes that a client can send on one connection before the node reads them.
@@ -42,7 +43,7 @@ const CALL_WINDOW: u32 = 256 << 10;
 /// The maximum length of the headers of a request, in bytes.
 const HEADER_BYTES: u32 = 16 << 10;
 
-/// The number of bytes that the node reads at once before the first call.
+/// The size of each socket read, in bytes, while [`FirstCall`] searches for the first call.
 const READ_BYTES: usize = 4 << 10;
 
 /// The interval of the HTTP/2 pings that check whether the client of an idle connection still

@@ -23,8 +23,7 @@ pub(super) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")
 }
 
-/// The error for a call that exceeds the memory for open streams and watches, or that a busy node
-/// refuses.
+/// The error if the node is busy, or has no memory left for another open stream or watch.
 pub(super) fn too_many_requests() -> Status {
     Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
 }
@@ -79,7 +78,7 @@ pub(super) fn refused(refusal: &Refusal) -> Status {
     }
 }
 
-/// The error for a call without a user.
+/// The error for a call without a login token, or with an empty user name.
 pub(super) fn no_user() -> Status {
     invalid("etcdserver: user name is empty")
 }

@@ -23,7 +23,8 @@ use crate::service::Unsent;
 pub(super) struct Exchange {
     pub(super) api: Arc<Api>,
     pub(super) encoding: Encoding,
-    /// Whether the client has requested an error if the node has no leader.
+    /// Whether the call must fail if the node has no leader. Clients request this with the header
+    /// `hasleader`.
     pub(super) needs_leader: bool,
     /// A check of the encoded request. If it returns true, the node refuses the request without decoding it.
     pub(super) is_refused: Check,

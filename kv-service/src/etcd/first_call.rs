@@ -15,20 +15,20 @@ const PREFACE_BYTES: usize = 24;
 /// The length of the head of a frame, in bytes. `[RFC 9113 §4.1]`
 const HEAD_BYTES: usize = 9;
 
-/// The type of frames that contain headers, and their flags. `[RFC 9113 §6.2]`
+/// The frame type HEADERS, followed by three flags of such a frame. `[RFC 9113 §6.2]`
 const HEADERS: u8 = 1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// The length of the priority in a frame, in bytes.
+/// The length of the optional priority fields in a HEADERS frame, in bytes.
 const PRIORITY_BYTES: usize = 5;
 
 /// The position of `:authority` in the static table of headers. `[RFC 7541 Appendix A]`
 const AUTHORITY: usize = 1;
 
-/// The length and the text of the new authority. The text is short, so that the node's HPACK table
-/// never evicts a header that the client's table still contains. `[RFC 7541 §4.4]`
+/// The new authority `n` as an HPACK string: a length byte, then the text. The text is short, so that the
+/// node's HPACK table never evicts a header that the client's table still contains. `[RFC 7541 §4.4]`
 const REPLACEMENT: &[u8] = b"\x01n";
 
 /// The maximum length of a frame with headers, in bytes. The HTTP library refuses longer frames.
@@ -43,12 +43,12 @@ pub(super) struct FirstCall {
 }
 
 impl FirstCall {
-    /// Expects the first call in `bytes` and in the bytes that follow.
+    /// Creates a buffer that repairs the first call. `bytes` are the bytes already read from the connection.
     pub(super) const fn within(bytes: BytesMut) -> Self {
         Self { bytes, next: Some(PREFACE_BYTES) }
     }
 
-    /// Passes all bytes on without a change.
+    /// Creates a buffer that repairs nothing, for HTTP/1.1.
     pub(super) const fn ignored(bytes: BytesMut) -> Self {
         Self { bytes, next: None }
     }
@@ -78,7 +78,7 @@ impl FirstCall {
         self.bytes.split_to(length)
     }
 
-    /// Returns the number of bytes before the first frame that is incomplete or not examined.
+    /// Repairs the first HEADERS frame once it is complete. Returns how many bytes the library may read.
     fn ready(&mut self) -> usize {
         while let Some(next) = self.next {
             let Some(&[a, b, c, kind, flags, ..]) = self.bytes.get(next..next + HEAD_BYTES) else {
@@ -181,7 +181,7 @@ mod tests {
         [&[0x83, 0x86], &path[..], &[0x41], authority, &[0x40, 1, b'x', 1, b'y']].concat()
     }
 
-    /// Passes the bytes in parts of this length, and returns what the HTTP library reads.
+    /// Feeds `sent` to a `FirstCall` in chunks of `part` bytes, and returns what the HTTP library reads.
     fn read(sent: &[u8], part: usize) -> Vec<u8> {
         let (mut call, mut found) = (FirstCall::within(BytesMut::new()), Vec::new());
         for part in sent.chunks(part) {

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::errors::invalid;
 use super::status::Status;
 
-/// The maximum number of fields, items, objects and arrays in a message. Each of them needs much
-/// more memory than its text. The largest transaction has fewer such parts.
+/// The maximum number of fields, items, objects and arrays in a message. Each of these parts needs much more
+/// memory after parsing than as text. The largest valid transaction is within this limit.
 const MOST_PARTS: usize = 50_000;
 
 /// Parses a text that contains exactly one message. An empty text is a message without fields.

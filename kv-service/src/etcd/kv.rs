@@ -74,7 +74,7 @@ pub(super) async fn compact(
     }
 }
 
-/// Converts the key and the range end of a request. The range end `\0` means the end of the store.
+/// Converts the key and the range end of a request. The range end `\0` means no upper bound.
 pub(super) fn keys<'a>(key: &'a Bytes, end: &'a Bytes) -> Result<Keys<'a>, Status> {
     match &end[..] {
         _ if key.is_empty() => Err(errors::no_key()),
@@ -83,7 +83,7 @@ pub(super) fn keys<'a>(key: &'a Bytes, end: &'a Bytes) -> Result<Keys<'a>, Statu
     }
 }
 
-/// Converts the end of a range. An empty result means the end of the store.
+/// Converts a range end of etcd. "No upper bound" is `\0` in etcd, and an empty slice in the store.
 pub(super) const fn bound(end: &[u8]) -> &[u8] {
     if let [0] = end { &[] } else { end }
 }

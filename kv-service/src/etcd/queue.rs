@@ -1,8 +1,8 @@
-//! Calls for locks and elections. The keys of all candidates have the same prefix, and the
-//! candidate with the oldest key wins.
+//! etcd's calls for locks and for elections among clients (not Raft elections). Each competing client (a
+//! candidate) creates a key under a common prefix, and the candidate with the oldest key wins.
 //!
-//! The keys have the same format as the keys of etcd's client library. So clients of these calls
-//! and clients of that library cannot hold the same lock at the same time.
+//! The keys have the same format as the keys of etcd's client library. So a lock is exclusive even if some
+//! clients use these calls and others use that library.
 
 use std::sync::Arc;
 
@@ -101,7 +101,7 @@ pub(super) async fn observe(
     mut requests: Requests<LeaderRequest>,
     answers: Answers,
 ) -> Result<(), Status> {
-    // The stream has no time limit, so it must not keep the memory of its request.
+    // The stream can stay open indefinitely, so it releases the memory reserved for its request now.
     let Some(name) = requests.next().await?.map(|(request, _share)| request.name.to_vec()) else {
         return Ok(());
     };

@@ -36,7 +36,7 @@ const MOST_STREAM_BYTES: usize = 64 << 10;
 /// the whole read buffer in memory.
 const COPY_BELOW: usize = 4096;
 
-/// Requests up to this length reserve no memory before they are complete.
+/// gRPC requests up to this length reserve no memory before they are complete.
 const SHORT_BYTES: usize = 4096;
 
 /// The time in which the rest of a request must arrive, once its length is known.
@@ -134,8 +134,8 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         }
     }
 
-    /// Reads the next message. For a long message, the node reserves memory as soon as it knows the length,
-    /// so the rest must arrive within [`REST_TIMEOUT`]. For a short one, it waits until all bytes arrive.
+    /// Reads the next gRPC message, whose rest must arrive within [`REST_TIMEOUT`]. The node reserves memory
+    /// for a long message once its length is known, and for a short one once it is complete.
     async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
         let Some(length) = announced(&self.rest)? else { return Ok(None) };
         let early = match length > SHORT_BYTES {
@@ -237,12 +237,12 @@ fn bytes(length: usize) -> u32 {
     u32::try_from(length).expect("the limits are a few MiB")
 }
 
-/// Returns the length of the first request and its prefix, or `None` if the request is incomplete.
+/// Returns the length of the first request including its prefix, or `None` if the request is incomplete.
 fn complete(data: &[u8]) -> Option<usize> {
     announced(data).ok().flatten().filter(|length| *length <= data.len())
 }
 
-/// Returns the length of the first request and its prefix, or `None` if the prefix is incomplete.
+/// Returns the length of the first request including its prefix, or `None` if the prefix is incomplete.
 fn announced(data: &[u8]) -> Result<Option<usize>, Status> {
     let Some(&[compressed, a, b, c, d]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     if compressed != 0 {

@@ -32,7 +32,7 @@ impl Download {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
         let frozen = api.service.freeze(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
-        // The thread keeps the permit, because the thread continues even if the client cancels the call.
+        // The permit moves into the thread, which keeps running even if the client cancels the call.
         let measure = move || Ok((Contents::of(frozen)?, permit));
         let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;
         let (sender, parts) = mpsc::channel(1);
@@ -84,8 +84,8 @@ pub(super) async fn stream(
     Download::start(&api).await?.pass_on(&answers, pass).await
 }
 
-/// Answers a plain HTTP request with the bytes of a backup. If the state cannot be written, the
-/// body is shorter than its announced length.
+/// Answers a plain HTTP request with the bytes of a backup. If the state cannot be written, the body is
+/// shorter than its `Content-Length`, so the client detects the failure.
 pub(super) async fn file(api: &Api) -> Response<Outgoing> {
     let download = match Download::start(api).await {
         Ok(download) => download,

@@ -27,7 +27,7 @@ pub(super) enum Code {
     Unauthenticated = 16,
 }
 
-/// The error of a failed call. Clients compare some of the texts, so these texts must be identical
+/// The error of a failed call. Clients recognise some errors by their texts, so these texts must be identical
 /// to those of etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Status {

@@ -37,11 +37,12 @@ const WATCH_BYTES: usize = 4 << 10;
 /// all watches have sent their changes.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The time without a leader after which a stream fails, if it requires a leader. Clients of etcd
-/// do not continue their watches after this error.
+/// How long a new watch waits for a leader before its stream fails, if the stream requires a leader. The node
+/// waits because clients of etcd do not resume their watches after this error.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The reason for the end of a watch whose user may not read the keys. Clients of etcd compare this text.
+/// The reason for the end of a watch whose user may not read the keys. Clients of etcd recognise the error by
+/// this exact text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// The reason for the refusal of a watch whose user must log in again. Clients of etcd log in again
@@ -60,7 +61,7 @@ struct Watches {
     open: HashMap<i64, (AbortHandle, Arc<Place>)>,
     tasks: JoinSet<Result<i64, Status>>,
     next_id: i64,
-    /// Whether the client waits for a progress report that it has requested.
+    /// Whether the client waits for a progress report: the revision up to which all changes were sent.
     wants_progress: bool,
     /// The lock for sending a response. A watch holds this lock until it has sent all fragments of
     /// a revision. Clients of etcd lose changes if another response arrives between the fragments.
@@ -215,8 +216,9 @@ impl Watches {
         if !self.open.is_empty() {
             let waiting = self.open.values().map(|(_, place)| place.waiter());
             let Some(next) = self.api.service.unchanged_before(waiting) else { return };
-            // A watch can send a change before the task that notifies watches has seen that change. The
-            // report then waits, because its revision would be before the revision of the sent change.
+            // The revision of the report comes from the task that notifies watches. A watch may already have
+            // sent a later change. The report then waits, so that the client never sees the revision
+            // decrease.
             if self.open.values().any(|(_, place)| place.sent() >= next) {
                 return;
             }

@@ -67,8 +67,8 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
     Ok(is_intact)
 }
 
-/// Describes all slots of the metadata file if one of them is damaged. Otherwise, the result is
-/// empty.
+/// The metadata file holds two copies (slots) of the term and the vote. Describes both slots if one is
+/// damaged, and otherwise returns an empty list.
 fn damaged_slots(metadata: &MetadataContents) -> Vec<String> {
     if metadata.slots.iter().all(Result::is_ok) {
         return Vec::new();

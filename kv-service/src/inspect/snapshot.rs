@@ -38,7 +38,7 @@ fn read(dir: &Path) -> Result<Vec<Inspected>, InspectError> {
     Ok(raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, Options::default())?)
 }
 
-/// Prints all published snapshots, oldest first. In JSON, each snapshot is one line.
+/// Prints all completed snapshots, oldest first. In JSON, each snapshot is one line.
 ///
 /// # Errors
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].

@@ -1,11 +1,11 @@
 //! The rules for the end of leases. Only the leader measures the time, in memory, so most renewals
 //! need no log entry.
 //!
-//! Invariant (no early end): a lease never ends before the time that its last answered renewal has
-//! promised.
+//! Invariant (no early end): a lease never ends before its time to live has passed since its last
+//! acknowledged renewal.
 //!
 //! * A new leader gives each lease its full time to live, from the start of its own term. The exception is a
-//!   lease whose deadline is in the store. The previous leader has answered a renewal only after a quorum had
+//!   lease whose deadline is in the store. The previous leader answered each renewal only after a quorum had
 //!   confirmed its leadership. The new term began after that confirmation, so no lease ends too early.
 //! * When half of the time to live has passed without a renewal, the leader records the lease's deadline in
 //!   the store. Without this record, each new leader would extend a lease whose client no longer exists. The
@@ -30,8 +30,8 @@ use crate::store::{Lease, LeaseList, Store};
 /// The maximum number of leases that one entry ends.
 const ENDED_AT_ONCE: usize = 256;
 
-/// The maximum time between two log entries with the cluster time, while the store contains a
-/// deadline. A new leader continues from the last written time.
+/// While the store contains a deadline, the leader writes the cluster time to the log at least this often. A
+/// new leader continues from the last written time, so an old time would delay the deadline.
 const WRITE_TIME_EVERY: Duration = Duration::from_secs(5);
 
 /// The end of each lease, while this node leads. All times are cluster times in microseconds.
@@ -44,10 +44,9 @@ pub(crate) struct Times {
     /// The leases in the store at the last call of [`next_command`](Self::next_command).
     known: LeaseList,
     leases: HashMap<u64, Timed>,
-    /// The pairs of [`Timed::due`] and lease id, so the lease that needs the next command comes
-    /// first.
+    /// Sorted pairs of [`Timed::due`] and lease id. The first lease is the next one that needs a command.
     order: BTreeSet<(u64, u64)>,
-    /// The leases for which the leader is proposing a deadline or the end.
+    /// The leases whose deadline or expiry the leader has proposed, while the proposal is in progress.
     proposed: HashSet<u64>,
 }
 

@@ -15,7 +15,7 @@ use super::process::Usage;
 use super::writer::Writer;
 use super::{Kind, Node, REASONS, Requests};
 
-/// What the page shows.
+/// The data from which the page `/metrics` is created.
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) status: NodeStatus,

@@ -102,10 +102,9 @@ fn is_silence(problem: &Problem) -> bool {
     }
 }
 
-/// Returns the reason why the status `told` of another node prevents the recovery, or `None` if it
-/// does not. A node of another cluster, or without a cluster, does not prevent the recovery. A node
-/// that still reports this node as the leader, or that has no list of members yet, does not prevent
-/// it either.
+/// Returns the reason why the status `told` of another node prevents the recovery, or `None` if it does not.
+/// A node of another cluster, or without a cluster, does not prevent the recovery. Neither does a node that
+/// lists this node as a member and knows no other leader.
 fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
     let by = format!("node {} ({}) at {}", told.name, told.node_id, told.client_address);
     let (own, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());

@@ -8,9 +8,9 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The state of an application. Commands change the state one at a time. The state must be
-/// deterministic: replies and changes depend only on the state and the command, and not on clocks
-/// or random numbers.
+/// The state of an application. Commands change the state one at a time. Applying a command must be
+/// deterministic: replies and changes depend only on the state and the command, and not on clocks or random
+/// numbers.
 ///
 /// The replica clones the state for each snapshot, and applies no commands during the clone. An
 /// application with a large state should implement [`StateMachine`] with a persistent data structure.

@@ -49,7 +49,7 @@ pub enum StartError {
         /// The name on the command line.
         expected: String,
     },
-    /// The program is older than the cluster version.
+    /// This program is too old to support the cluster version.
     #[error(
         "data folder {}: its cluster has version {needed}, but this program supports only versions up to {found}: start the newer \
          program again, as on the other nodes",

@@ -58,8 +58,8 @@ impl Admission {
         matches!(self.state, State::Waiting(_))
     }
 
-    /// Returns when the waiting frame has its share. Never returns if no frame waits. After a
-    /// cancelled call, the frame keeps its place in the queue.
+    /// Returns when the waiting frame has its share. Never returns if no frame waits. If the caller drops the
+    /// future, the frame keeps its place in the queue for memory.
     pub(crate) async fn granted(&mut self) {
         match &mut self.state {
             State::Waiting(share) => self.state = State::Admitted(share.await, Instant::now()),

@@ -1,10 +1,10 @@
 //! The connection of one client. The task of the connection reads requests, passes them to the
 //! node, and writes the answers.
 //!
-//! The task submits all requests from one read of the socket together, and writes all available
-//! answers together. The task stops reading if too many requests wait, or if there is no memory for
-//! the next request. It also stops reading if too many bytes wait for a client that does not read.
-//! In these cases, only this client has to wait.
+//! The task submits the requests from each socket read as one batch, and writes all available answers as one
+//! batch. The task stops reading if too many requests wait, or if there is no memory for the next request. It
+//! also stops reading if too many bytes wait for a client that does not read. In these cases, only this
+//! client has to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub(crate) struct Connection {
     /// The times of the last successful read and write.
     read_at: Instant,
     written_at: Instant,
-    /// The time since which the client waits without receiving anything.
+    /// Since when the waiting client has received nothing. After [`SIGN_OF_LIFE`], it gets an empty frame.
     silent_since: Option<Instant>,
     /// Whether the previous iteration of the loop was ready to read from the client.
     reading: bool,
@@ -158,7 +158,7 @@ impl Connection {
 
     /// Submits the requests that have arrived, up to the maximum number of waiting requests.
     async fn take_requests(&mut self) -> Result<(), ConnectionError> {
-        // A new secret for signing tokens ends all logins, because the old secret may have been stolen.
+        // A login ends when the token-signing secret changes, because the old secret may have been stolen.
         if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
             self.caller.user = UserId::NONE;
         }

@@ -25,7 +25,7 @@ pub(crate) enum ConnectionError {
     /// No byte was read or written for too long, although a frame is incomplete.
     #[error("no progress for {0:?}: the client hangs or has become unreachable")]
     Stalled(Duration),
-    /// The client sends its request so slowly that it would hold the memory for too long.
+    /// The client sends its request so slowly that it would hold its reserved memory for too long.
     #[error(
         "a request did not arrive within {0:?} of its first bytes: the client or its network is too slow"
     )]
@@ -49,8 +49,7 @@ pub(crate) enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether the error is logged as a warning for the operator, because the client is unknown or
-    /// has a bug.
+    /// Whether the error is logged as a warning, because it indicates a misconfigured client or a bug.
     pub(crate) const fn is_strange(&self) -> bool {
         match self {
             // A client that crashes leaves an incomplete frame.

@@ -63,7 +63,7 @@ pub(crate) struct Introduced {
     pub(crate) inbox: BytesMut,
     pub(crate) decoder: FrameDecoder,
     pub(crate) caller: service::Caller,
-    /// The key that signed tokens when the client logged in.
+    /// The cluster's token-signing secret at the time of the login. The login ends when the secret changes.
     pub(crate) secret: Option<[u8; 32]>,
 }
 
@@ -112,7 +112,7 @@ impl Introduced {
         let first = self.first_bytes().await?;
         match (recognise(first), room) {
             (Some(Protocol::Native), _) => self.inbox.advance(PREAMBLE.len()),
-            // An HTTP client passes even above the connection limit, so that it can check the node's health.
+            // An HTTP client is accepted even above the connection limit, for health checks.
             (Some(http), _) => return Ok(http),
             (None, _) => return Err(ConnectionError::OtherProtocol { found: first }),
         }
@@ -161,7 +161,7 @@ impl Introduced {
     }
 }
 
-/// Decides whether a client may use the node, and finds its user.
+/// Decides whether a client may use the node, and authenticates the client.
 async fn judge(
     hello: &ClientHello,
     access: &Access,

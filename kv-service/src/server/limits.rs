@@ -5,8 +5,8 @@ use std::time::Duration;
 use kv_client::FRAME_LIMITS;
 use raft_net::frame::{FrameLimits, HEADER_BYTES};
 
-/// The maximum number of clients to which the node sends a refusal at the same time, because of too
-/// many connections. Further connections are closed without an answer.
+/// The maximum number of connections above `--max-clients` that the node keeps open to send a refusal.
+/// Further connections are closed without an answer.
 pub(crate) const MAX_TURNED_AWAY: usize = 64;
 
 /// The maximum number of requests that wait on one connection. When a connection has this number of
@@ -21,9 +21,9 @@ pub(crate) const READ_BYTES: usize = 64 << 10;
 /// The limits for the client's hello message.
 pub(crate) const HELLO_LIMITS: FrameLimits = FrameLimits { head_bytes: 4 << 10, tail_bytes: 0 };
 
-/// The limits for requests. The tail of a frame, which holds the command, can be twice as long as
-/// the protocol allows, so that a command that is too long gets an error as its answer. If the tail
-/// is even longer, the connection is closed.
+/// The limits for requests. The tail of a frame, which holds the command, can be twice as long as the
+/// protocol allows. So the node can read an oversized command and answer it with an error. If the tail is
+/// even longer, the connection is closed.
 pub(crate) const REQUEST_LIMITS: FrameLimits =
     FrameLimits { head_bytes: FRAME_LIMITS.head_bytes, tail_bytes: 2 * FRAME_LIMITS.tail_bytes };
 
@@ -41,7 +41,7 @@ pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// a write is incomplete.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time limit for a complete frame, from the moment when the frame has its share of the memory.
+/// The time in which a frame must arrive completely, after the node has reserved memory for it.
 pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for a refused client to close its connection.

@@ -5,9 +5,9 @@
 //! the connection's task runs only once for each iteration, and writes all answers with one system
 //! call.
 //!
-//! Invariant (bounded-outbox): if more than [`FULL`] bytes wait for a client that does not read,
-//! reads are refused with `Busy`. Writes are then answered without their results. All other answers
-//! are small, and the number of waiting requests is limited.
+//! Invariant (bounded-outbox): if more than [`FULL`] bytes wait for a client that does not read, the node
+//! refuses that client's read requests with `Busy`. Writes are then answered without their results. All other
+//! answers are small, and the number of waiting requests is limited.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -83,7 +83,7 @@ impl Outbox {
         }
     }
 
-    /// Answers a request that was never added with [`add`](Self::add).
+    /// Answers a request that is refused at once, and so was never passed to [`add`](Self::add).
     pub(crate) fn answer_now(&self, id: u64, answered: Answered) {
         self.state().push(id, answered);
     }

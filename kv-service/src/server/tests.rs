@@ -227,7 +227,7 @@ async fn next_frame(client: &mut (impl AsyncRead + Unpin)) -> Bytes {
     decoder.decode(&mut frame).expect("a frame").expect("all of it").head
 }
 
-/// Creates a read that requires a minimum revision. The revision 99 is never reached.
+/// Creates a read that requires a minimum revision. Tests pass 99 to make the read wait until it expires.
 fn read(id: u64, min_revision: u64, deadline_ms: u32) -> Vec<u8> {
     let query = Query::Get { key: b"key".to_vec(), revision: 0 };
     let body = Body::Read { consistency: Consistency::Serializable, min_revision, query };
@@ -267,7 +267,7 @@ async fn a_client_without_a_hello_message_is_disconnected() {
     about(began.elapsed(), HELLO_TIMEOUT);
 }
 
-/// With more than `MAX_IN_FLIGHT` requests, the node stops reading because too many requests wait.
+/// The second run exceeds `MAX_IN_FLIGHT`: the node stops reading, but must still send signs of life.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_waits_receives_signs_of_life() {
     for requests in [1, MAX_IN_FLIGHT as u64 + 1] {

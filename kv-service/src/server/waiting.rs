@@ -1,8 +1,8 @@
 //! The requests of one connection that wait for an answer, with their time limits.
 //!
-//! All requests share one timer, [`Waiting::wake_at`]. The timer fires at or before the earliest
-//! deadline. It can fire early, because answering a request does not reset the timer. So an answer
-//! needs only one lookup, and the list of requests is searched only when the timer expires.
+//! All requests share one timer, [`Waiting::wake_at`]. The timer fires at or before the earliest deadline. It
+//! can fire early, because answering a request does not reset the timer. So answering a request needs only
+//! one lookup, and the list of requests is searched only when the timer expires.
 
 use foldhash::HashMap;
 use kv_client::protocol::Refusal;

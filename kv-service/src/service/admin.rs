@@ -58,8 +58,8 @@ impl Service {
         }
     }
 
-    /// Checks that a user may do everything. A new leader first applies all entries of earlier
-    /// terms, because they can change the user's permissions.
+    /// Checks that a user has all permissions. A new leader first applies all entries of earlier terms,
+    /// because they can change the user's permissions.
     async fn check_operator(&self, user: UserId) -> Result<(), Refusal> {
         if !self.parts.shared.clock.is_anchored(self.own_term()?) {
             let caught_up = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
@@ -93,8 +93,7 @@ impl Service {
                 Ok(id)
             }
             Err(ProposeError::Change(error)) => {
-                // If a client repeats a request, the first request may already have changed the
-                // members.
+                // The request may be a retry whose first attempt has already removed this leader.
                 self.left_if_removed().await;
                 Err(Refusal::MembersUnchanged(unchanged(error)))
             }
@@ -118,7 +117,7 @@ impl Service {
     async fn check_quorum(&self, wishes: &[MemberChange]) -> Result<(), Refusal> {
         let status = self.parts.node.status().await.ok_or(Refusal::NotApplied(Reason::Stopping))?;
         let configuration = self.observed.borrow().configuration.clone();
-        // Invalid changes are accepted here, because the consensus module refuses them later.
+        // An invalid change passes this check, because the consensus module refuses it later.
         let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(wishes)) else {
             return Ok(());
         };
@@ -214,7 +213,8 @@ const fn unchanged(error: ChangeError) -> ChangeRefusal {
         ChangeError::Unchanged => ChangeRefusal::Unchanged,
         ChangeError::UnknownMember { id } => ChangeRefusal::UnknownMember { id: id.get() },
         ChangeError::NamedTwice { id } => ChangeRefusal::NamedTwice { id: id.get() },
-        // A client cannot choose a role that exists only during a change, such as a voter that leaves.
+        // Clients cannot request the roles of joint consensus. So this error means that the client has asked
+        // to make a voter promotable.
         ChangeError::Role { id, .. } => ChangeRefusal::VotesAlready { id: id.get() },
         ChangeError::NoVoter => ChangeRefusal::NoVoter,
         ChangeError::BadText { .. } => ChangeRefusal::BadText,

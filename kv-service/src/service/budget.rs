@@ -12,8 +12,8 @@ const ANONYMOUS: usize = 32 << 20;
 
 /// The limit for the memory that the requests of all clients use. All clones share the same limit.
 ///
-/// Short requests have a separate limit. So clients that send long requests slowly cannot delay
-/// short requests.
+/// Short requests have a separate limit. So they never wait for memory that slowly arriving long requests
+/// have reserved.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     short: Arc<Semaphore>,

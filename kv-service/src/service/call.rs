@@ -53,9 +53,9 @@ impl Outlet for Call {
 }
 
 impl Service {
-    /// Executes a request. The returned future waits for the answer until the time limit of the
-    /// request. `unsent` counts the answer until the client has read it. If `unsent` has no room, the
-    /// service refuses reads with [`Refusal::Busy`].
+    /// Executes a request. The returned future waits for the answer until the time limit of the request.
+    /// `unsent` counts the bytes of the answer until the client has read them. If `unsent` is above its
+    /// limit, the service refuses reads with [`Refusal::Busy`].
     pub(crate) fn call(
         self: &Arc<Self>,
         request: Request,

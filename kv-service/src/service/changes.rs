@@ -28,7 +28,7 @@ const CHECK: Duration = Duration::from_secs(5);
 enum Look {
     /// The request is already answered, or its client is no longer connected.
     Over,
-    /// The client does not read its earlier answers.
+    /// The watch must wait, because the client has too many unread answers.
     Full,
     /// No change before this position matches the watch. The flag is true if the history contains
     /// later changes, which the watch has not examined yet.
@@ -36,8 +36,8 @@ enum Look {
 }
 
 impl Service {
-    /// Answers the request as soon as a change matches, or shortly before the time limit with an
-    /// empty answer.
+    /// Answers a watch request as soon as a change matches. If none does, sends an empty answer shortly
+    /// before the time limit.
     pub(super) fn watch(
         self: &Arc<Self>,
         query: WatchQuery,
@@ -55,8 +55,7 @@ impl Service {
             let mut stopping = service.parts.stopping.clone();
             let answered = tokio::select! {
                 answered = service.next_changes(query, user, until, &reply) => answered,
-                // The node refuses the watch when it stops, so that the client can continue at
-                // another node.
+                // A stopping node refuses the watch, so that the client can resume it at another node.
                 _ = stopping.wait_for(|stops| *stops) => Some(service.refused(Refusal::NotApplied(Reason::Stopping))),
             };
             if let Some(answered) = answered {
@@ -81,8 +80,9 @@ impl Service {
         until: Instant,
         reply: &Reply,
     ) -> Option<Answered> {
-        // The client library passes on the changes of a revision only when it has all of them. So a query
-        // that starts within a revision needs an answer at the end of that revision, even an empty one.
+        // The client library buffers the changes of a revision until it knows that the revision is complete.
+        // So a query that starts within a revision needs an answer at the end of that revision, even an empty
+        // one.
         let continues = !query.after.is_empty();
         let (mut pause, mut is_behind) = (LEAST_PAUSE, false);
         loop {
@@ -146,9 +146,8 @@ impl Service {
         }
     }
 
-    /// Reads the next changes, and answers the request with these changes. The node's task reads
-    /// and answers in one call. So the next watch of the same client already counts the bytes of
-    /// this answer as unsent.
+    /// Reads the next changes, and answers the request with these changes. The node's task does both in one
+    /// step. So this answer counts towards the client's limit of unsent bytes before another watch reads.
     async fn look_for_changes(
         self: &Arc<Self>,
         query: WatchQuery,

@@ -1,9 +1,9 @@
-//! Forwards writes from a follower to the leader, for clients that request this.
+//! Forwards writes from a follower to the leader, for clients that ask for forwarding.
 //!
-//! Most clients send their writes to the leader. Other clients reach only one node, or use a
-//! protocol that cannot redirect them to the leader. The follower sends the writes of such clients
-//! to the leader in the same way as a client. If a write has a session tag, the follower retries it
-//! until the outcome is known, and the store applies this write only once.
+//! Most clients send their writes to the leader. Other clients reach only one node, or use a protocol that
+//! cannot redirect them to the leader. For such clients, the follower itself acts as a client of the leader.
+//! If a write has a session tag, the follower retries it until the outcome is known, and the store applies
+//! this write only once.
 //!
 //! Invariant (own writes): the follower answers after it has applied the write itself, or shortly
 //! before the time limit. So the client normally sees its write on this node, even with a
@@ -42,8 +42,8 @@ impl Service {
             let answered = match forwarded {
                 Ok(response) => {
                     if is_write {
-                        // If the node stops or does not catch up in time, the client gets the
-                        // answer anyway, because the write is applied.
+                        // If the node stops or does not catch up in time, the client gets the answer anyway,
+                        // because the leader has applied the write.
                         let applied = service.parts.node.wait_applied(LogIndex(response.index));
                         let until = deadline - (deadline - Instant::now()) / 10;
                         if let Ok(Ok(())) = timeout_at(until, applied).await {

@@ -25,7 +25,7 @@ use crate::store::{Access, SharedAccess};
 /// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
 const ITERATIONS: u32 = 600_000;
 
-/// The maximum number of clients that wait until their password is checked.
+/// The maximum number of clients that may queue for a password check.
 const MOST_WAITING: usize = 32;
 
 /// The maximum number of remembered logins.
@@ -40,8 +40,7 @@ const CHECK: Duration = Duration::from_millis(100);
 /// The minimum time between two snapshots that save the users and roles.
 const SAVE_PAUSE: Duration = Duration::from_secs(5);
 
-/// The successful logins of this node. A client that connects again with the same password needs no
-/// new calculation of the password's hash.
+/// A cache of successful logins, so that a client that reconnects does not cause another slow PBKDF2 run.
 #[derive(Debug)]
 pub(super) struct Logins {
     /// The user of each login, by a hash of the name and the password.
@@ -72,13 +71,13 @@ impl Service {
         self.parts.shared.access.get()
     }
 
-    /// Whether this node knows if the cluster has users.
+    /// Whether this node has applied enough entries since its start to know if access control is enabled.
     pub(crate) fn knows_access(&self) -> bool {
         self.logins.is_up_to_date.load(Ordering::Relaxed) || self.access().is_enabled()
     }
 
-    /// Like [`access`](Self::access), but after a start, this node first applies the entries that
-    /// were committed before the start.
+    /// Like [`access`](Self::access), but a newly started node first applies the entries that were committed
+    /// before it started.
     ///
     /// # Errors
     /// No node leads, or this node does not apply these entries within [`PATIENCE`].
@@ -127,7 +126,7 @@ impl Service {
     /// # Errors
     /// The credentials are wrong, or this node could not check whether a recent change has made them valid.
     pub(crate) async fn log_in(&self, credentials: &Credentials) -> Result<UserId, Refusal> {
-        // If the node cannot catch up, it uses the users that it knows, so an operator can get its status.
+        // A node that cannot catch up uses the users it knows, so that an operator can still log in to it.
         let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
         if let Some(user) = self.identify(&access, credentials).await? {
             return Ok(user);
@@ -175,7 +174,7 @@ impl Service {
             return Ok(Some(user));
         }
         let (hash, password) = (hash.clone(), password.clone());
-        // The thread keeps the permit, because the thread continues even if the client cancels the call.
+        // The permit moves into the thread, which keeps running even if the client cancels the call.
         let verified = tokio::task::spawn_blocking(move || (verify(&hash, &password), turn)).await;
         let (is_right, _turn) = verified.map_err(|_stopping| Refusal::Busy)?;
         if !is_right {
@@ -197,7 +196,7 @@ impl Service {
             | Body::MoveLeader { .. }
             | Body::ChangeAccess(_)
             | Body::Hash { .. } => access.rights(user)?.everything(),
-            // A node that has not applied all entries may not know a new user yet.
+            // The store checks these requests later. This node may not have applied a new user's entry yet.
             Body::Write { .. } | Body::Read { .. } | Body::Watch(_) | Body::Lease { .. }
                 if user != UserId::NONE =>
             {
@@ -285,7 +284,7 @@ pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
         .chunks(2)
         .map(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok())
         .collect();
-    // The comparison takes the same time for all wrong signatures.
+    // The comparison takes constant time, to prevent timing attacks.
     hmac::verify(&key, &signed(access, user)?, &signature?).ok()?;
     Some(user)
 }

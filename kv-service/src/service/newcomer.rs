@@ -16,7 +16,7 @@ impl Service {
     /// The status of the node with this peer address, or `None` if no node answers at this address.
     pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
         let greeting = greet(&*self.parts.connector, peer_address, &self.parts.local, TIMEOUT).await.ok()?;
-        // The node never sends its token to a node that is not a member.
+        // The request has no credentials, because a non-member must not learn this node's token.
         ask(Arc::clone(&self.parts.connector), None, greeting.hello.body.client_address.clone()).await
     }
 }

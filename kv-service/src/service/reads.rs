@@ -44,7 +44,7 @@ pub(super) struct Read {
     pause: Duration,
 }
 
-/// The keys to read.
+/// What a read asks for.
 pub(super) enum Subject {
     Query(Query),
     /// An encoded transaction that changes nothing, and therefore needs no log entry.
@@ -116,8 +116,8 @@ impl Service {
         if revision < min_revision {
             let refusal = Refusal::RevisionNotReached { wanted: min_revision, found: revision };
             return match read.consistency {
-                // A linearizable read sees all acknowledged writes, so the requested revision does
-                // not exist yet.
+                // Such a read sees all acknowledged writes. So the revision is in the future, and the read
+                // fails instead of waiting.
                 Consistency::Linearizable | Consistency::Lease => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable if !read.waits => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable => {
@@ -177,7 +177,7 @@ impl Service {
     pub(crate) async fn freeze(&self, user: UserId) -> Result<Box<dyn SnapshotView>, Refusal> {
         let freeze = move |store: &Store| {
             store.access().rights(user)?.everything()?;
-            // The copy gets another secret, so that a reader of the backup cannot create tokens for
+            // The copy gets a new signing secret, so that a reader of the backup cannot create tokens for
             // this cluster.
             let mut copy = store.clone();
             copy.replace_secret();
@@ -259,7 +259,7 @@ impl Subject {
         }
     }
 
-    /// Reads the store. Returns `None` if the read takes too long for the node's task.
+    /// Reads the store. Returns `None` if the read would take too long for the node's task.
     fn look_up(&self, store: &Store) -> Option<(Answer, Bytes)> {
         match self {
             Self::Query(Query::Get { key, revision }) => Some(match store.get_at(key, *revision) {
@@ -275,7 +275,7 @@ impl Subject {
         }
     }
 
-    /// Reads the store to the end, however many keys the read must visit.
+    /// Executes the whole read, however many keys it must visit.
     fn look_through(&self, store: &Store) -> (Answer, Bytes) {
         match self {
             Self::Query(Query::Range(range)) => return page(store.range(range)),

@@ -13,9 +13,9 @@ use crate::metrics::{Kind, Requests};
 pub(crate) struct Answered {
     /// The revision of the store after the write, or at the time of the read.
     pub(crate) revision: u64,
-    /// The term of the applied entry, or the current term of the node.
+    /// The term of the entry at `index`, or the node's current term if the answer refers to no entry.
     pub(crate) term: u64,
-    /// The index of the applied entry, or of the last entry that the node had applied.
+    /// For a write, the index of its entry. Otherwise, the last applied index that the service has seen.
     pub(crate) index: u64,
     pub(crate) result: Result<Answer, Refusal>,
     /// The data that belongs to the answer, for example the value of a key.
@@ -27,7 +27,7 @@ pub(crate) struct Answered {
 pub(crate) enum Demand {
     /// The read should be executed.
     Wanted,
-    /// The client does not read its earlier answers, so the read is refused.
+    /// The client has too many unread answers, so the service refuses to read the store for it.
     Full,
     /// The time limit of the read has passed, or the client has closed the connection.
     Over,

@@ -12,12 +12,12 @@ pub(crate) struct Request {
     pub(super) body: Body,
     pub(super) command: Bytes,
     pub(super) effect: Effect,
-    /// The lowest cluster version in which the request is possible.
+    /// The lowest cluster version that supports the request.
     pub(super) needed_version: u32,
     pub(super) terms: Terms,
 }
 
-/// The time limit, the client and the memory of a request.
+/// The conditions under which a request runs (not Raft terms): time limit, client and reserved memory.
 pub(crate) struct Terms {
     /// The time at which the client stops waiting for the answer.
     pub(crate) deadline: Instant,
@@ -27,7 +27,7 @@ pub(crate) struct Terms {
     pub(crate) share: Share,
 }
 
-/// The user of a client's login, and the options from the client's hello message.
+/// The user as whom a client has logged in, and the client's options for its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) user: UserId,

@@ -207,8 +207,7 @@ pub(crate) fn member_status(configuration: &Configuration, member: &Member) -> M
     }
 }
 
-/// Returns the status of all members. Only the status of a leader contains how many entries the
-/// other members have stored.
+/// Returns the status of all members. Only a leader can include the replication progress of each member.
 fn member_statuses(configuration: &Configuration, raft: &raft_core::Status) -> Vec<MemberStatus> {
     let status = |member: &Member| {
         let peer = raft.peers.iter().find(|peer| peer.id == member.id);

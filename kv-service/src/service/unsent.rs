@@ -6,15 +6,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-/// The node reads nothing more from the store while more than this number of bytes waits for the
-/// client.
+/// While a client has more unread bytes than this limit, the node does not read the store for that client.
 const MOST: usize = 4 << 20;
 
 /// Like `MOST`, but for one of several streams, see [`Unsent::part`].
 const MOST_IN_PART: usize = MOST / 8;
 
-/// Answers with fewer bytes than this number are not counted. The maximum number of concurrent
-/// calls limits their total size.
+/// Answers with fewer bytes than this number are not counted. Their total size is still bounded, because the
+/// number of concurrent calls is limited.
 const COUNTED: usize = 16 << 10;
 
 /// The number of bytes that wait for a client. All clones share the same counter.
@@ -29,20 +28,20 @@ pub(crate) struct Unsent(Arc<Counter>);
 struct Counter {
     bytes: AtomicUsize,
     fewer: Notify,
-    /// For the counter of one stream, the counter of the whole client. Each byte counts in both.
+    /// If this counter belongs to one stream: the counter of all the client's streams. Bytes count in both.
     whole: Option<Unsent>,
 }
 
-/// Counted bytes. The counter decreases when the last part of the bytes is dropped, for example
-/// after it was written to the socket.
+/// A buffer whose length is included in `unsent`. The counter decreases when the last slice of the buffer is
+/// dropped, for example after it was written to the socket.
 struct Counted<T: AsRef<[u8]>> {
     data: T,
     unsent: Unsent,
 }
 
 impl Unsent {
-    /// Returns a counter for one stream. Its limit is lower, so that a stream that the client does not
-    /// read leaves room for the other streams.
+    /// Returns a counter for one stream. This counter has a lower limit, so that one unread stream cannot
+    /// block the client's other streams.
     pub(crate) fn part(&self) -> Self {
         Self(Arc::new(Counter { whole: Some(self.clone()), ..Counter::default() }))
     }
@@ -73,14 +72,14 @@ impl Unsent {
         self.counted(data)
     }
 
-    /// Counts bytes that the caller adds to a buffer. The caller passes the buffer to
-    /// [`counted`](Self::counted), or calls [`remove`](Self::remove).
+    /// Counts bytes that the caller adds to a buffer. To decrease the counter again, the caller later passes
+    /// the buffer to [`counted`](Self::counted), or calls [`remove`](Self::remove).
     pub(crate) fn add(&self, bytes: usize) {
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.0.whole.iter().for_each(|whole| whole.add(bytes));
     }
 
-    /// Removes counted bytes.
+    /// Decreases the counter by `bytes`.
     pub(crate) fn remove(&self, bytes: usize) {
         if self.0.bytes.fetch_sub(bytes, Ordering::Relaxed) > MOST_IN_PART {
             self.0.fewer.notify_waiters();

@@ -1,9 +1,9 @@
 //! Notifies the waiting watches when one of their keys changes.
 //!
-//! A watch reads its changes from the history of the store. When a watch has read all existing
-//! changes, it waits until this module notifies it. One task compares each new change with the
-//! registered watches. So a change needs processing time only for the watches that match it. The
-//! node stores no changes for slow watches in addition to the history.
+//! A watch reads its changes from the history of the store. When a watch has read all existing changes, it
+//! waits until this module notifies it. One task compares each new change with the registered watches. So a
+//! change needs processing time only for the watches that match it. A slow watch needs no queue, because its
+//! changes stay in the history.
 //!
 //! Invariant (no missed change): a watch registers before it reads the store. So each change is
 //! either in the state that the watch reads, or the task compares it with the watch later.
@@ -30,9 +30,8 @@ const IDLE: Duration = Duration::from_secs(5);
 /// The maximum time between two checks whether the node has a leader.
 const CHECK: Duration = Duration::from_millis(500);
 
-/// A node that has a leader can still be unable to apply entries, for example because its disk hangs. The
-/// watches of such a node end after this multiple of `patience`, the time for which watches wait for a
-/// leader.
+/// A node that has a leader can still be unable to apply entries, for example because its disk hangs. Such a
+/// node ends its watches after `STUCK` times `patience`. `patience` is how long watches wait for a leader.
 const STUCK: u32 = 3;
 
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
@@ -117,8 +116,8 @@ impl Watches {
         }
     }
 
-    /// Returns the first revision whose changes are not completely compared with the watches `ids`.
-    /// Returns `None` if one of these watches was notified.
+    /// Returns the first revision that the task has not yet fully compared with the watches `ids`. Returns
+    /// `None` if one of these watches was notified.
     pub(super) fn unchanged_before(&self, mut ids: impl Iterator<Item = u64>) -> Option<u64> {
         let state = self.state();
         ids.all(|id| state.waiting.contains_key(&id)).then_some(state.next.revision)
@@ -199,8 +198,8 @@ impl Watches {
         let State { next, waiting, by_key, ranges, .. } = &mut *state;
         let stats = store.stats();
         if next.revision <= stats.oldest_revision {
-            // The next changes are no longer in the history. So the task notifies all watches, and
-            // each watch reads the store again.
+            // A compaction has removed changes that the task has not compared yet. So the task notifies all
+            // watches, and each watch reads the store again.
             for (_, wake) in waiting.drain() {
                 _ = wake.send(next.revision);
             }

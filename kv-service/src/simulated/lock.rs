@@ -1,7 +1,8 @@
 //! The owners of the simulated leases compete for one lock.
 //!
-//! Each holder writes twice with its fencing token: when it gets the lock, and when it has lost the
-//! lock. The second write stands for a process that was suspended, and must fail.
+//! Each holder writes twice with its fencing token (the create revision of its key): when it gets the lock,
+//! and when it has lost the lock. The second write must fail. It simulates a holder that was suspended and
+//! has not noticed the loss.
 
 use kv_client::command::{
     Command, Comparison, KeyValues, Operation, Order, Outcome, Put, RangeQuery, SortBy, Target, Transaction,
@@ -27,7 +28,8 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    /// Makes the owner of a new lease a candidate. Later leases can have the same id, and so the same key.
+    /// Makes the owner of a new lease a candidate for the lock. Later leases can have the same id, and so the
+    /// same key.
     pub(super) fn join(&mut self, lease: u64) {
         let key = format!("x/{lease}").into_bytes();
         let put = Operation::Put(Put { key: &key, value: Some(b""), lease: Some(lease), previous: false });

@@ -1,6 +1,6 @@
-//! The part of a simulated node that depends on time. The type [`Server`] does the same as three
-//! parts of a real node: [`clock::keep`](crate::clock::keep),
-//! [`LeaseTimes::keep`](crate::leases::LeaseTimes::keep) and the answers to renewals.
+//! The part of a simulated node that depends on time. The type [`Server`] does the same as three parts of a
+//! real node: [`clock::keep`](crate::clock::keep), [`LeaseTimes::keep`](crate::leases::LeaseTimes::keep) and
+//! the handler for lease renewals.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -44,7 +44,7 @@ pub(super) struct Server {
     last_request: u64,
 }
 
-/// A renewal without an answer.
+/// A lease renewal that the server has not answered yet.
 #[derive(Clone, Copy)]
 struct Renewing {
     lease: u64,
@@ -58,7 +58,7 @@ struct Renewing {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The renewal waits, and the server reads the lease at this time.
+    /// The renewal waits until this time. The server then reads the lease.
     Waits(Time),
     Reads,
     RemovesDeadline,

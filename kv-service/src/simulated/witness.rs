@@ -29,14 +29,14 @@ pub(super) struct Witness {
     /// The leases that have expired in the current step, as the indexes of the entries that granted
     /// them.
     expired: Vec<u64>,
-    /// The simulated time without the errors of the nodes' clocks.
+    /// The true time of the simulation, without the drift and the jumps of the nodes' clocks.
     now: Time,
-    /// The maximum difference between the rate of a clock and the rate of the true time, in
-    /// thousandths. `None` means that clocks have no limits.
+    /// The maximum difference between the rate of a clock and the rate of the true time, in thousandths.
+    /// `None` means that the drift is unbounded.
     drift: Option<u32>,
     processes: u64,
     pub(super) lock: Lock,
-    /// The state hash after each entry at which a batch has ended.
+    /// The expected state hash by log index, recorded whenever a node finishes applying a batch.
     hashes: BTreeMap<u64, u128>,
 }
 
@@ -126,7 +126,8 @@ impl Witness {
                 return Reply { outcome, results: Bytes::new(), revision: self.model.revision };
             }
         };
-        // The model gives each entry the term 1, so the terms in the commands must be converted.
+        // The model gives each entry the term 1, so a command's term becomes 1 if it equals the term of its
+        // entry, and 0 otherwise.
         let term = |decided| u64::from(decided == entry.id.term.0);
         match command {
             Command::GrantLease { ttl_ms, .. } => self.grant(tag, time, &command, ttl_ms),
@@ -228,7 +229,7 @@ impl Witness {
 }
 
 impl Owner {
-    /// Chooses the time of the next renewal. Some renewals are too late.
+    /// Chooses the time of the next renewal. Some renewals deliberately come too late to save the lease.
     fn plan_renewal(&mut self, granted: u64, now: Time) {
         self.renews_at = self.renewals.checked_sub(1).map(|left| {
             self.renewals = left;

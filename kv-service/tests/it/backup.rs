@@ -67,7 +67,7 @@ async fn a_new_cluster_continues_from_a_backup() {
     assert!(found.revision > later, "{} {later}", found.revision);
     assert_eq!(client.get("key/later").await.unwrap().value, None);
     client.show_lease(lease).await.unwrap();
-    // A client that continues its watch must learn that it has missed changes.
+    // A client that resumes a watch from the old cluster must learn that it has missed changes.
     let missed = client.watch("key/later").since(later + 1).next().await;
     assert!(matches!(missed, Err(Error::NotApplied(Cause::Refused(_)))), "{missed:?}");
     client.put("key/000", "new").await.unwrap();

@@ -63,8 +63,8 @@ fn a_wrong_command_line_is_a_usage_error() {
 #[tokio::test]
 async fn a_port_in_use_prevents_the_start_and_creates_no_folder() {
     let cluster = Cluster::plan(1, &[]);
-    // kvd binds the client port first, so the test occupies that port last. A new process of
-    // another test can inherit the socket of this test, and keep the port in use for a short time.
+    // A child process of another test can inherit `holder`, and keep its port in use briefly after the drop.
+    // kvd binds the client port first, so that case comes last, where it cannot affect the other case.
     for (flag, address) in [("--peer", &cluster.nodes[0].peer), ("--client", &cluster.nodes[0].client)] {
         let holder = TcpListener::bind(address).unwrap();
         says(&refused(&cluster.nodes[0]), &[address, flag, "in use"]);

@@ -73,7 +73,7 @@ impl Cluster {
         Self { nodes: nodes.collect(), dir }
     }
 
-    /// Starts another node, whose `--join` list contains the first members and the new node. The
+    /// Starts another node, whose `--join` list contains the initial members and the new node. The
     /// new node is not a member yet. Returns its position in `nodes`.
     pub(crate) fn add(&mut self) -> usize {
         let [client, peer] = <[String; 2]>::try_from(free_addresses(2)).expect("as many as asked for");
@@ -373,7 +373,8 @@ fn free_addresses(count: usize) -> Vec<String> {
     ports.iter().map(|port| port.local_addr().expect("it is bound").to_string()).collect()
 }
 
-/// Returns the number in the environment variable, or `usual` if it is unset. Such variables lengthen tests.
+/// Returns the number in the environment variable, or `usual` if it is unset. Developers set such variables
+/// to run a test for longer.
 pub(crate) fn number(variable: &str, usual: u64) -> u64 {
     std::env::var(variable)
         .map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))

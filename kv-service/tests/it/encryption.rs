@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
 use crate::http::{PAGES, calls, exchange, request};
 use crate::operator::Said;
 
-/// A folder with an authority, and certificates that it has signed.
+/// A folder with a certificate authority, and the certificates that the authority has signed.
 struct Certificates(PathBuf);
 
 impl Certificates {

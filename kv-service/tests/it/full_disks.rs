@@ -48,7 +48,7 @@ async fn fill_and_recover(mebibytes: u64) {
     let client = cluster.client();
     let value = |number: usize| vec![number as u8; VALUE_BYTES];
     let key = |number: usize| format!("key-{number}").into_bytes();
-    // With this number of puts, the values have twice the size of a disk.
+    // An upper bound for the number of puts: enough to fill a disk twice.
     let most = (mebibytes as usize * 2 * (1 << 20)) / VALUE_BYTES;
     let mut written = 0;
     let error = loop {

@@ -25,7 +25,7 @@ const MOMENT: Duration = Duration::from_millis(20);
 /// The number of connections that send inputs at the same time.
 const AT_ONCE: usize = 16;
 
-/// Returns the source of the inputs, and the time at which the test ends.
+/// Returns the generator of random inputs, and the time at which the test ends.
 fn begin() -> (Inputs, Instant) {
     let end = Instant::now() + Duration::from_secs(number("KV_FUZZ_SECONDS", 2));
     (Inputs(Rng::new(number("KV_FUZZ_SEED", 0))), end)
@@ -61,7 +61,7 @@ async fn attack(
     println!("{sent} inputs, {served} served");
 }
 
-/// Attacks a node without users. Afterwards the node must still work, also after a replay of its log.
+/// Fuzzes a node without access control. Afterwards the node must still work, also after a replay of its log.
 async fn attack_open(success: &str, next: impl FnMut(&mut Inputs) -> Vec<u8>) {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
@@ -98,7 +98,7 @@ async fn grpc_frames() {
         [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
     };
     let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
-    // The test omits the calls for users, because each new password takes long to hash.
+    // The test omits the calls that manage users, because each new password takes long to hash.
     let calls: Vec<_> = calls().into_iter().filter(|(_, path)| !path.contains("Auth/User")).collect();
     attack_open("app/", |inputs| {
         let mut bytes = frame(4, 0, 0, &[]);

@@ -22,7 +22,7 @@ pub(crate) fn calls() -> Vec<(String, &'static str)> {
     calls
 }
 
-/// Encodes a request, after which the node closes the connection. Each header ends with a line break.
+/// Encodes a request with `connection: close`. Each header in `headers` must end with a line break.
 pub(crate) fn request(method: &str, path: &str, headers: &[u8], body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let head = format!(

@@ -150,7 +150,7 @@ async fn damaged_files_are_named_and_the_rest_is_still_shown() {
     assert_eq!(entries.iter().filter(|entry| entry["kind"] == "damaged").count(), 1);
 
     // The test damages the headers of the first two batches, which have different terms. With this
-    // damage, a node refuses the log.
+    // damage, recovery cannot determine the terms of the lost entries, so a node refuses to open the log.
     let mut damaged = whole;
     for batch in [4096, 8192] {
         damaged[batch + 20] ^= 1;

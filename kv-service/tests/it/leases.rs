@@ -123,7 +123,7 @@ async fn a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
     assert_eq!(client.winner("job").await.unwrap(), None);
 }
 
-/// Creates more keys than one page of a range can contain, which is 10,000.
+/// The unrelated keys under the lock's prefix fill more than one page of a range read (10,000 keys).
 #[tokio::test]
 async fn other_keys_below_the_name_of_a_lock_do_not_affect_it() {
     let cluster = Cluster::start(1);

@@ -1,4 +1,4 @@
-//! Tests that the command of `kvctl lock` runs only while `kvctl` holds the lock.
+//! Tests that the command that `kvctl lock` starts runs only while `kvctl` holds the lock.
 
 use std::process::Stdio;
 

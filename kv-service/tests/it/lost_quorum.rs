@@ -27,8 +27,8 @@ fn recovering(node: &Node, flags: &[&str]) -> Command {
 async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
-    // A client accepts only the first cluster id that it sees. The recovery changes the id, so the
-    // calls of these clients fail afterwards.
+    // A client accepts only the first cluster id that it sees. The recovery changes the id, so the calls of
+    // the writers in `load` fail afterwards.
     let load = Load::with_patience(&cluster, Duration::from_secs(2));
     load.more(500).await;
     // The test uses the leader as the survivor, because the leader has applied all acknowledged
@@ -72,8 +72,8 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders()
     let written = load.check(&cluster).await;
     println!("{written} tokens acknowledged");
 
-    // With its old data folder, a lost member must refuse to start, and print the necessary
-    // commands.
+    // With its old data folder, a lost member must refuse to start, and print the commands with which it can
+    // join the new cluster.
     let stale = others[0];
     let said = refused(&cluster.nodes[stale]);
     says(

@@ -14,7 +14,7 @@ fn rounds() -> usize {
     std::env::var("KV_CHANGES").map_or(1, |text| text.parse().expect("KV_CHANGES is a number"))
 }
 
-/// Waits for more writes. Prints the duration of a step, and the longest time without an
+/// Waits for more writes. Prints how long the test step `step` took, and the longest time without an
 /// acknowledged write.
 async fn told(load: &Load, step: &str, took: Duration) {
     load.more(100).await;
@@ -168,7 +168,7 @@ async fn a_repeated_replacement_waits_for_the_one_in_progress() {
     let id = cluster.nodes[lost].serves().await.node_id;
     let Node { client, peer, .. } = &cluster.nodes[lost];
     let replace = ["member", "replace", &name, "--peer", peer, "--client", client, "--id", &id];
-    // The new node is suspended, so it can become a member, but not a voter.
+    // The new node is suspended, so it is added as a learner but cannot catch up and become a voter.
     cluster.nodes[lost].signal(Signal::STOP);
     let begun = cluster.kvctl(&[&replace[..], &["--wait", "100ms"]].concat()).await;
     begun.fails(6, &["not finished"]);

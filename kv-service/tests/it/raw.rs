@@ -98,7 +98,7 @@ impl Client {
         }
     }
 
-    /// Sends a request with this tail. Returns the id of the request.
+    /// Sends a request with `tail` as the payload of its frame. Returns the id of the request.
     pub(crate) fn request(&mut self, body: Body, tail: &[u8], deadline_ms: u32) -> u64 {
         self.last_id += 1;
         let id = self.last_id;
@@ -133,7 +133,7 @@ impl Client {
     }
 }
 
-/// Encodes a put command for the tail of a request.
+/// Encodes a put command for the tail (the payload) of a request frame.
 pub(crate) fn put(key: &[u8], value: &[u8]) -> Vec<u8> {
     encode(&Command::Transaction(Transaction::of(Operation::put(key, value))))
 }

@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, eventually, kvctl};
 struct Terminal {
     script: Child,
     output: Receiver<Vec<u8>>,
-    /// The output after the last text for which the test has waited.
+    /// The terminal output that `shows` has not consumed yet.
     unread: String,
 }
 
@@ -133,7 +133,7 @@ async fn shells_share_a_history_that_only_the_user_can_read() {
     assert!(!history.contains("secret"), "{history}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
-    // The history of a new shell contains the last line of the other shells.
+    // The history of a new shell ends with the last command that the other shells have saved.
     let mut terminal = Terminal::open(&cluster, cluster.scratch());
     terminal.is_ready(&cluster).await;
     terminal.enter("\x1b[A\r");

@@ -106,7 +106,7 @@ async fn an_unknown_node_does_not_help_to_elect_a_leader() {
         left.status().await?.leader_id.is_none().then_some(())
     })
     .await;
-    // The time of 3 seconds is longer than several election timeouts.
+    // Three seconds cover several election timeouts, so the node would have a leader if one could be elected.
     left.stays_leaderless(Duration::from_secs(3)).await;
     let impatient = cluster.client().with_deadline(Duration::from_secs(1));
     impatient.put(b"key", b"other").await.unwrap_err();

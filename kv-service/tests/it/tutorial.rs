@@ -41,7 +41,7 @@ fn path(own: Vec<PathBuf>) -> OsString {
 async fn the_commands_of_the_tutorial_work() {
     let folder = tempfile::tempdir().unwrap();
     let path = path(install(&folder.path().join("package")));
-    // No other test uses the ports at this address.
+    // The tutorial uses fixed ports, so the test moves them to a loopback address that no other test uses.
     let address = format!("127.{}.{}.1", std::process::id() % 200 + 20, std::process::id() / 200 % 250);
     let script: String = blocks("sh").into_iter().flat_map(|block| [block, "\n"]).collect();
     // The trap kills the nodes when the script exits, even after a failed command.

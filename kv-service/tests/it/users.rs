@@ -275,7 +275,7 @@ async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
     cluster.kvctl(&["get", "secret", "--consistency", "serializable"]).await.fails(7, &["requires a user"]);
 }
 
-/// The test tries each part of the backup as the key that signs tokens.
+/// A backup must not contain the key that signs login tokens. The test tries its 32-byte windows as that key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_cannot_create_tokens() {
     let cluster = Cluster::start(1);

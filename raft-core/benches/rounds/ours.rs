@@ -155,7 +155,7 @@ impl Node {
         Self { driver, durable, inbox: Rc::clone(&inboxes[at]), arrived: Vec::new(), has_news: true }
     }
 
-    /// Handles all messages that have arrived, and the completed write of the log.
+    /// Passes all arrived messages to the driver, and then reports the resulting log writes as durable.
     fn turn(&mut self, now: Time) {
         std::mem::swap(&mut self.arrived, &mut *self.inbox.borrow_mut());
         if self.arrived.is_empty() && !std::mem::take(&mut self.has_news) {

@@ -1,7 +1,7 @@
 //! Repeats the run of one seed. Reports the result, draws a chart, or reduces a failing run to a few steps.
 //!
-//! Each run is recorded and replayed. The replay must equal the run after each step. With `--trace`, the run
-//! must end with the given trace hash.
+//! Each run is recorded and replayed. After each step, the replay must be in the same state as the run. With
+//! `--trace`, the run's *trace hash* (a hash that identifies the whole run) must equal the given one.
 
 use std::time::Instant;
 
@@ -14,13 +14,13 @@ use raft_core::testing::world::{Plan, Recorded, Recording, record_seed};
 use crate::args::{Args, Trace};
 use crate::describe;
 
-/// The maximum number of steps that the shrinker replays. These replays take about a minute.
+/// The total number of steps that `shrink` may replay to reduce a failing run. They take about a minute.
 const SHRINK_BUDGET: u64 = 10_000_000;
 
 /// If a reduced run still has more steps than this, `shorten` searches for a shorter random run.
 const SHORT: usize = 40;
 
-/// The number of short random runs to try.
+/// The number of short random runs that `shorten` tries, to find one that violates the same rule.
 const SEARCH_ATTEMPTS: u64 = 100_000;
 
 /// The error if a run could not be repeated.

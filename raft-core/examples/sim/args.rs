@@ -78,7 +78,7 @@ impl FromStr for Seeds {
     }
 }
 
-/// A trace hash, in hexadecimal.
+/// The value of `--trace`: a hash that identifies a whole run. The command line gives it in hexadecimal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trace(pub(crate) u64);
 

@@ -15,7 +15,7 @@ use raft_snapshot::{Options, SnapshotFiles};
 const LOG: &str = "/log";
 const SNAPSHOTS: &str = "/snapshots";
 
-/// The files are small, so that the log often starts a new segment, and snapshots have several chunks.
+/// Segments and chunks are small, so that even short runs fill several log segments and snapshot chunks.
 const SEGMENT_PAGES: u64 = 8;
 const SNAPSHOT_OPTIONS: Options = Options { page_bytes: 128, chunk_bytes: 256, state_version: 1 };
 

@@ -51,8 +51,8 @@ impl BlockBuilder {
         self.table.put_u32_le(u32::from(kind as u8));
     }
 
-    /// Removes the collected entries and returns them as a new builder. This builder continues in the same
-    /// memory allocation, so many small blocks share one allocation. The memory is freed when the last of
+    /// Moves the collected entries into a new builder, and returns that builder. `self` keeps the unused rest
+    /// of the buffers, so many small blocks share one memory allocation. The memory is freed when the last of
     /// these blocks is dropped.
     #[must_use]
     pub fn split(&mut self) -> Self {

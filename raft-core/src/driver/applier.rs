@@ -25,8 +25,8 @@ pub(super) struct Applier<M: StateMachine> {
     queue: VecDeque<Job>,
     applied: EntryId,
     replies: Vec<M::Reply>,
-    /// The last entry of the newest stored snapshot. The node takes another snapshot only after it has
-    /// applied later entries.
+    /// The last entry of the newest stored snapshot. The node takes another snapshot only after applying
+    /// entries after this index.
     covered: LogIndex,
     policy: SnapshotPolicy,
     /// The size of the newest snapshot in bytes.
@@ -34,17 +34,17 @@ pub(super) struct Applier<M: StateMachine> {
     /// The bytes of the entries applied since the last snapshot was taken. The count is the same on all
     /// nodes.
     applied_bytes: u64,
-    /// The bytes of the applied entries that are only in snapshots that are not stored: the store has not
-    /// written these snapshots yet, or has failed to write them.
+    /// The bytes that `applied_bytes` had counted for snapshots that are taken but not on the disk. The store
+    /// has not written these snapshots yet, or has failed to write them.
     unsaved_bytes: u64,
-    /// The number of bytes that the log store has written, now and when the last snapshot was taken.
+    /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
     written_bytes: u64,
     written_before: u64,
-    /// The number of bytes that this flush may still apply.
+    /// The bytes of entries that the current call of `Driver::flush` may still apply.
     budget: usize,
-    /// The cost of the entries that this flush may still apply.
+    /// The total cost of entries that the current call of `Driver::flush` may still apply.
     cost_left: u64,
-    /// Whether a snapshot was requested.
+    /// Whether a snapshot was requested, so that it is due regardless of `policy`.
     wanted: bool,
     /// The last entry of the snapshot that is being written.
     creating: Option<LogIndex>,
@@ -55,8 +55,8 @@ enum Job {
     Restore(EntryId, Option<Box<dyn io::Read + Send>>),
 }
 
-/// Work that changes the state machine and takes long: it loads a snapshot, or applies one entry. The job
-/// runs on a background thread.
+/// A slow operation on the state machine: loading a snapshot, or applying one expensive entry. The job runs
+/// on a background thread.
 pub struct StateJob<M> {
     state: M,
     /// The entry that will be the last applied one when the job is done.
@@ -81,7 +81,7 @@ pub struct StateJobDone<M: StateMachine> {
 }
 
 impl<M: StateMachine> StateJob<M> {
-    /// Does the work, which may take long.
+    /// Loads the snapshot or applies the entry. The call may block for a long time.
     #[must_use]
     pub fn run(self) -> StateJobDone<M> {
         let Self { mut state, at, work } = self;
@@ -147,8 +147,8 @@ impl<M: StateMachine> Applier<M> {
         self.queue.push_back(Job::Apply(blocks));
     }
 
-    /// Queues a snapshot that replaces the state. The snapshot includes all entries in the queue, so the
-    /// queue is emptied first.
+    /// Queues the loading of a snapshot, which replaces the state. The snapshot covers all entries that are
+    /// still queued, so this method discards them.
     pub(super) fn push_restore(&mut self, at: EntryId, reader: Option<Box<dyn io::Read + Send>>) {
         self.queue.clear();
         self.queue.push_back(Job::Restore(at, reader));
@@ -173,7 +173,7 @@ impl<M: StateMachine> Applier<M> {
         self.written_bytes = bytes;
     }
 
-    /// Starts a flush with a new budget.
+    /// Resets the *budget*: the bytes and the cost of the entries that one flush may apply.
     pub(super) const fn grant_budget(&mut self) {
         self.budget = BYTES_PER_FLUSH;
         self.cost_left = COST_PER_FLUSH;
@@ -223,7 +223,7 @@ impl<M: StateMachine> Applier<M> {
         self.budget > 0 && self.cost_left > 0
     }
 
-    /// The last entry that the next batch may contain: a batch ends where a snapshot could become due.
+    /// The last index that the next batch may apply. A batch stops at the index where a snapshot may be due.
     fn boundary(&self) -> LogIndex {
         let next = match self.queue.front() {
             Some(Job::Apply(blocks)) => payload_bytes(blocks),
@@ -268,7 +268,7 @@ impl<M: StateMachine> Applier<M> {
         self.wanted
     }
 
-    /// Returns a frozen copy of the state if a snapshot is due.
+    /// If a snapshot is due, returns the last applied entry and an immutable copy of the state.
     pub(super) fn freeze_if_due(&mut self) -> Option<(EntryId, Box<dyn SnapshotView>)> {
         if !self.is_snapshot_due() {
             return None;
@@ -286,7 +286,7 @@ impl<M: StateMachine> Applier<M> {
         self.creating = None;
     }
 
-    /// If the next item of the queue takes long, returns this item as a job for a background thread.
+    /// If a snapshot or an expensive entry is next in the queue, returns it as a job for a background thread.
     pub(super) fn take_job(&mut self) -> Option<StateJob<M>> {
         let state = self.state.as_ref()?;
         let takes_long = |job: &mut Job| match job {
@@ -340,8 +340,8 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Subtracts the costs of the entries through `boundary` from `left`. Stops at the first entry that takes
-/// long, or at which `left` is already 0. Returns the index of that entry.
+/// Returns the first entry through `boundary` that this flush must not apply: the entry needs a background
+/// thread, or the budget `left` is used up. Subtracts the costs of the entries before that entry from `left`.
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],
@@ -362,8 +362,8 @@ const fn check_count(id: EntryId, expected: usize, found: usize) -> Result<(), H
     if found == expected { Ok(()) } else { Err(Halt::RepliesMiscounted { id, found, expected }) }
 }
 
-/// The size of the entries in bytes. This size excludes the headers of blocks, because blocks can be divided
-/// differently on each node.
+/// The size of the entries in bytes. The size must be equal on all nodes. So it excludes block headers,
+/// because each node can group the same entries into different blocks.
 fn payload_bytes(blocks: &[Block]) -> u64 {
     blocks.iter().map(|block| (block.table().len() + block.payload().len()) as u64).sum()
 }

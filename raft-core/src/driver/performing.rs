@@ -57,8 +57,8 @@ where
             }
             Effect::RefuseSnapshot { transfer } => self.transport.refuse_snapshot(transfer),
             Effect::PublishSnapshot(info) => {
-                // The store publishes snapshots in the order of their indexes. So if `Turns` is still
-                // delaying a snapshot of this node's own state, the driver starts that snapshot first.
+                // The store must publish snapshots in the order of their indexes. An older snapshot of this
+                // node's own state may still wait in `self.turns`, so the driver submits it first.
                 self.write_snapshot(now, true);
                 self.snapshots.publish(info);
             }
@@ -69,9 +69,9 @@ where
         }
     }
 
-    /// Allows the log to remove entries that the older of the two newest snapshots contains. If the newest
-    /// snapshot is damaged, the older one and the log still contain the whole state. On a full disk, the log
-    /// also removes the entries that only the newest snapshot contains.
+    /// Allows the log to remove the entries that the second-newest snapshot covers. If the newest snapshot is
+    /// damaged later, the node can then rebuild its state from the second-newest one and the log. If the disk
+    /// is full or nearly full, the log may remove the entries through the newest snapshot instead.
     fn compact_log(&mut self) {
         let [newest, older] = self.newest_snapshots;
         let has_room = !self.log_is_full && !self.is_low_on_room;
@@ -94,13 +94,13 @@ where
 
     fn restore(&mut self, at: EntryId) {
         // `at` is the last entry of the newest snapshot that `Raft` knows. If the store has already published
-        // a newer one, there is no reader, and the job fails.
+        // a newer snapshot, `reader` is `None`, and the job that loads the snapshot fails.
         let reader = self.snapshots.reader().filter(|(meta, _)| meta.last == at);
         self.applier.push_restore(at, reader.map(|(_, reader)| reader));
         self.lose_track_through(at.index);
-        // The log continues after the snapshot with entries of the same or a later term. So proposals of a
-        // term before `at.term` will never be applied. They fail now, because the next entry, which would
-        // also reveal this, may arrive much later.
+        // All entries after the snapshot have the term `at.term` or a later one. So the remaining proposals
+        // of earlier terms will never be applied. The driver fails them now instead of when it applies the
+        // next entry, because that entry may arrive much later.
         while let Some(Fate::Displaced(id, ticket)) = self.proposals.decided_by(at) {
             self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
         }
@@ -203,13 +203,13 @@ where
         self.raft.step(now, input);
     }
 
-    /// Applies as many entries as the budget of this flush allows. Returns whether it has applied any entry.
+    /// Applies committed entries, up to the limit for one flush. Returns whether any entry was applied.
     pub(super) fn apply(&mut self, now: Time) -> bool {
         if self.halt.is_some() {
             return false;
         }
         let Self { applier, proposals, outcomes, .. } = self;
-        // An unreadable snapshot must be replaced, even if no entry was applied after it.
+        // An unreadable snapshot counts as one entry shorter, so it is replaced even without new entries.
         let covered = self.raft.snapshot().last.index;
         applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
         applier.log_has_written(self.log.written_bytes());
@@ -254,8 +254,8 @@ where
     /// case, this method returns true and does not report the new member list. The caller calls
     /// [`tell_members`](Self::tell_members) after it has sent the last messages.
     pub(super) fn introduce_members(&mut self) -> bool {
-        // The cluster id must be durable on this node first. Otherwise, after a crash, this node could have
-        // forgotten a cluster that other nodes have already joined.
+        // The transport learns the cluster id only when the id is durable on this node. Otherwise other nodes
+        // could join the cluster, and this node could then forget the cluster in a crash.
         let cluster = self.raft.durable().0.cluster_id;
         if let Some(cluster_id) = cluster.filter(|_| cluster != self.told_cluster) {
             self.transport.set_cluster(cluster_id);
@@ -288,7 +288,7 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
     Outcome::Proposal { ticket, result: Err(error) }
 }
 
-/// Answers the proposals that the applied entries in `blocks` show to be committed or replaced.
+/// Answers each waiting proposal whose outcome follows from the applied entries in `blocks`.
 pub(super) fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
@@ -303,7 +303,7 @@ pub(super) fn answer<R>(
     }
 }
 
-/// Answers the proposals that the applied entry `id` shows to be committed or replaced.
+/// Answers the proposal of the applied entry `id` with `reply`. Fails the proposals that `id` has superseded.
 fn decide<R>(proposals: &mut super::Proposals, outcomes: &mut Vec<Outcome<R>>, id: EntryId, reply: R) {
     let mut reply = Some(reply);
     while let Some(fate) = proposals.decided_by(id) {

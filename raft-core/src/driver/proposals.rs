@@ -5,12 +5,12 @@
 //! Nor will the command be applied if an entry of a later term is committed at a lower index, because terms
 //! never decrease along a log.
 //!
-//! The next leader may commit the proposals of a former leader. So a node that no longer leads still waits
-//! for the outcomes, but not forever: it may be partitioned, or its disk may hang. See
+//! The next leader may commit the proposals of a former leader, so the former leader keeps waiting for their
+//! outcomes. The wait has a time limit, because the node may be partitioned, or its disk may hang. See
 //! [`Raft::outcomes_lapse_at`](crate::Raft::outcomes_lapse_at).
 //!
 //! The number of waiting proposals is limited, because `Raft` limits the uncommitted entries of each term.
-//! The first commit of a later term decides the remaining proposals of earlier terms.
+//! Once an entry of a later term is applied, no proposal of an earlier term can succeed any more.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ pub(super) struct Proposals(VecDeque<(EntryId, Ticket)>);
 pub(super) enum Fate {
     /// The entry of the proposal was committed.
     Committed(Ticket),
-    /// Another entry has replaced the entry of the proposal, which will never be applied.
+    /// The proposal will never be applied, because a later leader has replaced its entry.
     Displaced(EntryId, Ticket),
 }
 
@@ -37,8 +37,8 @@ impl Proposals {
 
     /// Adds the proposals of a batch, whose first entry is `first`.
     pub(super) fn appended(&mut self, first: EntryId, tickets: impl Iterator<Item = Ticket>) {
-        // If a leader was replaced and then elected again, it may assign indexes that proposals of its
-        // earlier term also have.
+        // A re-elected leader may reuse indexes at which proposals of its earlier term still wait. The new
+        // proposals then do not belong at the end, so the queue must be sorted again.
         let at = self.0.partition_point(|(id, _)| id.index < first.index);
         let ids = (first.index.0..).map(|index| EntryId::new(first.term, LogIndex(index)));
         let new = ids.zip(tickets);
@@ -50,7 +50,8 @@ impl Proposals {
         }
     }
 
-    /// Removes the first waiting proposal and returns its outcome, if the committed entry `id` decides it.
+    /// If the outcome of the first proposal follows from the commit of `id`, removes the proposal and returns
+    /// the outcome.
     pub(super) fn decided_by(&mut self, id: EntryId) -> Option<Fate> {
         let (proposed, ticket) =
             self.0.pop_front_if(|(proposed, _)| proposed.index <= id.index || proposed.term < id.term)?;

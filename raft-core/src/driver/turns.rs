@@ -1,10 +1,10 @@
 //! The members of a cluster write their snapshots one after the other.
 //!
 //! All members *freeze* their states (take an immutable copy for the snapshot) at the same index. If they
-//! also wrote at the same time, each quorum would contain a busy disk. So each member waits for the members
-//! with lower ids. The time in which a member writes is its *turn*. The members exchange no messages about
-//! their turns. Each member assumes that the snapshot of another member takes as long as its own last
-//! snapshot.
+//! also wrote their snapshots at the same time, every commit would wait for a busy disk. So each member
+//! delays its write until the members with lower ids should be done. The time in which a member writes is its
+//! *turn*. The members exchange no messages about their turns. Each member estimates the length of a turn
+//! from the time that its own last snapshot took.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::snapshot::{SnapshotMeta, SnapshotView};
 use crate::time::Time;
 use crate::types::NodeId;
 
-/// A frozen state, and what the snapshot store records about it.
+/// The metadata and the frozen state of a snapshot that is not written yet.
 type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 
 /// Decides when this node starts to write a frozen state.
@@ -28,8 +28,8 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// Keeps a frozen state until it is the turn of the node `id`. If snapshots are frequent, the turns
-    /// overlap, so that the last member is done before the next snapshot is due.
+    /// Keeps a frozen state until the turn of this node, `id`, starts. If snapshots are frequent, the delays
+    /// shrink and the turns overlap. The last member then still finishes before the next snapshot is due.
     pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) {
         let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
         let before = members.iter().filter(|member| member.id < id).count() as u32;

@@ -1,5 +1,5 @@
-//! Detects read errors in the newest snapshot while it is sent to a peer. The transport reports only that a
-//! transfer has failed, and not whether the sender or the receiver has caused the failure.
+//! Detects read errors in the newest snapshot while it is sent to a peer. The driver cannot learn of them
+//! from the transport, which reports a failed transfer without its cause.
 
 use std::io;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use bytes::Bytes;
 
 use crate::snapshot::ChunkSource;
 
-/// Whether a read of one snapshot has failed.
+/// A shared flag that is set when a chunk of the snapshot file cannot be read.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Unreadable(Arc<AtomicBool>);
 
 struct Observed(Box<dyn ChunkSource>, Unreadable);
 
 impl Unreadable {
-    /// Returns a source that sets this flag when `source` fails.
+    /// Wraps `source`, so that each failed read sets this flag.
     pub(super) fn observe(&self, source: Box<dyn ChunkSource>) -> Box<dyn ChunkSource> {
         Box::new(Observed(source, self.clone()))
     }

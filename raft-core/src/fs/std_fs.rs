@@ -47,7 +47,7 @@ impl Fs for StdFs {
 
     fn available(&self, path: &Path) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(path)?;
-        // File systems without a limit, for example some in memory, report a size of zero.
+        // A total size of zero means that the file system has no size limit, as with some in-memory ones.
         Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
     }
 
@@ -71,7 +71,7 @@ pub struct StdLock(fs::File);
 
 impl Drop for StdLock {
     fn drop(&mut self) {
-        // Closing the file is not enough. A forked child process shares the lock until it calls `exec`.
+        // Closing the file may not release the lock: a forked child shares the lock until it calls `exec`.
         drop(self.0.unlock());
     }
 }

@@ -40,19 +40,19 @@ pub enum MemberRole {
     Learner = 1,
     /// A learner that becomes a voter once it has caught up with the leader's log.
     Promotable = 2,
-    /// A member that becomes a voter: votes only in the new configuration.
+    /// A member that is becoming a voter. It votes only in the new half of the joint configuration.
     Incoming = 3,
-    /// A voter that is being removed: votes only in the old configuration.
+    /// A voter that is being removed. It votes only in the old half of the joint configuration.
     Outgoing = 4,
-    /// A voter that becomes a learner: votes only in the old configuration.
+    /// A voter that is becoming a learner. It votes only in the old half of the joint configuration.
     Demoting = 5,
     /// A learner that is being removed.
     Leaving = 6,
 }
 
 impl MemberRole {
-    /// Whether a member with this role votes in the new configuration, or in a configuration that is not
-    /// joint.
+    /// Whether a member with this role is a voter after the current membership change. If no change is in
+    /// progress, whether the member is a voter now.
     #[must_use]
     pub const fn is_incoming_voter(self) -> bool {
         matches!(self, Self::Voter | Self::Incoming)
@@ -74,7 +74,7 @@ impl MemberRole {
 /// A member of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// The id of the node, which was created together with its data folder.
+    /// The id of the node. A node generates its id when it creates its data folder.
     pub id: NodeId,
     /// The role of the member.
     pub role: MemberRole,
@@ -83,8 +83,8 @@ pub struct Member {
     /// The name that the operator has chosen. The name is unique, but not permanent: after the member has
     /// left, another member can use the name.
     pub name: String,
-    /// The address (`host:port`) for other members. The transport resolves the host name again for each new
-    /// connection.
+    /// The address (`host:port`) at which other members reach this member. The transport resolves the host
+    /// name again for each new connection.
     pub peer_address: String,
     /// The address (`host:port`) for clients.
     pub client_address: String,
@@ -119,7 +119,7 @@ pub enum ConfigurationError {
     TooMany {
         /// The number of members.
         found: usize,
-        /// [`Configuration::MAX_MEMBERS`].
+        /// The maximum number of members, [`Configuration::MAX_MEMBERS`].
         limit: usize,
     },
     /// Two members have the same id.
@@ -133,12 +133,12 @@ pub enum ConfigurationError {
         "configuration: member {id} has name {name:?} (expected a unique name of 1 to 65535 bytes, and addresses of at most 65535 bytes)"
     )]
     Name {
-        /// The member.
+        /// The member whose name or address is invalid.
         id: NodeId,
         /// The name of the member.
         name: String,
     },
-    /// The bytes end inside a field.
+    /// The encoded configuration is truncated in the middle of a field.
     #[error("configuration: {found} bytes end inside {field} (the entry or snapshot is damaged)")]
     Truncated {
         /// The incomplete field.
@@ -157,8 +157,8 @@ pub enum ConfigurationError {
 }
 
 impl Configuration {
-    /// The maximum number of members. A joint configuration contains both the members that leave and those
-    /// that join.
+    /// The maximum number of members. In a joint configuration, both the members that leave and those that
+    /// join count towards this limit.
     pub const MAX_MEMBERS: usize = 256;
 
     /// Creates a configuration. The members can be in any order.
@@ -247,8 +247,8 @@ impl Configuration {
         first.filter(|member| member.role.stays()).or_else(|| named.next()).or(first)
     }
 
-    /// Returns the id of the cluster whose first configuration this is. The id is the 128-bit FNV-1a hash of
-    /// the encoded configuration. The node ids are random, so two clusters get different ids.
+    /// Returns the id for a new cluster that starts with this configuration. The id is the 128-bit FNV-1a
+    /// hash of the encoded configuration. The node ids are random, so two clusters get different ids.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId(self.encoded().iter().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, |hash, &byte| {

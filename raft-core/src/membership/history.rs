@@ -31,10 +31,10 @@ impl Configurations {
         self.0.last().map_or(LogIndex::ZERO, |(set_at, _)| *set_at)
     }
 
-    /// Returns a configuration that contains all nodes that the leader must reach. Until the configuration in
-    /// force is committed, the leader must also reach the members of the previous one. A truncation can
-    /// restore the previous configuration, and removed members must learn of the commit. One of the two
-    /// configurations always contains all members of the other.
+    /// Returns a configuration that contains all nodes that the leader must reach. Until the newest
+    /// configuration is committed, these include the members that it removes. They must learn of the commit,
+    /// and they become members again if the entry is truncated. The result is the newest or the previous
+    /// configuration, because one of the two always contains all members of the other.
     pub(crate) fn to_reach(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
@@ -44,8 +44,8 @@ impl Configurations {
         before.filter(|_| self.latest_index() > commit_index).filter(leaves).or(Some(latest))
     }
 
-    /// Returns the configuration that is in force again if a truncation removes the current one. Returns
-    /// `None` if the current configuration is committed.
+    /// Returns the previous configuration, which would be in force again if the newest one were truncated.
+    /// Returns `None` if the newest configuration is committed.
     pub(crate) fn before_uncommitted(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
         before.filter(|_| self.latest_index() > commit_index)
@@ -77,7 +77,7 @@ impl Configurations {
         }
     }
 
-    /// Removes the configurations that are needed only for entries before `index`.
+    /// Removes the configurations that are older than the one in force at `index`.
     pub(crate) fn compact(&mut self, index: LogIndex) {
         let after = self.0.partition_point(|(set_at, _)| *set_at <= index);
         self.0.drain(..after.saturating_sub(1));

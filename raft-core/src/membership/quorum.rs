@@ -7,18 +7,18 @@ use smallvec::SmallVec;
 
 use crate::types::NodeId;
 
-/// The state of a vote.
+/// The result of an election, according to the answers so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoteResult {
     /// A quorum has granted its votes.
     Won,
-    /// So many voters have refused that no quorum can grant its votes any more.
+    /// So many voters have refused that the remaining ones cannot form a quorum.
     Lost,
     /// The vote is not decided yet.
     Pending,
 }
 
-/// The voters of a configuration. A decision needs a majority of each set that is not empty.
+/// The voters of a configuration. A quorum is a majority of `incoming` and, if not empty, of `outgoing`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Quorum {
     /// All voters, or only the voters of the new configuration if this configuration is joint. The ids
@@ -29,7 +29,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Whether `id` is in one of the two sets.
+    /// Whether `id` is in `incoming` or in `outgoing`.
     #[must_use]
     pub fn contains(&self, id: NodeId) -> bool {
         self.incoming.binary_search(&id).is_ok() || self.outgoing.binary_search(&id).is_ok()

@@ -44,7 +44,7 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     restored_sender: mpsc::Sender<StateJobDone<M>>,
     restored: mpsc::Receiver<StateJobDone<M>>,
     last_ticket: u64,
-    /// This vector is empty between turns, and is stored only to reuse its memory.
+    /// The buffer into which `finish_turn` drains the driver's outcomes. It is a field to reuse its memory.
     outcomes: Vec<Outcome<M::Reply>>,
     proposals: HashMap<Ticket, ProposalDone<M>>,
     reads: HashMap<Ticket, ReadDone<M>>,
@@ -121,8 +121,8 @@ where
             if has_paused && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
-            // The runtime reads sockets only while this task is suspended. During a long log replay, for
-            // example, the next event is always ready. The task must then yield, or heartbeats would wait.
+            // The runtime reads sockets only while this task is suspended. If the next event is always ready,
+            // as in a long log replay, the task must yield. Otherwise it would delay heartbeats.
             if !has_paused {
                 yield_now().await;
             }
@@ -144,10 +144,10 @@ where
             self.warn_of_long_turn(ended.saturating_since(now), applied);
             let until_deadline = self.driver.next_deadline().saturating_since(ended);
             is_due = until_deadline.is_zero();
-            // If nothing is due, the deadline can be too far in the future for the timer.
+            // The wait is at most an hour, because the driver's deadline can be too distant for the timer.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
-            // Changing the timer can cost a system call, and most turns only move the deadline to a later
-            // time. In that case the timer is not reset: it fires too early, at the cost of one idle turn.
+            // Resetting the timer can cost a system call, and most turns only postpone the deadline. A
+            // running timer then keeps its earlier deadline, which costs only one turn without work.
             if !is_due && (deadline < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(deadline);
             }
@@ -190,7 +190,7 @@ where
         ControlFlow::Continue(())
     }
 
-    /// Handles all other inputs that have arrived, so that one flush and one sync cover all of them.
+    /// Handles the inputs that are already queued, so that they share one flush and one disk sync.
     fn take_more(&mut self, now: Time) -> ControlFlow<()> {
         for _ in 0..MAX_BATCH {
             let Ok(event) = self.events.log.try_recv() else { break };
@@ -198,8 +198,8 @@ where
         }
         for _ in 0..MAX_BATCH {
             let Ok(event) = self.events.transport.try_recv() else { break };
-            // The driver needs the current time here. If this process has just been paused, `now` is
-            // outdated, and a read could rely on an expired lease.
+            // `self.handle` reads the clock again. If this process was suspended after it read `now`, a
+            // follower's read request could otherwise be served under an expired lease.
             self.handle(Event::Transport(event));
         }
         // Events of the snapshot store are rare. Each batch takes all that are waiting, so that a flood of
@@ -236,7 +236,7 @@ where
             }
             Request::Read(Consistency::Lease, done) => {
                 self.reads.insert(ticket, done);
-                // If this process has just been paused, the lease could still seem valid at `now`.
+                // Reads the clock again: if the process was suspended since `now`, the lease may be over.
                 self.driver.read(self.clock.now(), ticket, ReadProof::Lease);
             }
             Request::Read(Consistency::Serializable, done) => match self.waiting_for_state.len() {
@@ -267,7 +267,7 @@ where
         ControlFlow::Continue(())
     }
 
-    /// Publishes the new state and answers the callers.
+    /// Publishes the node's state to its observers, and answers the callers whose requests are complete.
     fn finish_turn(&mut self) {
         // The node publishes the new state before it answers the callers. Otherwise a caller could receive
         // its answer and then observe an older state.

@@ -19,8 +19,8 @@ use crate::state_machine::StateMachine;
 use crate::time::Time;
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 
-/// A command, which consists of `head` and then `body`. The driver copies each part once, into the payload of
-/// the batch.
+/// A command for the state machine: the bytes of `head`, followed by those of `body`. The driver copies both
+/// parts directly into the log entry, so the caller need not concatenate them.
 #[derive(Clone, Debug, Default)]
 pub struct Command {
     /// A short prefix that the application adds, for example a session id and a timestamp.
@@ -42,7 +42,7 @@ pub enum Consistency {
     /// with a quorum that it still leads. A follower asks the leader for a read index, and then serves the
     /// read itself.
     Linearizable,
-    /// Like `Linearizable`, but without a quorum round while the leader has a lease.
+    /// Like `Linearizable`, but a leader that holds a lease does not ask a quorum to confirm its leadership.
     /// [`Options::lease`](crate::Options::lease) must be set. The read can return old data if the conditions
     /// of [`Lease`](crate::Lease) are not met.
     Lease,
@@ -103,7 +103,7 @@ pub enum HandOverError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeStatus {
-    /// The status of the consensus.
+    /// The Raft protocol state, for example the role, the term and the log indexes.
     pub raft: Status,
     /// The last applied entry.
     pub applied: EntryId,
@@ -206,7 +206,7 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 
     /// Transfers leadership to `to`. If `to` is `None`, the leader chooses the voter with the most complete
-    /// log. Returns the new leader, once this node follows it.
+    /// log. Returns the id of the new leader, as soon as this node has become its follower.
     ///
     /// # Errors
     /// [`HandOverError`]: the transfer failed. [`observe`](Self::observe) reports the current leader.
@@ -227,9 +227,9 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// Proposes a command. Returns its reply when the command is committed and applied on this node.
     ///
-    /// The call waits as long as this node leads. If the node stops leading, the call waits for up to one
-    /// election timeout, and then returns [`ProposeError::Unknown`]. For a deadline, wrap the call in a
-    /// timeout. If the future is dropped, the proposal continues, and its outcome is unknown.
+    /// The call has no time limit while this node leads. If the node stops leading and does not learn the
+    /// outcome within one election timeout, the call returns [`ProposeError::Unknown`]. For a deadline, wrap
+    /// the call in a timeout. Dropping the future does not cancel the proposal, which may still be applied.
     ///
     /// # Errors
     /// [`ProposeError`]: each variant states whether the command may have been applied.
@@ -314,7 +314,7 @@ impl<M: StateMachine> NodeHandle<M> {
         self.send(Request::Read(consistency, Box::new(done)))
     }
 
-    /// Waits until this node can serve a linearizable read that starts now. Returns the last applied index.
+    /// Waits until this node has applied all entries committed before this call. Returns the applied index.
     ///
     /// # Errors
     /// [`ReadError`]: the leader did not confirm the read, or the node has stopped.
@@ -362,8 +362,8 @@ impl<M: StateMachine> NodeHandle<M> {
         drop(self.requests.send(Request::TriggerSnapshot).await);
     }
 
-    /// Reports whether the disk has little room, for example too little for the next snapshot. A leader with
-    /// little room transfers leadership to a voter that has more, if there is one.
+    /// Tells the node whether the disk is low on free space, for example too low for the next snapshot. A
+    /// leader that is low on space transfers leadership to a voter with enough space, if there is one.
     pub async fn set_low_on_room(&self, is_low: bool) {
         // If the send fails, the node has stopped, and the request has no effect.
         drop(self.requests.send(Request::SetLowOnRoom(is_low)).await);
@@ -389,8 +389,8 @@ pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
             done(Err(ProposeError::Stopped));
         }
         Request::Read(_, done) => done(Err(ReadError::Stopped)),
-        // The request is dropped, which closes its channel. The method of the handle then returns an error or
-        // `None`.
+        // Dropping the request closes its reply channel, if it has one. The waiting `NodeHandle` method then
+        // returns an error or `None`.
         Request::Transfer(..)
         | Request::Status(_)
         | Request::TriggerSnapshot

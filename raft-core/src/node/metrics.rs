@@ -1,5 +1,5 @@
-//! The metrics of a node. The leader times four stages of each write, so that the operator can find the cause
-//! of slow writes.
+//! The metrics of a node. The leader measures the duration of four stages of each write (proposal), so that
+//! the operator can find the cause of slow writes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,26 +14,26 @@ const SLOW_WRITE: Duration = Duration::from_millis(500);
 /// The minimum time between two logged warnings about slow writes.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// What a node has measured since it started. The histograms of stages 1 to 4 cover the writes that the node
-/// proposed as the leader. Together, the four stages last from the request of a write to its result.
+/// What a node has measured since it started. `queue`, `disk`, `quorum` and `apply` measure four successive
+/// stages of each write that the node proposed as the leader. Their sum is the latency of the write.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
     /// How often the node has followed a new leader, or become the leader itself.
     pub leader_changes: Counter,
-    /// The time from the deadline of the node's timer until the node's task ran. The delays are long if the
+    /// The scheduling delay: how late the node's task ran after its timer expired. The delays are long if the
     /// process gets too little CPU time.
     pub delay: Histogram,
     /// Stage 1: from the request until the leader appends the entry. This stage is long if the process gets
     /// too little CPU time.
     pub queue: Histogram,
-    /// Stage 2: until the entry is durable on the leader or committed, whichever comes first. This stage is
-    /// long if the leader's disk is slow.
+    /// Stage 2: from the append until the entry is durable on the leader or committed, whichever comes first.
+    /// This stage is long if the leader's disk is slow.
     pub disk: Histogram,
-    /// Stage 3: until the entry is committed. This stage is long if the network or the disks of too many
-    /// other voters are slow.
+    /// Stage 3: from the end of stage 2 until the entry is committed. This stage is long if the network is
+    /// slow, or if a quorum needs a follower with a slow disk.
     pub quorum: Histogram,
-    /// Stage 4: until the state machine has executed the entry.
+    /// Stage 4: from the commit until the state machine has executed the entry.
     pub apply: Histogram,
 }
 
@@ -51,14 +51,14 @@ pub(super) struct Positions {
 struct Batch {
     last: LogIndex,
     entries: u64,
-    /// When the first of these writes was requested.
+    /// When the earliest proposal of this batch was submitted.
     requested: Time,
     appended: Time,
     durable: Option<Time>,
     committed: Option<Time>,
 }
 
-/// Times the stages of each write, from its request until it is applied.
+/// Measures how long each stage of a write takes, from the request until the entry is applied.
 #[derive(Debug, Default)]
 pub(super) struct Stopwatch {
     /// The term in which this node proposed the batches.
@@ -79,7 +79,7 @@ impl Stopwatch {
         *first = at.min(*first);
     }
 
-    /// Ends a turn of the event loop. `leads` is the current term if this node is the leader.
+    /// Records which stages the writes have completed in this turn. `leads` is the term, if this node leads.
     pub(super) fn turn(&mut self, now: Time, leads: Option<Term>, at: Positions, metrics: &Metrics) {
         let has_appended = std::mem::replace(&mut self.last, at.last) < at.last;
         let requested = self.requested.take().filter(|_| has_appended);

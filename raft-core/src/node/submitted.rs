@@ -1,4 +1,4 @@
-//! Requests on their way to the task of a node.
+//! Defines the future that completes when a request is in the queue of the node's task.
 
 use std::fmt;
 use std::pin::Pin;

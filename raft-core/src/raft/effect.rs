@@ -12,10 +12,10 @@ use crate::snapshot::{SnapshotInfo, SnapshotOffer, TransferId};
 use crate::storage::{ReadRequest, StoreError, Write};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// One effect.
+/// An action that `Raft` asks its caller to carry out.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Submit this write to the log store. All writes must keep their order.
+    /// Submit this write to the log store. Submit all writes in the order in which `Raft` returns them.
     Write(Write),
     /// Send a message.
     Send {
@@ -26,7 +26,7 @@ pub enum Effect {
     },
     /// Read entries from the log store. [`Input::LogRead`](crate::Input::LogRead) reports the result.
     Read(ReadRequest),
-    /// Apply these committed entries, which follow the last applied or restored entry.
+    /// Apply these committed entries. They directly follow those of the previous `Apply` or `Restore`.
     /// [`Input::Applied`](crate::Input::Applied) reports when the entries are applied.
     Apply(Blocks),
     /// Replace the state of the state machine by the newest published snapshot. The value is the last entry
@@ -58,7 +58,7 @@ pub enum Effect {
     AcceptSnapshot {
         /// Identifies the transfer.
         transfer: TransferId,
-        /// The offer.
+        /// The leader's term, and the description of the snapshot file to receive.
         offer: SnapshotOffer,
     },
     /// Refuse an offered snapshot.
@@ -66,7 +66,7 @@ pub enum Effect {
         /// Identifies the transfer.
         transfer: TransferId,
     },
-    /// Publish this received snapshot, so that it becomes the newest one.
+    /// Publish this received snapshot: make it the newest snapshot in the snapshot store.
     /// [`Input::SnapshotPublished`](crate::Input::SnapshotPublished) reports the result.
     PublishSnapshot(SnapshotInfo),
     /// Report a damaged entry of this node's log to the operator. The node gets the entry again from another

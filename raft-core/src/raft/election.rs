@@ -32,8 +32,8 @@ use crate::types::{EntryId, HardState, NodeId, Term};
 #[derive(Clone, Debug)]
 pub(super) struct PreCandidate {
     pub(super) campaign: Campaign,
-    /// The state that the node had as a follower. This state remains valid, because a pre-candidate stays in
-    /// its term.
+    /// The state that the node had as a follower, for resuming that role if the leader is still alive. The
+    /// state remains valid, because a pre-candidate stays in its term.
     pub(super) follower: Follower,
 }
 
@@ -42,8 +42,8 @@ impl Raft {
     /// forgets its leader, and refuses the reads that wait for this leader. `[Raft §5.2]`
     pub(super) fn election_timeout(&mut self) {
         self.server.restart_election_timer();
-        // If the vote of the last campaign is not durable yet, the node starts no other campaign, which would
-        // only wait for the same disk.
+        // A candidate whose vote for itself is not durable yet does not start a new campaign. The vote of the
+        // new campaign would only queue behind the pending write.
         let waits_for_disk = matches!(self.role, Role::Candidate(_)) && !self.server.vote_is_durable();
         if self.server.may_campaign() {
             if !waits_for_disk {
@@ -74,8 +74,8 @@ impl Raft {
     /// `[Raft §5.2]`: "a follower increments its current term and transitions to candidate state. It then
     /// votes for itself and issues RequestVote RPCs".
     ///
-    /// `forced`: whether the leader has ordered this campaign. A leader that orders a campaign has disabled
-    /// its lease reads. Voters can therefore vote at once, without waiting for that leader's lease to expire.
+    /// `forced`: whether the leader has ordered this campaign with `TimeoutNow`, to transfer leadership. That
+    /// leader has disabled its lease reads, so voters need not wait for its lease to expire.
     pub(in crate::raft) fn campaign(&mut self, forced: bool) {
         self.leave_role();
         let server = &mut self.server;
@@ -94,8 +94,8 @@ impl Raft {
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: RequestVote) {
         let RequestVote { term, last_entry, pre, forced } = request;
         // `[Ongaro §4.2.3]`: a node that has heard from a leader within the election timeout neither grants a
-        // vote nor adopts the term of the request. This rule does not apply to campaigns that the leader has
-        // ordered.
+        // vote nor adopts the term of the request. This rule does not apply to a `forced` request, which is
+        // part of a leadership transfer.
         let is_bound = !forced && self.hears_from_leader();
         if !is_bound && !pre && term > self.server.hard_state.current_term {
             self.become_follower(term, None);
@@ -114,8 +114,8 @@ impl Raft {
         if granted && self.yields_to(from, request.last_entry) {
             self.become_follower(self.server.hard_state.current_term, None);
         }
-        // Enforces told-when-durable: a refusal contains the durable term, which can be earlier than the
-        // current one.
+        // Enforces told-when-durable: a refusal reports the term on the disk, which can be earlier than the
+        // term in memory.
         let durable_term = self.server.writes.durable_hard_state().current_term;
         let term = if granted { request.term } else { durable_term };
         let response = RequestVoteResponse { term, granted, pre: true };
@@ -140,8 +140,8 @@ impl Raft {
         self.server.send_when_vote_is_durable(from, response);
     }
 
-    /// Whether this pre-candidate withdraws, because `rival` has a more up-to-date log, or an equal log and a
-    /// greater id.
+    /// Whether this node is a pre-candidate that must give up its campaign in favour of `rival`. It must if
+    /// the rival has a more up-to-date log, or an equally up-to-date log and a greater id.
     ///
     /// When a leader fails, several nodes can ask for pre-votes at the same moment. Without this rule, these
     /// nodes would often split the vote.
@@ -150,9 +150,9 @@ impl Raft {
         matches!(self.role, Role::PreCandidate(_)) && (last_entry, rival) > own
     }
 
-    /// Asks a rival (another node that campaigns) again for its vote, after this node has refused the rival a
-    /// pre-vote. The rival may have refused its vote earlier, because it had heard from the leader recently.
-    /// A rival that campaigns no longer hears from the leader, so it may grant its vote now.
+    /// Repeats this node's own vote request to `rival`, whose pre-vote request this node has just refused.
+    /// The rival may have refused the first request because it had heard from the leader recently. Its
+    /// pre-vote request shows that it has lost contact with the leader, so it may grant its vote now.
     fn ask_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)
@@ -161,9 +161,9 @@ impl Raft {
         }
     }
 
-    /// Whether this node refuses to vote in campaigns that the leader has not ordered. The node refuses if it
-    /// leads, or if it has heard from a leader within the election timeout. It also refuses while it has
-    /// promised a leader to vote for no other candidate.
+    /// Whether this node assumes that a leader is alive, and so refuses votes except in a leadership
+    /// transfer. It assumes so if it leads, or has heard from a leader within the election timeout. It also
+    /// assumes so until `bound_until`, because a leader's lease may rely on this node until then.
     fn hears_from_leader(&self) -> bool {
         let Server { now, bound_until, leader_contact, options, .. } = &self.server;
         matches!(self.role, Role::Leader(_))
@@ -171,10 +171,10 @@ impl Raft {
             || leader_contact.is_some_and(|at| *now < at + options.election_timeout)
     }
 
-    /// The process of `peer` seems to have ended. If `peer` is the leader, this node asks for pre-votes
-    /// without waiting for the election timeout. Other nodes grant these pre-votes as soon as they have also
-    /// noticed that the leader's process has ended. If this node has promised the leader to vote for no other
-    /// candidate, it campaigns only after the promise has ended.
+    /// Handles the report that the process of `peer` seems to have ended. If `peer` is the leader, this node
+    /// asks for pre-votes without waiting for the election timeout. Other nodes grant these pre-votes as soon
+    /// as they have received the same report. If the leader's lease may still rely on this node, the node
+    /// delays its campaign until `bound_until`.
     pub(super) fn on_gone(&mut self, peer: NodeId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
         if !follows {
@@ -183,7 +183,7 @@ impl Raft {
         let server = &mut self.server;
         server.leader_contact = None;
         if server.disk_is_full {
-            // Nodes that have room on their disks campaign first.
+            // This node waits for its election timer, so that a node with free disk space can win first.
             return server.restart_election_timer();
         }
         server.election_timer = ElectionTimer::at(server.now.max(server.bound_until));
@@ -305,7 +305,7 @@ impl Server {
     /// candidate". Entries that the voter has acknowledged and then lost still count as part of its log.
     fn is_up_to_date(&self, last_entry: EntryId) -> bool {
         let last = self.terms.last();
-        // Enforces no-ack-over-hole: the floor is the last entry that this node may have acknowledged.
+        // Enforces no-ack-over-hole: `floor` is the last entry that this node may ever have acknowledged.
         let is_up_to_date = self.damage.floor_above(last).is_some_and(|floor| last_entry >= floor);
         if !is_up_to_date && last_entry >= last {
             mark!(VoteBelowFloorRefused);
@@ -313,7 +313,7 @@ impl Server {
         is_up_to_date
     }
 
-    /// Whether this node may vote for `candidate` in this term. This enforces one-vote.
+    /// Whether this node may vote for `candidate` in this term. This check enforces the invariant one-vote.
     /// `[Raft Figure 2, RequestVote RPC, receiver rule 2]`: "votedFor is null or candidateId".
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         self.hard_state.voted_for.is_none_or(|voted_for| voted_for == candidate)

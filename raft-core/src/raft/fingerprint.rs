@@ -110,7 +110,7 @@ impl Raft {
             if let Fetch::Peer(peer) = fetch {
                 mixer.node(*peer);
             }
-            // The leader uses an answer of the log store only if it belongs to the newest read for this peer.
+            // Hashes whether the result of this log read will be used. For a peer, only the newest one is.
             let counts = match (fetch, &self.role) {
                 (Fetch::Peer(peer), Role::Leader(leader)) => {
                     leader.progress.get(*peer).is_some_and(|progress| progress.fetching == Some(*id))
@@ -153,7 +153,7 @@ impl Follower {
         mixer.option(*leader, Mixer::node);
         mixer.index(*matched);
         mixer.index(*acknowledged);
-        // The send time has a meaning only for the leader.
+        // The hash omits `sent_at`, because the follower only echoes this time to the leader.
         mixer.option(*unanswered, |mixer, Echo { read_seq, sent_at: _ }| mixer.add(read_seq));
         forwarded.mix(mixer, moment);
     }

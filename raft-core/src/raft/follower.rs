@@ -2,8 +2,8 @@
 //! `[Raft Figure 2, AppendEntries RPC, receiver implementation]`
 //!
 //! Invariant (commit-what-matches): a follower commits only entries that are known to match the current
-//! leader's log, even if the leader reports a higher commit index. Later entries may still differ from the
-//! leader's log.
+//! leader's log, even if the leader reports a higher commit index. The follower's other entries may come from
+//! an earlier leader, and may still be replaced.
 //! Invariant (truncate-on-conflict): a follower removes entries only where a received entry has the same
 //! index and another term. A delayed message that contains only old entries removes nothing.
 
@@ -24,17 +24,18 @@ use crate::types::{EntryId, LogIndex, NodeId, Term};
 pub(super) struct Follower {
     /// The leader of the current term, if this node has heard from it.
     pub(super) leader: Option<NodeId>,
-    /// The last entry that is known to be in the log of the current leader.
+    /// The index through which this node's log is known to match the log of the current leader.
     pub(super) matched: LogIndex,
     /// The match index in the last acknowledgement to the current leader.
     pub(super) acknowledged: LogIndex,
-    /// The request values that the next acknowledgement echoes. `None` if no acknowledgement is due.
+    /// The values that the next acknowledgement must echo to the leader. `None` if no acknowledgement is due.
     pub(super) unanswered: Option<Echo>,
     /// Reads that wait for a read index from the leader.
     pub(super) forwarded: Forwarded,
 }
 
-/// The values of a leader's request that the answer echoes. They confirm reads and extend the leader's lease.
+/// The values that a follower copies from the leader's request into its answer. The leader uses `read_seq` to
+/// confirm its leadership for waiting reads, and `sent_at` to extend its lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Echo {
     pub(super) read_seq: u64,
@@ -51,8 +52,8 @@ impl Raft {
         let echo = Echo { read_seq: request.read_seq, sent_at: request.sent_at };
         if request.term < self.server.hard_state.current_term {
             // Receiver rule 1: "Reply false if term < currentTerm". The reply is a `HeartbeatResponse`, which
-            // acknowledges no entries. When the reply arrives, the sender may already lead the current term.
-            // It would then mistake an `AppendEntriesResponse` for an answer to a request of that term.
+            // acknowledges no entries. The sender may have been re-elected in the current term meanwhile. It
+            // would then mistake an `AppendEntriesResponse` for an answer to a new request.
             self.server.refuse_earlier_term(from);
         } else if request.is_well_formed()
             && let Some((server, follower)) = self.follow(from, request.term)
@@ -68,9 +69,9 @@ impl Raft {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, term) {
             follower.commit_as_told(server, leader_commit);
-            // After a restart, the follower does not know how far the logs match. Its acknowledgement then
-            // makes the leader search for the last entry that both logs share. An earlier report of damage
-            // may be lost, so the follower repeats it.
+            // The follower also sends an acknowledgement in two cases. After a restart, `matched` is 0, and
+            // this low match index makes the leader search for the last common entry. If the log is damaged,
+            // the acknowledgement reports the damage again, in case the last report was lost.
             if follower.matched < leader_commit || server.first_hole().is_some() {
                 follower.answer_soon();
             }
@@ -139,8 +140,8 @@ impl Follower {
 
     fn on_append_entries(&mut self, server: &mut Server, from: NodeId, request: AppendEntries, echo: Echo) {
         let prev = request.prev_entry;
-        // Entries before the start of the log are committed, so the log of every later leader contains them.
-        // `[Raft §5.4]`
+        // A `prev` that this node has compacted counts as matching. Compacted entries are committed, so the
+        // log of every later leader contains them. `[Raft §5.4]`
         let matches = prev.index < server.terms.base().index || server.terms.contains(prev);
         if !matches {
             // Receiver rule 2: "Reply false if log doesn't contain an entry at prevLogIndex whose term
@@ -179,7 +180,7 @@ impl Follower {
     /// Acknowledges entries to the leader, if an acknowledgement is due.
     ///
     /// Invariant (ack-durable): a follower acknowledges entries only when they and the current term are
-    /// durable. After each sync, one acknowledgement answers all requests so far.
+    /// durable. Acknowledgements are cumulative: after a disk sync, one of them answers several requests.
     pub(super) fn acknowledge(&mut self, server: &mut Server) {
         let (Some(leader), Some(echo)) = (self.leader, self.unanswered) else { return };
         // Enforces ack-durable: the current term must be durable.
@@ -188,8 +189,8 @@ impl Follower {
         }
         // Enforces ack-durable: `intact_through` is the last entry that is durable and undamaged.
         let match_index = self.matched.min(server.intact_through());
-        // While the replacement for a damaged entry is being written, another acknowledgement would only
-        // report the same damage again.
+        // The last acknowledgement also waits until pending repairs of damaged entries are durable. An
+        // earlier one would only report the same damage again.
         let is_complete = server.writes.durable_last() >= self.matched && !server.damage.is_filling();
         if is_complete || match_index > self.acknowledged {
             self.acknowledged = match_index;
@@ -245,13 +246,13 @@ impl Server {
     /// Tells the leader of an earlier term that a later term has begun.
     ///
     /// Invariant (told-when-durable): a node reports its term to a leader or a pre-candidate only when the
-    /// term is durable. Otherwise a candidate whose disk hangs could make a leader step down, but could not
-    /// replace this leader.
+    /// term is durable. Otherwise the higher term of a candidate whose disk hangs would depose a working
+    /// leader. That candidate cannot store its vote, so it could not become the next leader.
     /// Invariant (echo-in-term): an answer echoes `read_seq` and `sent_at` only to the leader of the current
-    /// term. Read rounds count from 1 in each term, so the number of an earlier term's round could confirm
-    /// reads of a later term.
+    /// term. `read_seq` starts again at 1 in each term. So a re-elected leader could mistake an echo from its
+    /// earlier term for a confirmation of new reads.
     fn refuse_earlier_term(&mut self, from: NodeId) {
-        // Enforces told-when-durable: the answer contains the current term.
+        // Enforces told-when-durable: the answer reveals the current term, so this term must be durable.
         if self.term_is_durable() {
             // Enforces echo-in-term: the answer echoes no values of the outdated message.
             self.answer_heartbeat(from, Echo::NONE);
@@ -274,14 +275,13 @@ impl Server {
         self.send(to, Message::AppendEntriesResponse(response));
     }
 
-    /// If an answer repeats the send time of the leader's message, the answer is a *promise*. This node then
-    /// votes for no other candidate for one election timeout. `[Ongaro §6.4.1]`
+    /// Returns the values to echo. An echoed `sent_at` is a *promise* to vote for no other candidate for one
+    /// election timeout. A node that cannot promise this echoes a zero time instead. `[Ongaro §6.4.1]`
     ///
-    /// Invariant (promise-kept): a node makes this promise only if it will keep it, even after a crash or
-    /// after the end of the leader's process. The term of the node must therefore be durable. Otherwise the
-    /// node could lose the term in a crash, and then obey an earlier leader's order to campaign. The node
-    /// also makes the promise only if leases are on. Without leases, a node campaigns as soon as the leader's
-    /// process has ended.
+    /// Invariant (promise-kept): a node makes the promise only if neither its own crash nor the leader's can
+    /// make it break the promise. First, the node's term must be durable. Otherwise the node could return to
+    /// an earlier term after a crash, and obey a delayed `TimeoutNow` of that term. Second, leases must be
+    /// enabled on the node. Otherwise the node campaigns as soon as the leader's process seems to have ended.
     fn promise(&self, echo: Echo) -> Echo {
         // Enforces promise-kept: only a node with a durable term and with leases makes the promise.
         let keeps = self.term_is_durable() && self.options.lease.is_some();

@@ -30,13 +30,13 @@ pub enum Input {
         /// How the leader proves that it still leads.
         proof: ReadProof,
     },
-    /// A member of the cluster with this id has connected to this node. If this node belongs to no cluster
-    /// yet, it joins that cluster.
+    /// A peer has connected to this node, and the value is the id of the peer's cluster. If this node belongs
+    /// to no cluster yet, it joins that cluster.
     Greeted(ClusterId),
     /// This write and all writes before it are durable.
     Durable(WriteId),
-    /// Whether the disk of the log is full or has little room. Writes that do not fit wait for room, and none
-    /// is lost.
+    /// Reports whether the disk of the log is full or nearly full. The log store drops no writes on a full
+    /// disk: it delays them until space is free.
     DiskFull(bool),
     /// Answers an [`Effect::Read`](crate::Effect::Read).
     LogRead {
@@ -52,7 +52,7 @@ pub enum Input {
     /// The process of this peer seems to have ended, see
     /// [`TransportEvent::Gone`](crate::transport::TransportEvent::Gone).
     Gone(NodeId),
-    /// This node has published a snapshot of its own state.
+    /// The snapshot store has published (durably stored) a snapshot of this node's own state.
     SnapshotCreated(SnapshotMeta),
     /// A leader offers a snapshot. [`Effect::AcceptSnapshot`](crate::Effect::AcceptSnapshot) or
     /// [`Effect::RefuseSnapshot`](crate::Effect::RefuseSnapshot) answers it.
@@ -61,19 +61,19 @@ pub enum Input {
         from: NodeId,
         /// Identifies the transfer.
         transfer: TransferId,
-        /// The offer.
+        /// The leader's term, and the description of the offered snapshot file.
         offer: SnapshotOffer,
     },
-    /// This node had accepted the offer of a snapshot, and the transfer has ended.
+    /// The transfer of a snapshot to this node has ended, with or without success.
     SnapshotReceived {
         /// The offer that the node had accepted.
         offer: SnapshotOffer,
-        /// Whether the whole snapshot has arrived, is verified, and is durable. The snapshot is not published
-        /// yet.
+        /// Whether the whole snapshot has arrived, is verified, and is durable. The store does not use the
+        /// file as its newest snapshot until `Raft` asks the store to publish it.
         complete: bool,
     },
-    /// The store has published a received snapshot. `None` if the store has failed to publish it. The earlier
-    /// snapshots are then unchanged.
+    /// The store has made a received snapshot its newest one. `None` means that the store has failed to do
+    /// so, and that the earlier snapshots are unchanged.
     SnapshotPublished(Option<SnapshotInfo>),
     /// The transfer of a snapshot to a peer has ended, or could not start.
     SnapshotSent {

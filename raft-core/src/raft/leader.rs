@@ -20,8 +20,8 @@ use crate::raft::replication::progress::{Peers, Progress, ProgressState};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// The heartbeat interval divided by this number is the delay after which a leader announces a commit. With
-/// default options, the delay is 2 ms.
+/// After a commit, the leader waits `heartbeat_interval / ANNOUNCEMENTS` before it sends the new commit index
+/// in a message of its own. With default options, the delay is 2 ms.
 const ANNOUNCEMENTS: u32 = 50;
 
 /// The state that only a leader has.
@@ -35,11 +35,11 @@ pub(super) struct Leader {
     pub(super) uncommitted: Uncommitted,
     pub(super) heartbeat_at: Time,
     pub(super) transfer: Option<Transfer>,
-    /// Whether lease reads are disabled for the rest of this term. The leader disables lease reads when it
-    /// orders a successor to campaign, because voters then do not wait for the lease to end.
+    /// Whether lease reads are disabled for the rest of this term. The leader disables them when it sends
+    /// `TimeoutNow`, because voters may then elect the successor before the lease ends.
     pub(super) lease_is_off: bool,
-    /// The time of the last heartbeat, if the answers of a quorum were already overdue then. The leader steps
-    /// down at the next heartbeat if the answers are still overdue.
+    /// Set while no quorum has answered for nearly an election timeout: the time of the last heartbeat. The
+    /// leader steps down at the next heartbeat unless a quorum has answered by then.
     pub(super) asks_since: Option<Time>,
     /// When to send the commit index to followers that do not know it yet.
     pub(super) announce_at: Option<Time>,
@@ -91,8 +91,8 @@ impl Leader {
         server: &mut Server,
         entries: BlockBuilder,
     ) -> Result<EntryId, ProposeError> {
-        // During a transfer of leadership, the leader refuses proposals only after the successor has answered
-        // that it can lead.
+        // A leadership transfer blocks proposals only once the successor has answered that it can lead, which
+        // sets `lapses_at`. So an unreachable successor does not block proposals.
         if let Some(Transfer { to, lapses_at: Some(_), .. }) = self.transfer {
             return Err(ProposeError::HandingOver { to });
         }
@@ -119,7 +119,7 @@ impl Leader {
         first
     }
 
-    /// Ends a batch: sends its entries to the followers, and answers reads.
+    /// Runs after each batch of inputs: sends the new entries to the followers, and answers confirmed reads.
     pub(super) fn settle(&mut self, server: &mut Server) {
         if self.reads.begin_round() {
             self.send_heartbeats(server);
@@ -130,8 +130,8 @@ impl Leader {
         self.hand_over(server);
     }
 
-    /// A follower that has all entries learns that they are committed only from the leader's next message. If
-    /// no new entry follows soon, the leader sends the commit index without waiting for the next heartbeat.
+    /// Schedules a `Committed` message for followers that have all entries, but not the newest commit index.
+    /// If no new entry follows, these followers would otherwise learn of the commit only at a heartbeat.
     fn schedule_announcement(&mut self, server: &Server) {
         let at = server.now + server.options.heartbeat_interval / ANNOUNCEMENTS;
         match self.progress.iter().any(|(_, progress)| progress.lacks_commit()) {
@@ -163,13 +163,13 @@ impl Leader {
                 self.configuration_is_committed(server);
             }
         }
-        // Entries can be committed before they are durable on the leader. Such entries stay in the leader's
-        // memory, so they still count towards the limit for proposals.
+        // Followers can form a quorum before an entry is durable on the leader. Such a committed entry must
+        // stay in the leader's memory, so it still counts towards `max_uncommitted_bytes`.
         self.uncommitted.committed(server.commit_index.min(server.writes.durable_last()));
     }
 
-    /// The highest value that a quorum has reached. `own` is the value of this node, and `of` returns the
-    /// value of another voter.
+    /// The highest value, such as a match index, that all voters of some quorum have reached. `own` is the
+    /// value of this node, and `of` returns the value of another voter.
     pub(super) fn reached<T: Ord + Copy + Default>(
         &self,
         server: &Server,
@@ -184,7 +184,7 @@ impl Leader {
         server.configuration().map_or_else(T::default, |members| members.quorum().reached(value))
     }
 
-    /// Whether a quorum of voters answers, but too few of them have room on their disks for new entries.
+    /// Whether a quorum of voters is reachable, but those with free disk space do not form a quorum.
     pub(super) fn lacks_room(&self, server: &Server) -> bool {
         let Some(members) = server.configuration() else { return false };
         let answers = |id| self.progress.get(id).map_or(id == server.id, |peer| peer.is_heard(server));
@@ -218,8 +218,8 @@ impl Leader {
     /// `[Ongaro §6.2]`: "a leader in Raft steps down if an election timeout elapses without a successful
     /// round of heartbeats to a majority of its cluster".
     ///
-    /// Before it steps down, the leader sends one more round of heartbeats. If the leader's process was
-    /// suspended, the leader may not have read the last answers yet.
+    /// Before it steps down, the leader sends one more round of heartbeats. The quorum may only seem lost,
+    /// because the leader's process was suspended and has not read the last answers yet.
     fn has_lost_its_quorum(&mut self, server: &Server) -> bool {
         let next_heartbeat = server.now + server.options.heartbeat_interval;
         let heard_at = self.reached(server, server.now, |progress| progress.heard_at);
@@ -229,7 +229,7 @@ impl Leader {
         is_missing && has_asked
     }
 
-    /// Probes each follower again whose answer to an AppendEntries or to a snapshot is overdue.
+    /// Returns a follower to the probe state if its answer to an AppendEntries or to a snapshot is overdue.
     fn probe_stalled(&mut self, now: Time, election_timeout: std::time::Duration) {
         for (_, progress) in self.progress.iter_mut() {
             let is_stalled = match &progress.state {
@@ -278,13 +278,13 @@ impl Leader {
         self.note_readiness(server, from, &response);
     }
 
-    /// Records an answer from the current term. The peer follows this leader, and has seen the read round
-    /// `read_seq`.
+    /// Records an answer of the current term, which shows that the peer still follows this leader. `read_seq`
+    /// and `sent_at` are the values that the peer has echoed from the leader's message.
     pub(super) fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64, sent_at: Time) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         (progress.heard_at, progress.was_heard) = (server.now, true);
-        // A correct peer never echoes a read round that has not begun, or a send time in the future. The
-        // leader ignores such values.
+        // A correct peer never echoes a `read_seq` that the leader has not sent yet, or a send time in the
+        // future. The leader ignores such values.
         if read_seq <= self.reads.round() {
             progress.read_seq = progress.read_seq.max(read_seq);
         }

@@ -1,8 +1,8 @@
 //! The messages between nodes. Each RPC has a request struct and a response struct. `[Raft Figure 2]`
 //!
 //! A message does not contain its sender, because the transport identifies the peer in the handshake. Do not
-//! add fields to a message, because the wire format (postcard) encodes fields by position. Add a variant
-//! instead, and send it only if the protocol version of the connection includes it.
+//! add fields to a message, because the wire format (the crate postcard) encodes fields by position. Add a
+//! variant to [`Message`] instead, and send it only on connections whose protocol version supports it.
 
 use crate::block::{Block, Blocks};
 use crate::time::Time;
@@ -23,8 +23,8 @@ pub enum Message {
     Heartbeat(Heartbeat),
     /// Answers [`Heartbeat`].
     HeartbeatResponse(HeartbeatResponse),
-    /// A leader sends its commit index to a follower that has all entries. Only a follower in a later term
-    /// responds, with a [`HeartbeatResponse`].
+    /// A leader sends its commit index to a follower that has all entries. The follower responds only if its
+    /// term is later than the leader's: it then reports that term in a [`HeartbeatResponse`].
     Committed(Committed),
     /// A leader orders its successor to campaign at once. The successor sends no response. `[Ongaro §3.10]`
     TimeoutNow(TimeoutNow),
@@ -66,8 +66,8 @@ pub struct RequestVote {
     /// Whether this is a request for a pre-vote. The receiver of such a request only answers whether it would
     /// vote for the sender, and changes neither its term nor its vote.
     pub pre: bool,
-    /// Whether the leader has ordered this campaign. In an ordered campaign, voters can vote for the
-    /// candidate even if they have heard from the leader recently. `[Ongaro §4.2.3]`
+    /// Whether the candidate campaigns because the leader has sent it [`TimeoutNow`]. If so, voters can vote
+    /// for the candidate even if they have heard from the leader recently. `[Ongaro §4.2.3]`
     pub forced: bool,
 }
 
@@ -76,7 +76,7 @@ pub struct RequestVote {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestVoteResponse {
     /// The current term of the voter. A granted pre-vote contains the term of the request instead. A refused
-    /// pre-vote contains the voter's durable term.
+    /// pre-vote contains the term on the voter's disk, which can be earlier than its current term.
     pub term: Term,
     /// Whether the voter grants the vote or the pre-vote.
     pub granted: bool,
@@ -96,8 +96,9 @@ pub struct AppendEntries {
     pub blocks: Blocks,
     /// The `commitIndex` of the leader. This index can be after the last entry in `blocks`.
     pub leader_commit: LogIndex,
-    /// The leader's newest *read round*: a quorum confirms waiting reads by echoing this number. Rounds count
-    /// from 1 in each term, and 0 means that no round has begun.
+    /// The number of the newest *read round*, in which the leader checks for waiting reads that it still
+    /// leads. A round succeeds when a quorum echoes its number. Rounds count from 1 in each term, and 0 means
+    /// that no round has begun.
     pub read_seq: u64,
     /// The send time on the leader's clock. Followers echo this time to extend the leader's lease.
     pub sent_at: Time,
@@ -137,7 +138,7 @@ pub struct AppendEntriesResponse {
     /// The first entry that the follower has lost: it is damaged, or may be missing at the end of the log.
     /// The leader sends the follower this entry and the ones after it again.
     pub hole: Option<LogIndex>,
-    /// The `read_seq` of the newest request, or 0 if no new request has caused this response.
+    /// The `read_seq` of the newest request that this response answers, or 0 if the response is unsolicited.
     pub read_seq: u64,
     /// The `sent_at` of the newest request if the follower promises to vote for no other candidate,
     /// otherwise 0. See [`HeartbeatResponse::sent_at`].
@@ -157,15 +158,15 @@ pub enum AppendOutcome {
     Conflict {
         /// The index of `prev_entry` in the refused request.
         prev_index: LogIndex,
-        /// The follower's last entry whose index and term are both at most those of `prev_entry`. The leader
-        /// continues after its own last entry whose index and term are at most those of `hint`. One round
-        /// trip therefore skips all conflicting entries of a term. `[Raft §5.3]`
+        /// Where the logs may match: the follower's last entry whose index and term are both at most those of
+        /// `prev_entry`. The leader searches its own log in the same way, starting from `hint`, to find the
+        /// next `prev_entry`. So one round trip skips all conflicting entries of a term. `[Raft §5.3]`
         hint: EntryId,
     },
 }
 
-/// An AppendEntries without entries and without a log position. A heartbeat shows that the leader is alive,
-/// sends the commit index, and confirms reads.
+/// An AppendEntries without entries and without `prev_entry`. A heartbeat shows that the leader is alive, and
+/// carries the commit index. The answers of a quorum confirm the leadership for waiting reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Heartbeat {
@@ -189,21 +190,21 @@ pub struct HeartbeatResponse {
     pub term: Term,
     /// The `read_seq` of the heartbeat. 0 if the heartbeat was of an earlier term.
     pub read_seq: u64,
-    /// The `sent_at` of the heartbeat, if the follower promises to vote for no other candidate for one
-    /// election timeout. Otherwise 0.
+    /// The `sent_at` of the heartbeat, or 0. By echoing the time, the follower promises to vote for no other
+    /// candidate for one election timeout. The leader's lease relies on this promise.
     pub sent_at: Time,
-    /// The `sent_at` of the heartbeat, even if the follower makes no promise. The leader calculates the
-    /// round-trip time from this value.
+    /// The send time of the heartbeat that this response answers, even if the field `sent_at` above is 0. The
+    /// leader calculates the round-trip time from this value.
     pub answers: Time,
     /// The send time on the follower's clock, from which the leader calculates [`TimeoutNow::lapses_at`].
     pub clock: Time,
-    /// Whether the follower would obey an order to campaign. A follower obeys only if it is a voter, its log
-    /// is complete, and its disk keeps up with the writes.
+    /// Whether the follower would campaign if it received [`TimeoutNow`]. It would only if it is a voter, its
+    /// log has lost no entries, and its disk keeps up with the writes.
     pub can_lead: bool,
     /// Whether the follower's disk is full or has little room.
     pub disk_is_full: bool,
-    /// The follower votes only for candidates whose last entry is at least as up-to-date as this entry.
-    /// `None` if the follower cannot vote now. `[Raft §5.4.1]`
+    /// The least up-to-date last entry with which a candidate can get the follower's vote. The leader uses it
+    /// to choose a successor that can win. `None` if the follower cannot vote now. `[Raft §5.4.1]`
     pub votes_from: Option<EntryId>,
 }
 
@@ -223,8 +224,8 @@ pub struct Committed {
 pub struct TimeoutNow {
     /// The term of the leader.
     pub term: Term,
-    /// The receiver ignores the order from this time on, by its own clock. The leader does not give up the
-    /// transfer before this time.
+    /// When this message expires, on the receiver's clock. The message expires no later than the leader gives
+    /// up the transfer, so a delayed message cannot start an election afterwards.
     pub lapses_at: Time,
 }
 
@@ -232,7 +233,7 @@ pub struct TimeoutNow {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ReadProof {
-    /// The leader asks a quorum. `[Ongaro §6.4]`
+    /// The leader waits until a quorum has answered a new round of heartbeats. `[Ongaro §6.4]`
     #[default]
     Quorum,
     /// The leader relies on its lease, see [`Options::lease`](crate::Options::lease). If the leader holds no

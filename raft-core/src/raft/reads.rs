@@ -60,7 +60,7 @@ impl Raft {
 impl Leader {
     fn take_read(&mut self, server: &mut Server, reader: Reader, proof: ReadProof) {
         let waiting = self.reads.len();
-        // Enforces read-after-own-commit: until an entry of this term is committed, the read gets no index.
+        // Enforces read-after-own-commit: a read gets no read index until an entry of this term is committed.
         let own_term_committed = server.commit_index >= self.term_start;
         if own_term_committed && proof == ReadProof::Lease && self.holds_lease(server) {
             server.answer_read(reader, Ok(server.commit_index));
@@ -73,12 +73,12 @@ impl Leader {
 
     fn holds_lease(&self, server: &Server) -> bool {
         let Some(lease) = server.options.lease else { return false };
-        // Enforces lease: `answered_at` is the send time of a message, and not the time of its answer.
+        // Enforces lease: `answered_at` is when the leader sent a message, not when the answer arrived.
         let since = self.reached(server, server.now, |progress| progress.answered_at);
         !self.lease_is_off && server.now < since + lease.lasts(server.options.election_timeout)
     }
 
-    /// Answers the reads that a quorum has confirmed.
+    /// Answers the reads for which a quorum has confirmed that this node still leads.
     pub(super) fn confirm_reads(&mut self, server: &mut Server) {
         if !self.reads.is_waiting() {
             return;
@@ -104,12 +104,12 @@ impl Follower {
         for ticket in self.forwarded.answered(response.request) {
             server.answer_read(Reader::Local(ticket), outcome);
         }
-        // The read index is committed, so the follower need not wait for the next heartbeat to commit the
-        // entries through this index.
+        // The read index is a commit index of the leader. So the follower advances its own commit index now,
+        // without waiting for the next heartbeat.
         self.commit_as_told(server, response.index.unwrap_or_default());
     }
 
-    /// Ends a batch: sends one request to the leader for all reads of the batch.
+    /// Requests one read index from the leader for all reads that have arrived in the current batch.
     pub(super) fn forward_reads(&mut self, server: &mut Server) {
         let (Some(leader), request) = (self.leader, server.next_request) else { return };
         let Some(proof) = self.forwarded.send(request, server.now) else { return };

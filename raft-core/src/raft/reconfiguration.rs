@@ -2,12 +2,12 @@
 //! appended. `[Raft §6]`
 //!
 //! Invariant (one-change): a leader appends a configuration only when the previous configuration and an entry
-//! of its own term are committed. Without the second condition, two successive leaders could commit with
-//! majorities that share no node. The dissertation lacks this condition (`[Ongaro §4.1]`). Ongaro published
-//! the correction on the raft-dev mailing list in 2015.
-//! Invariant (joint-is-left): when a joint configuration is committed, the leader appends the configuration
-//! that follows it. If the leader fails before it has appended that configuration, the next leader appends
-//! it.
+//! of the leader's term are committed. Without that entry, two successive leaders could commit with
+//! majorities that share no node. The dissertation does not require that entry (`[Ongaro §4.1]`). Ongaro
+//! published the correction on the raft-dev mailing list in 2015.
+//! Invariant (joint-is-left): a cluster never stays in joint consensus. When a joint configuration is
+//! committed, the leader appends the final configuration of the change. If the leader fails first, the next
+//! leader appends the final configuration.
 
 use std::sync::Arc;
 
@@ -70,8 +70,8 @@ impl Leader {
         }
     }
 
-    /// The newest configuration is committed. The leader sends a last heartbeat to the members that have
-    /// left, so that they learn of the commit.
+    /// Handles the commit of the newest configuration. The leader sends a last heartbeat to the removed
+    /// members, so that they learn that their removal is committed.
     pub(super) fn configuration_is_committed(&mut self, server: &mut Server) {
         let Some(latest) = server.configurations.latest() else { return };
         let leaving: Vec<NodeId> = self.progress.ids().filter(|id| latest.member(*id).is_none()).collect();
@@ -90,8 +90,8 @@ impl Leader {
         if !is_committed || server.commit_index < self.term_start {
             return;
         }
-        // Enforces joint-is-left: whichever leader finds the joint configuration committed appends the one
-        // that follows it.
+        // Enforces joint-is-left: the leader appends the final configuration, even if an earlier leader has
+        // started the change.
         if latest.is_joint() {
             let next = latest.after_joint();
             self.append_configuration(server, next);
@@ -102,8 +102,8 @@ impl Leader {
         }
     }
 
-    /// Makes one learner a voter, if it has caught up. The next learner has to wait until this change is
-    /// committed. `[Ongaro §4.2.1]`
+    /// Promotes one `Promotable` learner that has caught up with the leader's log to a voter. Other learners
+    /// have to wait until this promotion is committed. `[Ongaro §4.2.1]`
     fn promote(&mut self, server: &mut Server) {
         let last = server.terms.last().index;
         let mut caught_up = None;

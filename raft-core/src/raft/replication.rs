@@ -3,7 +3,8 @@
 //!
 //! The leader sends several messages without waiting for answers. Recent entries come from the cache, and
 //! older ones from the log, see [`fetch`]. If the log no longer contains the entries that a follower needs,
-//! the leader sends a snapshot. `[Raft §7]`
+//! the leader sends a snapshot. `[Raft §7]` Until it has found the last shared entry, the leader *probes*: it
+//! sends one AppendEntries at a time.
 
 pub(crate) mod admission;
 pub(crate) mod apply;
@@ -22,7 +23,7 @@ use crate::storage::ReadFailure;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// The longest pause between two offers of a snapshot, as a power of two: 2⁴ = 16 election timeouts.
+/// The maximum exponent of the backoff after failed snapshot transfers: 2⁴ = 16 election timeouts.
 const LONGEST_PAUSE: u32 = 4;
 
 /// The next action for one peer.
@@ -67,8 +68,8 @@ impl Leader {
         let Some(term) = server.terms.term_at(prev) else { return Next::Snapshot };
         let prev_entry = EntryId::new(term, prev);
         let asks = matches!(progress.state, ProgressState::Probe { .. });
-        // If the previous entry is damaged in the leader's log, the leader only asks whether the peer has
-        // this entry. A peer without this entry could not append the next ones.
+        // If `prev_entry` is damaged in the leader's log, the probe carries no entries. The peer may well
+        // lack `prev_entry`, which the leader cannot send, and would then reject the entries after it.
         if nothing_new || (asks && server.damage.next_hole(prev) == Some(prev)) {
             return Next::Send(prev_entry, Blocks::new());
         }
@@ -77,8 +78,8 @@ impl Leader {
             None if progress.next_index <= server.readable_from(progress.next_index) => {
                 Next::Fetch(progress.next_index)
             }
-            // The next entry is damaged in the leader's log. The leader still asks whether the logs match
-            // through the entry before it.
+            // The leader cannot send the next entry, because its copy is damaged. It sends an empty probe
+            // instead, to learn whether the logs match through `prev_entry`.
             None if asks && progress.match_index < prev => Next::Send(prev_entry, Blocks::new()),
             None => Next::Nothing,
         }
@@ -132,8 +133,8 @@ impl Leader {
         self.on_hole(server, from, response.hole);
     }
 
-    /// Sends a peer the entries that it has lost, from `hole` on. The match index does not decrease, because
-    /// the leader may have committed entries that the peer had acknowledged.
+    /// Resends entries from `hole` on, the first entry that the peer reports as damaged or missing. The match
+    /// index does not decrease, because a commit may already rely on the peer's earlier acknowledgement.
     fn on_hole(&mut self, server: &Server, from: NodeId, hole: Option<LogIndex>) {
         let last = server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from) else { return };
@@ -151,8 +152,8 @@ impl Leader {
         // A correct peer never acknowledges an entry that this leader does not have.
         let is_possible = match_index <= server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from).filter(|_| is_possible) else { return };
-        // The peer has answered all messages, and now acknowledges fewer entries than before. So the peer has
-        // restarted, and does not know how far the logs match.
+        // If a peer has answered all messages and then acknowledges fewer entries than before, it has
+        // restarted. It no longer knows how far the logs match, so the leader probes it again.
         let has_forgotten = match_index < progress.match_index && progress.is_idle();
         let is_news = progress.matched(match_index, has_hole);
         if has_forgotten {
@@ -175,9 +176,9 @@ impl Leader {
         if is_stale {
             return;
         }
-        // The peer reports that it lacks an entry that it has acknowledged. Either this is a delayed answer,
-        // or the peer has lost durable entries. A peer that has lost entries would refuse again, so the
-        // leader does not probe the peer again at once. The match index does not decrease, see `on_hole`.
+        // The peer claims to lack an entry that it has acknowledged. Either the response is outdated, or the
+        // peer has lost durable entries. The leader does not retry at once, because such a peer would reject
+        // the retry as well. The match index does not decrease, see `on_hole`.
         if prev_index <= progress.match_index {
             progress.lost_acknowledged |= matches!(progress.state, ProgressState::Probe { .. });
             return;
@@ -185,30 +186,30 @@ impl Leader {
         let hint = EntryId { index: hint.index.min(prev_index.prev()), ..hint };
         let common = server.terms.last_not_after(hint);
         progress.probe();
-        // If the peer has no entry of the leader's log, not even the base (the entry before the first one),
-        // the peer needs a snapshot. `next_for` sends a snapshot if `next_index` is the base, because the log
-        // does not contain the entry before the base.
+        // `base` is the last entry that the leader has compacted. If the logs can match only before `base`,
+        // the peer needs a snapshot. Setting `next_index` to `base` makes `next_for` send a snapshot, because
+        // the term of the entry before `base` is no longer known.
         let base = server.terms.base().index;
         let next = if hint.index < base { base } else { common.index.next() };
         progress.next_index = next.max(progress.match_index.next());
     }
 
-    /// Messages to the peer may be lost. The leader probes the peer again after a heartbeat interval.
+    /// Handles a report that messages to the peer may be lost: probes the peer after a heartbeat interval.
     pub(super) fn on_unreachable(&mut self, server: &Server, peer: NodeId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
         match progress.state {
             ProgressState::Snapshot { .. } => return,
             ProgressState::Replicate(_) => progress.probe(),
-            // The leader repeats the same probe.
+            // `next_index` stays unchanged, so that the leader repeats the probe that may be lost.
             ProgressState::Probe { .. } => {}
         }
         let retry_at = Some(server.now + server.options.heartbeat_interval);
         progress.state = ProgressState::Probe { retry_at };
     }
 
-    /// The last entry that all reachable peers have. The log keeps the entries after this one, so that these
-    /// peers need no snapshot. A peer that lacks more than
-    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) does not count.
+    /// The last entry that all reachable peers have. Compaction keeps the entries after this one, so that
+    /// these peers need no snapshot. The result ignores peers that are more than
+    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind.
     pub(super) fn needed_after(&self, server: &Server) -> Option<LogIndex> {
         let is_kept = |has: &LogIndex| server.sizes.bytes_after(*has) <= server.options.max_lag_bytes;
         let reachable = self.progress.iter().filter(|(_, progress)| progress.is_heard(server));
@@ -231,7 +232,7 @@ impl Leader {
         if is_complete {
             progress.received = *last;
         }
-        // A peer whose disk is full refuses each offer, so the pause doubles after each failure.
+        // The pause doubles after each failure, because the cause can persist, such as the peer's full disk.
         let pause = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(LONGEST_PAUSE) };
         progress.failed_snapshots = if is_complete { 0 } else { progress.failed_snapshots + 1 };
         *retry_at = server.now + server.options.election_timeout * pause;

@@ -1,6 +1,6 @@
 //! The four roles of a node: follower, pre-candidate, candidate and leader. `[Raft §5.1]`, `[Ongaro §9.6]`
 //!
-//! Each role owns its data, so a change of role removes the old data.
+//! Each variant of `Role` contains the state of that role, so a change of role drops the old role's state.
 
 use std::fmt;
 

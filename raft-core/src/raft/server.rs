@@ -56,19 +56,20 @@ pub(super) struct Server {
     pub(super) next_request: u64,
     /// Whether the disk of the log is full or has little room.
     pub(super) disk_is_full: bool,
-    /// The newest published snapshot.
+    /// The newest snapshot that the snapshot store has published (made durable and available).
     pub(super) snapshot: SnapshotMeta,
     pub(super) installing: Option<Installing>,
     /// Starts a campaign when this node has not heard from a leader for long enough. A leader does not use
     /// this timer.
     pub(super) election_timer: ElectionTimer,
-    /// When this node last received a message from a leader. `None` if it has received none since it started,
-    /// campaigned, or learned that the leader's process has ended.
+    /// When this node last received a message from a leader. Reset to `None` when the node starts, campaigns,
+    /// or learns that the leader's process has ended.
     pub(super) leader_contact: Option<Time>,
-    /// Until this time, the lease of a leader may rely on this node, so the node votes only in campaigns that
-    /// this leader has ordered. `[Ongaro §6.4.1]`
+    /// Until this time, the node refuses all votes, because a leader's lease may rely on that refusal. Votes
+    /// in a leadership transfer are the exception. `[Ongaro §6.4.1]`
     pub(super) bound_until: Time,
-    /// When this former leader stops waiting for its proposals. `None` if the node leads, or has never led.
+    /// When a former leader reports the outcomes of its waiting proposals as unknown. `None` if the node
+    /// leads, or has not led since it started.
     pub(super) outcomes_lapse_at: Option<Time>,
     pub(super) effects: Vec<Effect>,
     pub(super) halted: bool,
@@ -107,8 +108,8 @@ impl Server {
         self.effects.push(Effect::Halt(halt));
     }
 
-    /// The reason to halt if the log of `leader` has the entry `found`, and this node has committed another
-    /// entry at this index.
+    /// Builds the error for a fatal conflict: `leader` has the entry `found` at an index where this node has
+    /// committed a different entry.
     pub(super) fn contradicted(&self, leader: NodeId, found: EntryId) -> Halt {
         let committed = EntryId::new(self.terms.term_at(found.index).unwrap_or_default(), found.index);
         let term = self.hard_state.current_term;
@@ -133,7 +134,7 @@ impl Server {
     }
 
     pub(super) fn restart_election_timer(&mut self) {
-        // A node without room for new entries waits longer, so that another node can win the election first.
+        // A node whose disk is full waits longer, so that a node with free space can win the election first.
         let patience = if self.disk_is_full { self.options.election_timeout * 2 } else { Duration::ZERO };
         self.election_timer = ElectionTimer::started(self.now + patience, &self.options, &mut self.rng);
     }
@@ -161,7 +162,7 @@ impl Server {
         self.first_hole().map_or(durable, |hole| durable.min(hole.prev()))
     }
 
-    /// Whether the disk hangs: for an election timeout, a write was pending and none was completed.
+    /// Whether the disk hangs: it has completed no write for an election timeout, although one was pending.
     pub(super) fn disk_hangs(&self) -> bool {
         self.disk_lags(self.options.election_timeout)
     }

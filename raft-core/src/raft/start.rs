@@ -62,7 +62,7 @@ impl Raft {
         let mut rng = Rng::new(Rng::new(seed).next_u64() ^ id.get());
         let mut server = Server {
             id,
-            // Enforces request-once: after a restart, the ids start at another random number.
+            // Enforces request-once: `ReadIndex` ids start at a random number, so a restart reuses none.
             next_request: rng.next_u64(),
             disk_is_full: false,
             rng,
@@ -92,8 +92,8 @@ impl Raft {
         if server.damage.last_hole_through(server.snapshot.last.index).is_some() {
             server.compact(None);
         }
-        // If this node is the only voter, it campaigns at once, unless another leader may still rely on this
-        // node's promise to vote for no other candidate.
+        // The timer above expires at once, so that a sole voter campaigns without delay. All other nodes wait
+        // for a normal timeout. So does a sole voter while a former leader may still hold a lease.
         if !server.is_lone_voter() || server.may_have_followed() {
             server.restart_election_timer();
         }
@@ -140,18 +140,18 @@ impl Raft {
 }
 
 impl Server {
-    /// Whether the lease of another leader may still rely on this node, which is now the only voter. This
-    /// happens if that leader has removed itself from the voters. If the first configuration is still in
-    /// force, this node has always been the only voter.
+    /// Whether a former leader may still hold a lease, although this node is now the only voter. That is
+    /// possible if the former leader has removed itself from the voters. It is impossible under the first
+    /// configuration (index 1), because this node has then always been the only voter.
     fn may_have_followed(&self) -> bool {
         self.now < self.bound_until && self.configurations.latest_index() > LogIndex(1)
     }
 }
 
-/// Returns the hard state to start with. If the node crashed while it created a cluster, the id of the
-/// cluster can be durable without the first configuration. The node then forgets the cluster. Forgetting it
-/// is safe, because a node tells other nodes the id only after the id and the configuration are durable. If
-/// the log had entries and has lost them, the node keeps its hard state.
+/// Returns the hard state to start with. A crash during `initialize` can leave the cluster id on the disk
+/// without the first configuration entry. The node then starts as a new node without a cluster. No peer knows
+/// the discarded id, because a node reveals the id only after the configuration is durable too. If the log is
+/// empty because it has lost its entries, the node keeps its hard state.
 fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -> HardState {
     let never_written = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
     let is_half = never_written && hard_state.current_term == Term(1) && hard_state.voted_for.is_none();
@@ -159,8 +159,8 @@ fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -
 }
 
 /// Invariant (stores-agree): the log contains the snapshot's last entry or starts right after it, and no
-/// entry has a later term than the stored one. A crash cannot break this invariant. A node stores the term of
-/// a leader before it stores entries from this leader, and before it publishes a snapshot from this leader.
+/// entry has a later term than the stored `current_term`. A crash cannot break the rule about terms: a node
+/// stores a leader's term before it stores entries or a snapshot from that leader.
 fn check_recovered(
     current_term: Term,
     terms: &LogTerms,

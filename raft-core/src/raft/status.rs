@@ -18,8 +18,8 @@ pub struct Status {
     pub role: RoleName,
     /// The leader of the current term, if the node knows it.
     pub leader: Option<NodeId>,
-    /// The time since the node last received a message from a leader. `None` if it has received none since it
-    /// started, campaigned, or learned that the leader's process has ended.
+    /// The time since the node last received a message from a leader. Reset to `None` when the node starts,
+    /// campaigns, or learns that the leader's process has ended.
     pub leader_silent_for: Option<Duration>,
     /// The term, vote and cluster id.
     pub hard_state: HardState,
@@ -36,14 +36,14 @@ pub struct Status {
     /// The first entry that is damaged, or may be missing at the end of the log. Until the node has this
     /// entry again, it does not campaign, and acknowledges and applies only earlier entries.
     pub first_hole: Option<LogIndex>,
-    /// Whether the node may vote. A node that may not vote has lost entries and does not know which ones.
+    /// False if the node must never vote again, because it has lost log entries and does not know which ones.
     /// Replace such a node by a new one.
     pub may_vote: bool,
-    /// Whether the disk is full or has little room. A node with such a disk campaigns later than others. If
-    /// it leads, it transfers leadership to a voter with room.
+    /// Whether the disk is full or nearly full. A node with such a disk campaigns later than other nodes. A
+    /// leader with such a disk transfers leadership to a voter that has free space.
     pub disk_is_full: bool,
-    /// Whether the disk hangs: for an election timeout, a write was pending and none was completed. A node
-    /// with such a disk does not campaign. If it leads, it transfers leadership.
+    /// Whether the disk hangs: it has completed no write for an election timeout, although one was pending. A
+    /// node with such a disk does not campaign. A leader with such a disk transfers leadership.
     pub disk_hangs: bool,
     /// What this node knows about the other members, if it is the leader. Otherwise empty.
     pub peers: Vec<PeerStatus>,
@@ -73,17 +73,17 @@ pub struct PeerStatus {
     pub silent_for: Duration,
     /// Whether the peer has answered since the leader started to replicate to it.
     pub was_heard: bool,
-    /// The time between the last answered heartbeat and its answer.
+    /// The round-trip time of the last heartbeat that the peer has answered.
     pub round_trip: Option<Duration>,
 }
 
 impl Raft {
-    /// When this former leader stops waiting for its proposals, and reports their outcomes as unknown. `None`
-    /// if the node leads, or has not led since it started.
+    /// The time at which a former leader reports the outcomes of its waiting proposals as unknown. `None` if
+    /// the node leads, or has not led since it started.
     ///
-    /// A leader that has lost its quorum may not learn the outcomes for hours. So the outcomes become unknown
-    /// as soon as this leader steps down. In all other cases, the node waits for up to one election timeout,
-    /// because it usually learns the outcomes from the next leader.
+    /// A leader that steps down for lack of a quorum gives up at once, because it may not learn the outcomes
+    /// for hours. A leader that steps down for another reason waits for one election timeout, because it
+    /// usually learns the outcomes from the next leader.
     #[must_use]
     pub const fn outcomes_lapse_at(&self) -> Option<Time> {
         self.server.outcomes_lapse_at
@@ -96,8 +96,8 @@ impl Raft {
         leader.transfer.map(|transfer| transfer.to)
     }
 
-    /// Whether this node leads, and too few voters have room on their disks to commit new entries. Small
-    /// entries, such as deletes, may still fit.
+    /// Whether this node leads and reaches a quorum, but the reachable voters with free disk space form none.
+    /// Small entries, such as commands that delete data, may still be committed.
     #[must_use]
     pub fn lacks_room(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.lacks_room(&self.server))

@@ -60,7 +60,7 @@ impl Subject {
     /// through `safe` must be in the log, and reads must return only what was written.
     fn open(&self, changed: &Image, options: &LogOptions, what: &str) -> (Outcome, String) {
         let fs = self.disk(changed);
-        // An inspection always verifies everything, so run it for only one of the `Verify` modes.
+        // An inspection always verifies everything, so compare it with opening only under `Verify::All`.
         let is_refused = (options.verify == Verify::All).then(|| inspect_damaged(&fs, what));
         let opening = match open_log(&fs, Path::new(DIR), options, &snapshot(EntryId::ZERO)) {
             Ok(opening) => {
@@ -161,8 +161,8 @@ fn inspect_damaged(fs: &SimFs, what: &str) -> bool {
 
 const ALL: LogOptions = LogOptions { verify: Verify::All, ..SMALL };
 
-/// Flips one bit in each of the first bytes of every page, where headers and tables are, and in some of the
-/// other bytes.
+/// Flips one bit at a time. Covers each of the first 112 bytes of every page, which hold headers and tables,
+/// and every 13th byte elsewhere.
 #[test]
 fn a_flipped_bit_is_reported_or_harmless() {
     for marked in [true, false] {
@@ -330,8 +330,9 @@ fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
     Ok(open_log(&fs, dir, &options, &SnapshotMeta::NONE)?.opened.recovered.last)
 }
 
-/// In both logs, term 3 starts at index 3. In the second log, the lost batch has also replaced entry 2. If
-/// the log returned the old entry 2, its node would apply a different command from the other nodes.
+/// Opens two logs whose last batch of entries is lost. In both, term 3 starts at index 3. In the second log,
+/// the lost batch has also replaced entry 2. If the log returned the old entry 2, its node would apply a
+/// different command from the other nodes.
 #[test]
 fn a_lost_batch_does_not_bring_back_an_entry_that_it_has_replaced() {
     assert_eq!(after_a_lost_batch(3, &[3]).unwrap(), EntryId::new(Term(3), LogIndex(3)));

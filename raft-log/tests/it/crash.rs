@@ -90,7 +90,8 @@ struct Aftermath {
     fs: SimFs,
     /// The metadata slots to damage, each on its own copy of the disk. After a kill of the process, the test
     /// damages all four slots, because the page cache may hide that a slot is not durable. After a power cut,
-    /// the test damages only one slot to save time, because there are many power cuts.
+    /// the test damages only one slot to save time, because it checks many possible outcomes of each power
+    /// cut.
     slots: Range<usize>,
 }
 
@@ -182,7 +183,7 @@ fn check(world: &World, left: Aftermath) -> Checked {
 }
 
 /// Checks that a durable term and vote survive damage to one copy. If a crash also interrupted the next
-/// update, the log may refuse to open.
+/// update of term and vote, the log may refuse to open.
 fn check_damage_to_one_copy(world: &World, left: &SimFs, slot: usize) -> Checked {
     let fs = left.kill();
     if fs.flip_bit(Path::new(DIR).join("meta"), (slot * 4096 + 33) * 8).is_err() {
@@ -293,7 +294,7 @@ fn a_batch_that_was_removed_as_a_torn_tail_never_returns() {
     use Step::{Append, Reopen, Truncate, Vote};
     let mut first = World::new(SimFs::new(14));
     first.options.segment_bytes = 10 * 4096;
-    // Opening writes a mark, so the next opening does not have to write another one.
+    // `Reopen` writes a mark now, so the opening after the crash need not write one.
     first.run(&[Vote, Append(2, 30), Reopen]).unwrap();
     let sync = first.fs.operations() + 1;
     first.fs.crash_at(sync);

@@ -109,7 +109,7 @@ fn compaction_gives_room_for_the_writes_that_wait() {
     assert_eq!(told(&opening.run()), "room D5");
 }
 
-/// Like many in-memory file systems, `/proc` reports a size of zero.
+/// Like many in-memory file systems, `/proc` reports a total capacity of zero bytes.
 #[test]
 fn a_file_system_without_a_size_is_not_full() {
     assert_eq!(StdFs.available(Path::new("/proc")).unwrap(), u64::MAX);
@@ -149,7 +149,7 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
     assert_eq!(prepare(98, 98), (String::new(), whole));
     assert_eq!(prepare(98, 99), ("full".into(), 0));
     // The log uses the reserved space when its segment is full, because the application must still be able to
-    // delete data.
+    // commit commands that delete data.
     fs.free.store(whole, Ordering::SeqCst);
     let events = (1..=3).map(|id| {
         opening.log.submit(entry(id));

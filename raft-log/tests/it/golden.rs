@@ -1,8 +1,8 @@
-//! Golden files: the exact bytes that the log writes. Later programs must be able to read them, so a change
-//! of these bytes needs a new format version.
+//! Golden files: the exact bytes that the log writes. Later versions of this crate must be able to read them,
+//! so a change of these bytes needs a new format version.
 //!
 //! The text files have rows of 32 bytes and omit rows of zeros. `GOLDEN=write cargo test -p raft-log golden`
-//! writes them again.
+//! regenerates the files.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ fn entries(first: u64, term: u64, payloads: &[&str]) -> Block {
     builder.finish(LogIndex(first), Term(term)).unwrap()
 }
 
-/// Writes that need every kind of batch except a fill, and every field of the metadata.
+/// Writes that produce every `BatchKind` except `Fill`, and set every field of the metadata.
 fn writes() -> [Write; 5] {
     let hard_state = |term, vote| HardState {
         cluster_id: Some(ClusterId(0x0123_4567_89ab_cdef_1122_3344_5566_7788)),

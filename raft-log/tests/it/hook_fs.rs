@@ -76,7 +76,7 @@ impl<F: Fs> Fs for HookFs<F> {
     }
 
     fn available(&self, path: &Path) -> io::Result<u64> {
-        // An error of the hook means that the disk is full.
+        // The hook simulates a full disk by returning an error.
         let free = if (self.hook)(Call::Measure).is_err() { 0 } else { self.free.load(Ordering::SeqCst) };
         Ok(free.min(self.inner.available(path)?))
     }

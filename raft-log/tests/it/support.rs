@@ -17,7 +17,7 @@ pub(crate) const DIR: &str = "/data/log";
 pub(crate) const SMALL: LogOptions =
     LogOptions { segment_bytes: 5 * 4096, group_bytes: 64 << 10, verify: Verify::Tail, idle_mark: NEVER };
 
-/// As `idle_mark`, this value disables marks while idle. Only tests about marks set a shorter time.
+/// An `idle_mark` with which an idle log never writes a mark. Only tests about marks set a shorter time.
 const NEVER: Duration = Duration::MAX;
 
 pub(crate) fn node_id() -> NodeId {

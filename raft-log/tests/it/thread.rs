@@ -332,7 +332,7 @@ impl LogHarness for Threaded {
 
     fn run(&mut self, store: &mut Self::Store) -> Vec<LogEvent> {
         let mut events = Vec::new();
-        // The log reports nothing after a compaction. So submit an empty write after it, and wait until this
+        // Compaction sends no event. To know when it has finished, submit an empty write and wait until that
         // write is durable.
         let idle = if store.compacts { store.submitted.next() } else { store.submitted };
         if std::mem::take(&mut store.compacts) {

@@ -77,8 +77,8 @@ impl State {
         self
     }
 
-    /// The state without the entries through `base`. `None` if `base` is neither the current base nor an
-    /// entry.
+    /// The state without the entries through `base`. `None` if `base` is neither the current base nor one of
+    /// `entries`.
     fn compacted(mut self, base: EntryId) -> Option<Self> {
         if base != self.base {
             let at = self.entries.iter().position(|entry| entry.id == base)?;
@@ -171,7 +171,7 @@ pub(crate) struct World {
     pub(crate) fs: SimFs,
     pub(crate) options: LogOptions,
     log: Option<Opening<SimFs>>,
-    /// The states after each write, starting with the last one that is known to be durable.
+    /// The expected log contents after the last write known to be durable, and after each later write.
     states: Vec<State>,
     writes: Vec<Write>,
     /// Last entry of the newest published snapshot.
@@ -184,7 +184,7 @@ pub(crate) struct World {
     is_full: bool,
     /// Whether the log has reported a full disk.
     reports_full: bool,
-    /// Number of segments that the log failed to create in advance before it was last opened.
+    /// Failed attempts to create a segment in advance, summed over all earlier openings of the log.
     failed_preparations: u64,
 }
 
@@ -291,7 +291,7 @@ impl World {
     }
 
     /// Flips a bit near the payload of an entry. `at` gets the offset of the payload in the file, and returns
-    /// the byte to damage.
+    /// the offset of the byte to damage.
     fn rot(&mut self, entry: &Entry, at: impl Fn(usize) -> usize) -> Checked {
         self.is_damaged = true;
         for (name, bytes) in self.fs.image(DIR).map_err(show)? {
@@ -310,7 +310,7 @@ impl World {
                 self.settle()?;
                 let entry = &state.entries[state.entries.len() - 1 - before as usize];
                 self.rot(entry, |payload| match step {
-                    // The first entry of a batch is on its first page, with header and tables.
+                    // Header and tables start on the same page as the batch's first payload.
                     Step::RotBatch(_, tables) => payload / 4096 * 4096 + if tables { 73 } else { 9 },
                     _ => payload,
                 })?;
@@ -422,11 +422,11 @@ impl World {
         self.opening().log.submit(write);
     }
 
-    /// Runs the log until it is idle. Then drops the states before the last one that is durable.
+    /// Runs the log until it is idle. Then drops the model's states before the newest durable one.
     fn settle(&mut self) -> Checked {
         self.run_until_idle()?;
         if self.reports_full && !self.is_full {
-            // The disk has free space again, so the next attempt succeeds.
+            // The disk has free space again, so a retry of the waiting writes succeeds.
             self.run_until_idle()?;
         }
         match self.states.len() {
@@ -450,7 +450,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the model allows the log contents `found` after a crash at this point, and returns them.
+    /// Checks that a crash at this point may leave the log contents `found`, and returns `found`.
     pub(crate) fn judge(&self, found: State) -> Result<State, Violation> {
         let mut allowed = vec![self.states[0].clone()];
         let pending = &self.writes[self.writes.len() + 1 - self.states.len()..];
@@ -540,7 +540,7 @@ impl World {
         }
     }
 
-    /// Submits a write to a log that has failed, and returns its events.
+    /// Submits a write to a log that has failed, and returns the log's events.
     pub(crate) fn events_after_failure(&mut self) -> Vec<LogEvent> {
         let last = self.states.last().expect("there is a newest state").last();
         let Some(opening) = &mut self.log else { return Vec::new() };

@@ -1,4 +1,4 @@
-//! Byte streams inside one process, for tests and simulation. They need no operating system.
+//! Byte streams inside one process, for tests and simulation. They use no sockets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use super::{Accepted, BoxStream, Connector, Listener};
 
 /// Bytes that a stream buffers in each direction. When the buffer is full, writes wait.
 const STREAM_BYTES: usize = 64 * 1024;
-/// Streams that can wait to be accepted. When there are more, `connect` waits.
+/// Maximum number of streams that wait to be accepted. When there are more, `connect` waits.
 const BACKLOG: usize = 128;
 
 type Backlog = mpsc::Sender<DuplexStream>;

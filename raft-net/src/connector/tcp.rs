@@ -15,7 +15,7 @@ use super::{Accepted, BoxStream, Connector, Listener};
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Like `PEER_TIMEOUT`, for a connection between a client and a node. This limit is longer, because either
-/// end may pause reading. Both ends also close a stalled connection themselves.
+/// end may pause reading. Client and node also have their own timeouts for a stalled connection.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of keepalive probes on an idle connection. The probes detect a peer that has failed without

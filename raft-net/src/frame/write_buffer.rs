@@ -16,7 +16,7 @@ const GATHER_BELOW: usize = 1024;
 #[derive(Debug)]
 pub struct WriteBuffer {
     limits: FrameLimits,
-    /// Completed chunks, in order. The bytes in `gathered` come after them. No chunk is empty.
+    /// The byte slices to write first, in order. The bytes in `gathered` come after them. No slice is empty.
     sealed: VecDeque<Bytes>,
     gathered: BytesMut,
     remaining: usize,

@@ -1,4 +1,4 @@
-//! A stream that was accepted. The handshake runs when the stream is used for the first time.
+//! An incoming TLS stream. The TLS handshake runs during the first read or write.
 
 use std::io;
 use std::pin::Pin;
@@ -55,7 +55,8 @@ impl Accepting {
     }
 }
 
-/// Refuses a caller whose certificate is not that of a node. The handshake has verified the certificate.
+/// Refuses a caller whose certificate is not that of a node. The handshake has already checked the CA's
+/// signature, so this function checks only the name.
 fn require_node(stream: &TlsStream<BoxStream>) -> io::Result<()> {
     let (_, connection) = stream.get_ref();
     let certificate = connection.peer_certificates().and_then(<[_]>::first);

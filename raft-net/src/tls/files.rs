@@ -28,7 +28,7 @@ pub struct TlsFiles {
     /// The certificate of the certificate authority (CA). The file can contain several certificates, so that
     /// the old and the new CA are both trusted during a rotation.
     pub authority: PathBuf,
-    /// The certificate of this end, and its key. Optional for a client.
+    /// The paths of this process's own certificate and of its private key. Optional for a client.
     pub identity: Option<(PathBuf, PathBuf)>,
 }
 
@@ -43,7 +43,7 @@ pub enum TlsError {
         path: PathBuf,
         /// What the file must contain.
         expected: &'static str,
-        /// The reason.
+        /// Why the file cannot be read or parsed.
         reason: String,
     },
     /// The certificate and the key do not belong together, or TLS does not support them.
@@ -51,7 +51,7 @@ pub enum TlsError {
     Identity {
         /// The file with the certificate.
         path: PathBuf,
-        /// The reason.
+        /// The error from rustls.
         source: rustls::Error,
     },
     /// The certificate of the authority cannot be used.
@@ -59,7 +59,7 @@ pub enum TlsError {
     Authority {
         /// The file.
         path: PathBuf,
-        /// The reason.
+        /// Why rustls rejects the certificate.
         reason: String,
     },
 }
@@ -82,8 +82,8 @@ struct Current {
 #[derive(Clone, Debug)]
 struct Loaded {
     connecting: Arc<ClientConfig>,
-    /// The configurations for accepting connections. Only the first one requires a client certificate. `None`
-    /// if this end has no certificate.
+    /// The configurations for accepting connections. The first requires a client certificate, and the second
+    /// makes it optional. `None` if this end has no certificate.
     accepting: Option<[Arc<ServerConfig>; 2]>,
     /// When the local certificate expires.
     expires_at: Option<SystemTime>,
@@ -199,7 +199,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_file(path).map_err(failed(path, "private key"))
 }
 
-/// Converts a PEM error without quoting the file, which may contain a private key.
+/// Converts a PEM error without quoting the file's contents, which may include a private key.
 fn failed(path: &Path, expected: &'static str) -> impl Fn(rustls::pki_types::pem::Error) -> TlsError {
     move |error| {
         let reason = match error {

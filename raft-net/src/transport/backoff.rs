@@ -13,8 +13,8 @@ pub struct BackoffBounds {
     pub longest: Duration,
 }
 
-/// Exponential backoff with jitter. Each pause lasts at least half of its nominal length, and at most all of
-/// it. So the peers of a restarted node do not all reconnect at the same time.
+/// Exponential backoff with jitter. Each pause is a random 50% to 100% of a nominal length, which doubles
+/// after each failure. So the peers of a restarted node do not all reconnect at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     bounds: BackoffBounds,

@@ -1,7 +1,7 @@
 //! Cancels a task's work when the task's owner drops a [`CancelOnDrop`].
 //!
-//! A task that tokio aborts ends without a result. A cancelled task can still report its result, for example
-//! the end of a snapshot transfer.
+//! Unlike tokio's `abort`, cancellation lets the task continue after the cancelled work. So the task can
+//! still report a result, for example that a snapshot transfer has failed.
 
 use std::convert::Infallible;
 use std::future::Future;

@@ -7,9 +7,9 @@
 //! Block headers and tables have the layout of [`raft_core::block`], which is also the layout on disk. A
 //! decoded block shares the memory of the read buffer.
 //!
-//! postcard encodes the number of the variant, and then the fields by position. So do not add fields to a
-//! message. Add a variant at the end instead, and send it only if the protocol version of the connection
-//! allows it. Golden tests detect any change of the encoded bytes.
+//! The postcard format stores the number of the enum variant, and then the fields in order, without names. So
+//! do not add fields to a message. Add a variant at the end of `Header` instead, and send it only if the
+//! protocol version of the connection allows it. Golden tests detect any change of the encoded bytes.
 //!
 //! Invariant (checked-on-arrival): a decoded message contains valid, contiguous blocks whose payloads match
 //! their checksums. A decoded chunk matches its checksum.
@@ -80,7 +80,7 @@ pub enum CodecError {
         /// CRC in the header.
         expected: u32,
     },
-    /// The length of a part differs from the length in the header.
+    /// The length of the frame's head or tail differs from the length in the header.
     #[error("{what}: frame {part} of {found} bytes (expected {expected})")]
     Length {
         /// The kind of message.
@@ -89,16 +89,18 @@ pub enum CodecError {
         part: FramePart,
         /// Length that arrived, in bytes.
         found: usize,
-        /// Length according to the header, in bytes. 0 if there are bytes after the end of the message.
+        /// Length according to the header, in bytes. If extra bytes follow the message, `expected` is 0 and
+        /// `found` counts the extra bytes.
         expected: usize,
     },
-    /// The encoded message exceeds the frame limits of the connection. Set these limits above the largest
-    /// command.
+    /// The encoded message exceeds the frame limits of the connection. Set these limits above the size of the
+    /// largest command.
     #[error("the message exceeds the frame limits: {0}")]
     TooLong(#[from] TooLong),
 }
 
-/// The header at the start of each head. The order of the variants is part of the protocol.
+/// The message header, with which the head of each frame starts. The order of the variants is part of the
+/// protocol.
 #[derive(Debug, Serialize, Deserialize)]
 enum Header {
     RequestVote(RequestVote),
@@ -155,7 +157,7 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Appends the frame of `message` to `out`. Payloads are not copied (see [`WriteBuffer::push`]).
+    /// Appends the frame of `message` to `out`. Large payloads are not copied (see [`WriteBuffer::push`]).
     ///
     /// # Errors
     /// [`CodecError::TooLong`]: the message exceeds the frame limits of `out`, and nothing was appended.
@@ -213,7 +215,7 @@ fn decode_append(
 ) -> Result<AppendEntries, CodecError> {
     const WHAT: &str = "AppendEntries";
     // The header may contain a wrong number of blocks. So reserve memory only for as many blocks as fit into
-    // the head. Each block has at least one table row.
+    // the head. Each block takes at least `ROW_BYTES` there.
     let mut blocks = Blocks::with_capacity((header.blocks as usize).min(head.len() / ROW_BYTES));
     let mut expected = header.prev_entry.index.next();
     for _ in 0..header.blocks {

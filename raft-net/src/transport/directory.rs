@@ -1,5 +1,5 @@
-//! Stores what this node knows about itself, its cluster, the members, and *callers* (nodes that have
-//! connected to this one) that no configuration lists yet.
+//! Stores what this node knows about itself, its cluster and the members. Also stores the addresses of
+//! *callers* (nodes that have connected to this one), which may not be in any configuration yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use crate::transport::handshake::{Hello, Lane, Local};
 #[derive(Debug)]
 pub(crate) struct Directory {
     local: Local,
-    /// The cluster of the first member that connected while this node had no cluster. From then on, this node
-    /// refuses callers of other clusters. The node's own hellos contain this cluster id only after
-    /// [`set_cluster`](Self::set_cluster).
+    /// The cluster of the first cluster member that connected while this node had no cluster. From then on,
+    /// this node refuses callers of other clusters. The node's own hellos (handshake messages) contain this
+    /// cluster id only after [`set_cluster`](Self::set_cluster).
     greeted: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
     /// Clusters and addresses from the hellos of callers that are still connected. With these addresses, a
@@ -33,7 +33,7 @@ impl Directory {
         &self.local
     }
 
-    /// The values that the rules of the handshake need.
+    /// The state with which this node decides whether to accept a hello.
     pub(crate) fn receiver(&self) -> Receiver<'_> {
         Receiver {
             node_id: self.local.node_id,
@@ -57,8 +57,8 @@ impl Directory {
         addresses
     }
 
-    /// Records an accepted caller. If this node has no cluster yet, returns the cluster that the transport
-    /// must report to the node.
+    /// Records an accepted caller. If this node has no cluster yet, returns the caller's cluster id, which
+    /// the transport must report in a `Greeted` event.
     pub(crate) fn learn(&mut self, caller: &Hello) -> Option<ClusterId> {
         if caller.body.lane == Lane::Greeting {
             return None;

@@ -33,8 +33,7 @@ pub enum ConnectionError {
     /// This node closed the connection, because a newer connection replaced it or the peer was removed.
     #[error("closed by this node: a newer connection replaced it, or the peer is no longer a member")]
     Superseded,
-    /// This node closed the connection before its handshake, because too many newer connections were also
-    /// waiting for theirs.
+    /// This node closed the connection because too many handshakes were pending, and this one was the oldest.
     #[error(
         "closed by this node: too many connections without a handshake (allowed {allowed} at a time); find out \
          which programs connect to this port"
@@ -43,7 +42,7 @@ pub enum ConnectionError {
         /// Maximum number of connections without a handshake.
         allowed: usize,
     },
-    /// The node no longer accepts events.
+    /// The local node has stopped and closed the channel for transport events.
     #[error("closed by this node: it has stopped")]
     NodeStopped,
     /// The peer sent something that is not allowed at this point.

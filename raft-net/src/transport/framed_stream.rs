@@ -17,7 +17,7 @@ use crate::transport::error::ConnectionError;
 /// Size of one read, in bytes. One read can return many small frames.
 const READ_BYTES: usize = 64 * 1024;
 
-/// A connection, which one task owns. The task can cancel any wait without losing data.
+/// A connection, which one task owns. Dropping the future of an async method loses no data.
 pub(crate) struct FramedStream {
     stream: BoxStream,
     decoder: FrameDecoder,
@@ -41,7 +41,8 @@ impl FramedStream {
         }
     }
 
-    /// Replaces the frame limits. Call this after the handshake, because a known peer may send longer frames.
+    /// Replaces the frame limits. Call this after the handshake, because the low limits apply only until the
+    /// peer has identified itself.
     pub(crate) fn set_limits(&mut self, limits: FrameLimits) {
         self.decoder.set_limits(limits);
         self.outbox.set_limits(limits);

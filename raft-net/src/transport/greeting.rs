@@ -10,10 +10,10 @@ use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Dialed, Timeouts, dial};
 use crate::transport::handshake::{Hello, Lane, Local, Refused};
 
-/// The answer to a greeting, and its connection.
+/// The answer to a greeting, and the still open connection on which it arrived.
 ///
-/// The node that has answered closes the connection when it joins a cluster or stops. So the answer is valid
-/// while the connection is open. Dropping this value closes the connection.
+/// The node that has answered closes the connection when it joins a cluster or stops. So the answer stays up
+/// to date while the connection is open. Dropping this value closes the connection.
 pub struct Greeting {
     /// The identity and addresses of the node that has answered.
     pub hello: Hello,

@@ -1,5 +1,5 @@
-//! The handshake: the first frame in each direction on a peer connection. It contains the sender, its
-//! cluster, the receiver, and the purpose of the connection.
+//! The handshake: the first frame in each direction on a peer connection. This frame names the sender, the
+//! sender's cluster, the intended receiver, and the purpose of the connection.
 //!
 //! ```text
 //! head  opening | body in postcard format
@@ -10,8 +10,8 @@
 //! protocol version.
 //!
 //! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
-//! which contains its own hello or a [`Refusal`]. The module `rules` decides whether the receiver accepts or
-//! refuses a hello, without I/O. The module `exchange` sends and receives the frames.
+//! which contains the receiver's own hello or a [`Refusal`]. The module `rules` decides whether the receiver
+//! accepts or refuses a hello, without I/O. The module `exchange` sends and receives the frames.
 
 pub(crate) mod exchange;
 mod refusal;
@@ -92,8 +92,8 @@ pub enum Lane {
     Append,
     /// Carries one snapshot transfer.
     Snapshot,
-    /// Two nodes exchange their identities and stay connected, but send no Raft messages. They do not have to
-    /// know each other.
+    /// Two nodes exchange their identities and stay connected, but send no Raft messages. Neither node has to
+    /// be in the other's configuration.
     Greeting,
 }
 
@@ -142,8 +142,8 @@ pub struct HelloBody {
     /// `host:port` at which clients reach the sender.
     pub client_address: String,
     /// The peer addresses that the sender is configured to join. If the list includes the sender's own
-    /// address, it names the first members of a new cluster. Otherwise, it names members of the cluster that
-    /// the sender should join.
+    /// address, the list names the initial members of a new cluster. Otherwise, the list names members of the
+    /// cluster that the sender should join.
     pub join: Vec<String>,
 }
 
@@ -164,7 +164,7 @@ pub enum AnswerBody {
     Welcome {
         /// The receiver's hello, addressed to the caller.
         hello: HelloBody,
-        /// Only for greetings: why the receiver would refuse Raft messages of the caller.
+        /// Only on [`Lane::Greeting`]: why the receiver would refuse Raft messages from the caller.
         objection: Option<Refusal>,
     },
     /// The receiver refuses the connection and closes it.
@@ -195,14 +195,14 @@ impl Local {
         NodeLabel { id: self.node_id, name: self.name.clone() }
     }
 
-    /// The opening of every hello and answer of this node.
+    /// The [`Opening`] with which every hello and answer of this node starts.
     #[must_use]
     pub fn opening(&self) -> Opening {
         Opening { protocol: PROTOCOL, node: self.label() }
     }
 
-    /// Creates the hello for a connection to `receiver` for `lane`. Use `None` only on the greeting lane,
-    /// where any node may answer.
+    /// Creates the hello for a connection to `receiver` for `lane`. `receiver` may be `None` only on the
+    /// greeting lane, where any node may answer.
     #[must_use]
     pub fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
         let body = HelloBody {

@@ -4,10 +4,11 @@
 //! own connection. So each connection has one sender, and the sender alone decides when to reconnect.
 //!
 //! Connections without a completed handshake have a separate limit (`pending_handshakes`). So they never use
-//! up the connections that peers need.
+//! up the connection slots (`max_incoming`) that peers need.
 //!
-//! Invariant (greeted-first): while this node has no cluster, each connection reports the caller's cluster
-//! before any message. So the node can store the cluster before it acts on a message.
+//! Invariant (greeted-first): while this node has no cluster, each connection reports the peer's cluster id
+//! in a `Greeted` event before it delivers any message. So the node can store the cluster id before it acts
+//! on a message.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -126,7 +127,7 @@ async fn read_messages(
     }
 }
 
-/// Logs that a connection was refused, unless the same error was last logged for this caller.
+/// Logs that a connection was refused, unless the error repeats the last one logged for this caller.
 fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     shared.statistics.callers_refused.add(1);
     let subject = match error {

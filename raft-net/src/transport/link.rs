@@ -1,5 +1,5 @@
-//! An outgoing connection, on which this node sends its messages of one lane to one peer. The link reconnects
-//! after failures.
+//! A *link* is an outgoing connection, on which this node sends one kind of traffic (one [`Lane`]) to one
+//! peer. The link reconnects after failures.
 //!
 //! ```text
 //!        dialing, queue open ──failed──► waiting, queue closed ◄─broken─┐
@@ -40,8 +40,8 @@ use crate::transport::shared::Shared;
 const PROMPT_DIALS: u32 = 3;
 
 /// Pause before each quick attempt. When the peer closes this connection, it usually closes its own
-/// connections to this node as well. During the pause, this node notices that these connections are closed.
-/// If no configuration lists the peer, this node then closes the link and does not reconnect.
+/// connections to this node as well. The pause gives this node time to notice that. If the peer is not in the
+/// configuration, this node then drops the link instead of reconnecting.
 const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.
@@ -116,8 +116,8 @@ impl Outgoing {
             };
             self.disconnected(&error).await;
             if was_closed && error.is_refused_connection() {
-                // Report every refused attempt. After the first report, an older message from the peer can
-                // still arrive. The node then considers the peer alive until the next report.
+                // Report every refused attempt, not only the first. A delayed message from the peer can
+                // arrive after a report, and make the node consider the peer alive again.
                 self.report_gone().await;
             }
             if prompt_dials > 0 && error.is_closed_by_peer() {
@@ -130,8 +130,8 @@ impl Outgoing {
         }
     }
 
-    /// Reports that the peer's process has ended. Only the link of the control lane does this, so that the
-    /// lanes do not repeat the report.
+    /// Reports that the peer's process has ended. Only the link of the control lane reports it, to avoid a
+    /// duplicate from the append lane.
     async fn report_gone(&self) {
         let peer = self.peer;
         if self.lane == Lane::Control

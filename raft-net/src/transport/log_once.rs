@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Maximum number of subjects (node ids or hosts) whose last message is stored. If there are more subjects, a
-/// message can be logged again.
+/// Maximum number of subjects (node ids or hosts) whose last message is stored. At the limit, the filter
+/// forgets all subjects, so a message may be logged twice.
 const MAX_SUBJECTS: usize = 256;
 
 /// The last message about each subject.

@@ -24,7 +24,7 @@ use crate::transport::statistics::Statistics;
 ///
 /// The transport sends events to a bounded channel. While the channel is full, the transport reads nothing
 /// from peers. The peers' queues then fill up, and their sends fail. So the node that receives the events
-/// must never wait for the network.
+/// must never block on the network, or two nodes could deadlock.
 ///
 /// This example connects two nodes in one process, over an in-memory network:
 ///

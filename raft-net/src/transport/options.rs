@@ -25,11 +25,11 @@ pub struct Options {
     pub backoff: BackoffBounds,
     /// Seed for the jitter of `backoff`. The transport combines the seed with the node's id.
     pub jitter_seed: u64,
-    /// Maximum number of snapshot chunks in flight to one receiver. The receiver needs memory for at most
-    /// this number of chunks.
+    /// Maximum number of snapshot chunks that a sender may have in flight to this node. This number bounds
+    /// the memory that receiving a snapshot needs.
     pub snapshot_window: u32,
     /// Maximum number of incoming connections. Further connections wait in the backlog of the operating
-    /// system. This must be at least `max_pending_handshakes` plus four for each peer.
+    /// system. The value must be at least `max_pending_handshakes` plus four for each peer (one per lane).
     pub max_incoming: usize,
     /// Maximum number of incoming connections without a completed handshake. At the limit, the transport
     /// closes the oldest of them when a new one arrives.

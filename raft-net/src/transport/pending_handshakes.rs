@@ -1,8 +1,8 @@
 //! Limits how many incoming connections can wait for their handshake at the same time.
 //!
 //! Any program can connect and send nothing. So connections without a completed handshake have a separate
-//! limit, and cannot use up the connections that peers need. At the limit, a new connection evicts the one
-//! that has waited longest. The closed connection rarely belongs to a peer, because peers complete their
+//! limit, and cannot use up the connection slots that peers need. At the limit, a new connection evicts the
+//! one that has waited longest. The evicted connection rarely belongs to a peer, because peers complete their
 //! handshakes quickly.
 
 use std::collections::BTreeMap;

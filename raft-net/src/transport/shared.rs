@@ -2,7 +2,7 @@
 //! channel to the node.
 //!
 //! Each task holds an [`Arc`] of this state, and the state holds the [`CancelOnDrop`] of each task.
-//! [`Shared::shut_down`] breaks this cycle.
+//! [`Shared::shut_down`] breaks this reference cycle.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -42,7 +42,7 @@ pub(crate) struct Shared {
 }
 
 /// The part of [`Shared`] that its lock protects. Tasks hold the lock only for a few map operations, and
-/// never while they wait.
+/// never across an `await`.
 pub(crate) struct State {
     pub directory: Directory,
     pub transfers: Transfers,
@@ -68,7 +68,7 @@ struct IncomingEntry {
     _cancel_on_drop: CancelOnDrop,
 }
 
-/// An accepted incoming connection. Dropping it removes its record.
+/// An accepted incoming connection. Dropping it removes its [`IncomingEntry`].
 pub(crate) struct IncomingConnection {
     shared: Arc<Shared>,
     key: (NodeId, Lane),
@@ -121,7 +121,7 @@ impl Shared {
         self.events.send(event).await.map_err(|_receiver_gone| ConnectionError::NodeStopped)
     }
 
-    /// Sends an event to the node from a function that must not wait.
+    /// Sends an event to the node from a new task, so that the calling function does not wait.
     pub(crate) fn report_soon(self: &Arc<Self>, event: TransportEvent) {
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -242,7 +242,7 @@ impl Shared {
 
 impl State {
     /// Closes the oldest greeting connection if there are too many. Any program can open greeting
-    /// connections, and they must not use up the connections that peers need.
+    /// connections, and they must not use up the connection slots that peers need.
     fn make_room_for_greeting(&mut self) {
         let greetings = self.incoming.iter().filter(|((_, lane), _)| *lane == Lane::Greeting);
         if greetings.clone().count() >= MAX_GREETINGS

@@ -40,8 +40,8 @@ impl Scene {
         raw
     }
 
-    /// Checks that the caller's connection was closed with one log line that has `parts`, and that the two
-    /// nodes are not affected.
+    /// Checks that the caller's connection was closed, that exactly one log line contains all `parts`, and
+    /// that the two nodes are not affected.
     async fn check(mut self, mut caller: Raw, parts: &[&str]) {
         caller.closed().await;
         self.traces.assert_once(parts);
@@ -186,8 +186,8 @@ async fn a_message_on_the_greeting_lane_ends_the_connection() {
     scene.check(caller, &["incoming connection dropped", "n3", "greeting", "unexpected byte"]).await;
 }
 
-/// Callers that stay connected for a day without sending anything must not use up the connections that peers
-/// need.
+/// Callers that stay connected for a day without sending anything must not use up the connection slots that
+/// peers need.
 #[tokio::test(start_paused = true)]
 async fn peers_can_connect_while_hundreds_of_silent_callers_stay() {
     let wires = Wires::default();

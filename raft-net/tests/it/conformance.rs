@@ -23,7 +23,7 @@ const RUN: Duration = Duration::from_secs(6);
 /// offer.
 const STALL: Duration = Duration::from_secs(600);
 
-/// Nodes on one thread. Their time passes only while the suite lets them run.
+/// Nodes on one thread. Their simulated clock advances only during `run`.
 struct NetHarness<'a> {
     runtime: &'a Runtime,
     wires: Wires,
@@ -57,8 +57,8 @@ impl TransportHarness for NetHarness<'_> {
         std::iter::from_fn(|| node.events.try_recv().ok()).collect()
     }
 
-    /// Cuts or repairs all connections to both nodes. The suite has no third node while it uses this
-    /// function.
+    /// Cuts or repairs all connections to both nodes. This affects only the link between them, because the
+    /// suite then runs no third node.
     fn set_link(&mut self, one: u64, other: u64, whole: bool) {
         for number in [one, other] {
             match whole {

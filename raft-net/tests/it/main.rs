@@ -1,5 +1,5 @@
-//! Tests transports with each other and with invalid peers, over in-memory streams with paused time and over
-//! loopback TCP.
+//! Tests transports against each other and against misbehaving peers. The tests use loopback TCP, or
+//! in-memory streams with tokio's clock paused.
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails is a failed test")]
 

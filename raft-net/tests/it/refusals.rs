@@ -58,7 +58,7 @@ async fn a_caller_of_another_protocol_version_is_refused_even_if_the_rest_of_its
     let _one = Node::start(&wires, local(1), options());
     let mut raw = Raw::connect(&wires, "n1:1").await;
     raw.write(b"RFT\x01").await;
-    // Protocol 8 to 9, node 7 named "new", then bytes that this version cannot decode.
+    // A hello with protocol versions 8 to 9, node 7 named "new", then bytes that this version cannot decode.
     let head = b"\x08\0\x09\0\x07\0\0\0\0\0\0\0\x03\0new\xff\xff\xff";
     raw.send(|_, out| Ok(out.push(head, [])?)).await;
     let answer = raw.take_answer().await;
@@ -115,7 +115,7 @@ async fn both_nodes_log_a_repeated_refusal_once() {
     let traces = Traces::record();
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());
-    // Node 2 has lost its folder: a node with another id answers at its address, with its name.
+    // Node 2 has lost its folder: a node with another id answers under node 2's address and name.
     let wiped = Local { node_id: id(7), cluster_id: None, ..local(2) };
     let two = Node::start(&wires, wiped, options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));

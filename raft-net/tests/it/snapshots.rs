@@ -41,8 +41,8 @@ async fn received(node: &mut Node) -> bool {
     .await
 }
 
-/// Transfers the snapshot of `source` from node 1 to `sink` on node 2. Returns both results and the received
-/// file.
+/// Transfers the snapshot of `source` from node 1 to `sink` on node 2. Returns whether the sender and the
+/// receiver each report success, and the received file.
 async fn transfer(source: Box<Source>, sink: Sink) -> (bool, bool, Arc<Mutex<Received>>) {
     let wires = Wires::default();
     let [mut one, mut two] = Node::start_cluster(&wires);
@@ -270,7 +270,8 @@ async fn a_corrupted_chunk_is_not_written() {
     traces.assert_once(&["snapshot not received", "snapshot chunk 3: crc is"]);
 }
 
-/// This test runs in real time, because paused time does not advance while a background thread works.
+/// This test runs in real time, because tokio's paused clock does not advance while a background thread
+/// works.
 #[tokio::test]
 async fn a_transfer_survives_a_receivers_disk_that_is_busy_for_longer_than_the_stall_timeout() {
     let wires = Wires::default();
@@ -296,7 +297,8 @@ async fn a_transfer_survives_a_receivers_disk_that_is_busy_for_longer_than_the_s
             }
             _ => {}
         }
-        // The receiver sends one `Working` in each quarter of the stall timeout.
+        // The receiver sends one `Working` in each quarter of the stall timeout, so six of them outlast the
+        // timeout.
         if working == 6 {
             release.send(()).unwrap();
         }

@@ -27,14 +27,14 @@ use tokio::time::timeout;
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(crate) const LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 1 << 20 };
 
-/// The longest time to wait for an event. Tests with paused time do not really wait.
+/// The longest time to wait for an event. With tokio's clock paused, the wait takes no real time.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn id(bits: u64) -> NodeId {
     NodeId::new(bits).unwrap()
 }
 
-/// Node `bits` of the cluster, named `n{bits}`, at `n{bits}:1`.
+/// The cluster member with the id `bits`, named `n{bits}`, at `n{bits}:1`.
 pub(crate) fn local(bits: u64) -> Local {
     Local {
         node_id: id(bits),
@@ -152,7 +152,7 @@ impl Node {
         .await;
     }
 
-    /// Waits until `peer` is reported gone.
+    /// Waits until the transport reports that the process of `peer` has ended.
     pub(crate) async fn gone(&mut self, peer: u64) {
         self.event_where(|event| match event {
             TransportEvent::Gone { peer: found } if found == id(peer) => Some(()),

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::support::{Node, Raw, append, configuration, heartbeat, id, local, options};
 
-/// Listens on `address`, or with port 0 on a free port.
+/// Listens on `address`. Port 0 selects a free port.
 async fn listen(address: &str) -> (TcpListener, String) {
     let listener = TcpListener::bind(address).await.unwrap();
     let address: SocketAddr = listener.local_addr().unwrap();

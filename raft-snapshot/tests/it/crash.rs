@@ -5,7 +5,7 @@
 //! * Opening succeeds. It accepts no invalid file, and reports no damage that the scenario has not caused.
 //! * If a snapshot was reported as published, or accepted by an earlier opening, the folder contains it or a
 //!   newer one.
-//! * A finished transfer resumes without sending any chunk.
+//! * If a transfer had finished before the crash, repeating it sends no chunk.
 //! * Opening again finds the same snapshot. This rule also holds if the first opening crashed, or if the
 //!   power failed right after it.
 //! * The store can create a new snapshot, which survives a power cut.
@@ -25,7 +25,7 @@ use crate::support::*;
 /// What the store reported before the crash.
 #[derive(Default)]
 struct Reported {
-    /// Index of the newest snapshot that was reported or accepted.
+    /// Index of the newest snapshot that was reported as published, or accepted by opening.
     index: u64,
     /// A transfer that was reported as finished.
     finished: Option<SnapshotInfo>,
@@ -112,7 +112,7 @@ fn create_after_damage(fs: &SimFs) -> Reported {
     reported
 }
 
-/// Statistics of all crashes.
+/// Totals over all crashes that [`explore`] has simulated.
 #[derive(Default)]
 pub(crate) struct Explored {
     pub(crate) openings: usize,

@@ -1,5 +1,5 @@
-//! Golden files: the store must read the files of every format version, and must write exactly the same bytes
-//! again.
+//! Golden files: the store must read the files of every format version, and must reproduce the current
+//! version's file byte for byte.
 //!
 //! A golden file never changes. A new format version adds a file.
 

@@ -245,8 +245,8 @@ fn a_full_disk_fails_the_job_and_its_file_is_removed() {
     store.create(20);
 }
 
-/// The simulated disk reports unlimited free space, so the store keeps two snapshots. The third one is larger
-/// than the space that is really free.
+/// The simulated disk reports unlimited free space, so the store keeps two snapshots. But writes fail beyond
+/// the disk's capacity, and a third snapshot does not fit.
 #[test]
 fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
     let fs = disk();

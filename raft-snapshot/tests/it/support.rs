@@ -1,4 +1,4 @@
-//! Helpers: a store that records its events, and a different state for each index.
+//! Helpers: a store that records its events, and snapshot contents that differ for each log index.
 
 use std::io::{self, Read};
 use std::path::Path;

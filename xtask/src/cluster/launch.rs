@@ -111,7 +111,7 @@ impl<'a> Launch<'a> {
         }
     }
 
-    /// Fails if other processes answer at the ports of the cluster.
+    /// Fails if an unrelated process listens on a port of a node that `goal` needs.
     fn find_foreign_processes(&self, goal: Goal) -> Result<(), Failure> {
         for position in goal.positions(self.cluster) {
             let node = &self.cluster.nodes[position];

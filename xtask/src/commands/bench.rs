@@ -1,4 +1,4 @@
-//! `bench`: measures puts and linearizable gets on the local cluster, and their costs.
+//! `bench`: measures puts and linearizable gets on the local cluster, and their cost in CPU time and syncs.
 //!
 //! `kvctl bench` sends the requests and measures latencies. This command reads the cluster's own counters and
 //! CPU times before and after each measurement. The load generator shares the cores with the cluster, so

@@ -64,7 +64,7 @@ struct Fate<'a> {
     planted: &'a Planted,
     /// The simulator's check that has detected the bug, and the number of seeds that the simulator needed.
     noticed: Option<(String, u64)>,
-    /// The length of the shortest path to a violation, if the exploration has found one.
+    /// The length of the shortest path to a violation, if the state exploration (`explore`) has found one.
     steps: Option<usize>,
 }
 
@@ -115,7 +115,7 @@ fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
     Ok(table.lines().filter_map(seed).collect())
 }
 
-/// The seeds to run for a bug, in this order.
+/// A function that returns the ranges of simulator seeds for a bug, in the order in which to try them.
 type Plan<'a> = &'a (dyn Fn(&Planted) -> Vec<Range<u64>> + Sync);
 
 /// Runs the simulator and the exploration for all bugs. Uses one process for each core.

@@ -179,7 +179,7 @@ impl Workshop {
             ("KV_CLUSTER", self.cluster.clone().into()),
             ("XTASK", self.xtask.clone().into()),
             ("PYTHONDONTWRITEBYTECODE", "1".into()),
-            // The messages of the library etcd3 need the Python implementation of Protobuf.
+            // The generated code in the library etcd3 works only with the pure-Python Protobuf runtime.
             ("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python".into()),
         ])
     }
@@ -189,8 +189,8 @@ fn scripts() -> PathBuf {
     workspace::root().join("xtask/clients")
 }
 
-/// Runs a command of xtask for the cluster in the folder `cluster`. The build may have replaced the
-/// running program, so the command uses the new xtask at `program`.
+/// Runs a command of xtask for the cluster in the folder `cluster`. `program` is the path of xtask, because
+/// the build may have replaced the executable of this process.
 fn xtask(program: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
     command::run(Command::new(program).args(arguments).arg("--dir").arg(cluster))
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::command;
 use crate::seeded_bugs::copy::Copy;
 
-/// The seeds that run with the real stores. They take about 20 seconds.
+/// The seeds that run on raft-log and raft-snapshot instead of simulated storage. They take about 20 seconds.
 const REAL_LOG_SEEDS: &str = "0..70";
 
 #[derive(Debug, Default, clap::Args)]

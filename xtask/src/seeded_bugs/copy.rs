@@ -87,8 +87,8 @@ impl Copy {
         })
     }
 
-    /// The command that runs the example `program` with a bug. The simulator uses the real stores
-    /// if the bug is in one of them.
+    /// The command that runs the example `program` with a bug. For a bug in raft-log or raft-snapshot, the
+    /// simulator runs on these crates instead of simulated storage.
     pub(crate) fn program(&self, program: &str, Planted { home, bug }: &Planted) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.env(CHOICE, &bug.name);

@@ -19,7 +19,7 @@ impl Compact {
         Self { bytes, places }
     }
 
-    /// The part of the source that `edit` replaces. An empty part is the place of an insertion.
+    /// The byte range of the source that `edit` replaces. The range is empty if the edit only inserts code.
     fn find(&self, edit: &Edit) -> Result<Range<usize>, Fault> {
         let [before, old, after] = [&edit.before, &edit.old, &edit.after].map(|text| Self::new(text).bytes);
         let wanted = [&before[..], &old, &after].concat();

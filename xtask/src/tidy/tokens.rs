@@ -1,7 +1,7 @@
 //! Splits Rust files into tokens. Comments, strings and layout are removed; line numbers are kept.
 //!
-//! The rules use tokens instead of syntax trees. Tokens are the same inside and outside macros, and
-//! every rule is a short search.
+//! The rules use tokens instead of syntax trees. Tokens are the same inside and outside macros, and each rule
+//! only has to search for a short sequence of tokens.
 
 use std::iter::Peekable;
 
@@ -16,7 +16,7 @@ pub(crate) struct Token {
     pub(crate) line: usize,
 }
 
-/// Names joined by `::`. Each name in the braces of a `use` gives a full path.
+/// Names joined by `::`. `use a::{b, c}` yields the two paths `a::b` and `a::c`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NamePath {
     pub(crate) segments: Vec<String>,

@@ -58,8 +58,8 @@ const BANNED_CODE: [BannedCode; 6] = [
     },
 ];
 
-/// Text that is banned in every file if it starts a word. Each text is written in two parts, so
-/// that this file passes the check.
+/// Strings that no file may contain at the start of a word, each with the advice to print. `concat!` splits
+/// each string, so that this file itself passes the check.
 const BANNED_TEXT: [(&str, &str); 9] = [
     (concat!("/wo", "rk/"), "a path of one machine; write it relative to the workspace"),
     (concat!("/ro", "ot/"), "a path of one machine; write it relative to the workspace or to $HOME"),

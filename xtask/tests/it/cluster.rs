@@ -65,7 +65,7 @@ impl Drop for TestCluster {
     }
 }
 
-/// Whether a process runs. An ended process that its parent has not collected has no command line.
+/// Whether a process runs. A zombie process does not count: its command line is empty.
 fn runs(pid: u64) -> bool {
     fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|words| !words.is_empty())
 }

@@ -29,7 +29,7 @@ fn manifest(name: &str, dependencies: &str, features: &str) -> String {
     )
 }
 
-/// A small workspace without violations, with some input for every rule.
+/// A small workspace without violations, in which every rule has something to check.
 fn clean() -> Files {
     let mut files = Files::new();
     let mut put = |path: &str, text: &str| files.insert(path.to_owned(), text.to_owned());

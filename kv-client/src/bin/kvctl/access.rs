@@ -61,7 +61,7 @@ pub(crate) enum UserCommand {
 
 fn new_name(text: &str) -> Result<String, &'static str> {
     match text.contains(':') {
-        // HTTP separates the name and the password with a colon. `[RFC 7617 §2]`
+        // HTTP Basic authentication separates the name and the password with a colon. `[RFC 7617 §2]`
         true => Err("a name cannot contain a colon"),
         false => Ok(text.to_owned()),
     }
@@ -219,7 +219,7 @@ const fn rights(permission: &Permission) -> &'static str {
     }
 }
 
-/// Describes the keys of a permission with the arguments of the command `role allow`.
+/// Formats the keys of a permission as the user would type them for the command `role allow`.
 fn keys(Permission { start, end, .. }: &Permission) -> String {
     let first = format::cell(start);
     match end.strip_suffix(&[0]) {

@@ -15,11 +15,11 @@ use rcgen::{
     KeyUsagePurpose,
 };
 
-/// The name of the authority in its certificate, and the name of the authority's files.
+/// The common name of the certificate authority (CA).
 const AUTHORITY: &str = "kvd authority";
 const AUTHORITY_FILE: &str = "ca";
 
-/// The validity of the authority's certificate.
+/// The number of days for which the authority's certificate is valid.
 const AUTHORITY_DAYS: u32 = 3650;
 
 /// Certificates are backdated by this time, so that a machine with a slow clock accepts them at once.

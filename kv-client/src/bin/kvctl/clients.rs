@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use crate::cli::{Global, TlsArgs};
 use crate::exit::Usage;
 
-/// The maximum time to close the sessions. The program does not report a session that stays open,
-/// because the cluster removes idle sessions when there are too many.
+/// The time limit for closing the sessions. A failure to close one is harmless and not reported,
+/// because the cluster removes idle sessions by itself.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Creates a client for the endpoints of the command line. With `exactly_once`, the writes of the
@@ -30,7 +30,7 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
     Ok(Client::with_connector(&global.endpoints, options, connector(&global.tls)?)?)
 }
 
-/// Returns the connector for the options of the command line.
+/// Returns a TLS connector if the command line has TLS options, and a plain TCP connector otherwise.
 pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
     let TlsArgs { tls_ca, tls_cert, tls_key } = args.clone();
     let files = match (tls_ca, tls_cert, tls_key) {

@@ -19,10 +19,10 @@ use crate::status::{Asked, ask_all, check_login};
 /// A sync that takes longer than this time counts as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
-/// A stage of a write that takes longer than this time counts as slow.
+/// A stage of a write (queue, disk, quorum or apply) that takes longer than this time counts as slow.
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
-/// A node counts as starved of CPU time if its task wakes up later than this after a timer expires.
+/// A node counts as starved of CPU time if its timers often fire late by more than this time.
 const SLOW_TASK: Duration = Duration::from_millis(20);
 
 /// A connection between members counts as slow if a round trip exceeds both [`SLOW_TASK`] and the
@@ -42,7 +42,7 @@ const ENOUGH: u64 = 10;
 /// The pause between two test writes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The key that the test writes delete. It does not exist, so the store does not change.
+/// To generate test writes, the command deletes this key. The key does not exist, so no data changes.
 const PROBE: &str = "kvctl doctor";
 
 #[derive(Debug, Args)]
@@ -226,7 +226,7 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
     findings
 }
 
-/// Lists the values of all nodes, if they are not equal.
+/// Returns a text such as "500ms on n1, 1s on n2" if `value` differs between the nodes.
 fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) -> Option<String> {
     let values = nodes.iter().filter_map(|node| Some((&node.after.name, value(&node.after)?)));
     let values: Vec<_> = values.collect();
@@ -274,7 +274,7 @@ impl fmt::Display for Finding {
 mod tests {
     use super::*;
 
-    /// A healthy node that has measured 100 durations of each kind since the start.
+    /// A healthy node, with 100 short durations in each histogram.
     fn node(name: &str) -> Measured {
         let names = [times::SYNC, times::DELAY, times::QUORUM];
         let durations = Durations { counts: [vec![0, 100], vec![0; 20]].concat() };
@@ -287,7 +287,7 @@ mod tests {
         Measured { before: NodeStatus::default(), after, own_clock_ms: 0 }
     }
 
-    /// Makes the durations with this name longer than 30 ms.
+    /// Adds many durations of about 30 ms to the histogram with this name.
     fn slow(node: &mut Measured, name: &str) {
         node.after.durations.get_mut(name).unwrap().counts[11] = 900;
     }
@@ -325,7 +325,7 @@ mod tests {
         slow(&mut network[0], times::QUORUM);
         assert!(problems(&network)[1].contains("in the stage \"quorum\""));
 
-        // Without CPU time, syncs and answers are slow as well.
+        // A node starved of CPU time also syncs and answers slowly. Only the root cause must be reported.
         let mut starved = cluster();
         starved[0].after.members[1].round_trip_micros = Some(90_000);
         slow(&mut starved[2], times::SYNC);

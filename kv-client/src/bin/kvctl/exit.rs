@@ -29,7 +29,7 @@ Exit codes:
 #[error("key \"{}\" does not exist", .0.escape_ascii())]
 pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
 
-/// A condition of a transaction does not hold, and the transaction has no operations for that case.
+/// A condition of `kvctl txn` does not hold, and the user gave no `--else` operations.
 #[derive(Debug, thiserror::Error)]
 #[error("a condition does not hold; nothing was changed")]
 pub(crate) struct ConditionsFailed;
@@ -89,8 +89,7 @@ impl From<Stopped> for Kind {
 /// status of the nodes, or is `None` if the command has not requested their status.
 pub(crate) fn report(error: &anyhow::Error, advice: Option<&str>) -> u8 {
     if is_broken_pipe(error) {
-        // A broken pipe is not an error, because it only means that the program that reads the
-        // output has ended.
+        // A broken pipe is not an error: the reader of the output, such as `head`, has exited.
         return 0;
     }
     let mut text = format!("{error:#}");

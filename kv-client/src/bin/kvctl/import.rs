@@ -1,5 +1,5 @@
-//! The command `import`, which reads JSON lines and writes many keys at the same time. The module
-//! `etcd` copies the keys of a running etcd instead.
+//! The command `import`, which reads JSON lines and writes many keys at the same time. With
+//! `--from-etcd`, the submodule `etcd` copies the keys from a running etcd instead of a file.
 
 mod etcd;
 

@@ -21,8 +21,7 @@ use crate::format::{self, Format};
 use crate::value;
 use job::Job;
 
-/// The maximum time that a command can take to end after SIGTERM. After this time, `kvctl` kills the
-/// command.
+/// The longest grace period between SIGTERM and SIGKILL when `kvctl lock` stops the user's command.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// The time after which `kvctl` prints that it waits for a lock.
@@ -86,8 +85,8 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
     if let Ok(taken) = timeout(limit.saturating_sub(SILENCE), taking).await {
         return Ok(taken?);
     }
-    // The wait also times out if no majority is up. This read then fails, so the command reports
-    // the outage instead of a taken lock.
+    // The timeout can mean that the lock is taken, or that the cluster is unavailable. This read
+    // fails in the second case, so `kvctl` reports the right cause.
     client.winner(args.name.as_bytes()).await?;
     Err(LockTaken.into())
 }
@@ -99,7 +98,7 @@ async fn guard(lock: &Lock, mut job: Job, patience: Duration) -> Result<ExitStat
         status = job.finish() => return Ok(status?),
         () = lock.lost_within(patience * 3 / 2) => {}
     }
-    // `job` is dropped at the end of this function, which kills all processes that are left.
+    // Dropping `job` on return sends SIGKILL to any of its processes that have survived SIGTERM.
     drop(timeout(patience, job.terminate()).await);
     Err(LockLost.into())
 }

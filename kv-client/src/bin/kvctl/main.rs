@@ -50,7 +50,7 @@ fn main() -> ExitCode {
     done.unwrap_or_else(|error| exit::report(&error, None)).into()
 }
 
-/// Runs one command on one thread, which is fast enough for a cluster on the same machine.
+/// Runs one command outside the shell, on a single-threaded runtime. Returns the exit code.
 fn once(global: &Global, command: Command) -> Result<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;

@@ -1,7 +1,8 @@
 //! The command `member`, which lists and changes the members of the cluster.
 //!
 //! The leader makes each change with one or two log entries, so a change takes effect completely or
-//! not at all. `kvctl` only requests the id of a new node, and waits until the node has caught up.
+//! not at all. To add a node, `kvctl` asks the node for its id, sends the change to the leader, and
+//! waits until the node has caught up.
 
 mod add;
 mod list;

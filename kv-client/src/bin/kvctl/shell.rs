@@ -62,7 +62,7 @@ pub(crate) fn shell(global: Global, args: ShellArgs) -> Result<u8> {
     // One thread serves the connections while the main thread waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    // All writes share one session, so applying each write exactly once costs little.
+    // The shell always uses exactly-once writes, because it opens only one session for all commands.
     let client = clients::connect(&global, true)?;
     let shell = Shell { client, global: Global { shell: Some(args), ..global } };
     let done = if io::stdin().is_terminal() {
@@ -85,8 +85,7 @@ impl Shell {
         let mut code = 0;
         loop {
             let Some(text) = editor.read(code)? else { return Ok(0) };
-            // A pasted text can contain several commands. The shell does not run the commands after
-            // a failure.
+            // Pasted text can contain several commands. If one fails, the shell skips the rest.
             for words in words::commands(&text).unwrap_or_default() {
                 match runtime.block_on(self.run(words)) {
                     ControlFlow::Continue(ended) => code = ended,

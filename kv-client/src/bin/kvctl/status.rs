@@ -34,11 +34,11 @@ struct Row {
     status: Result<NodeStatus, NodeError>,
 }
 
-/// The hashes of nodes that have different states after the same log entry.
+/// A divergence between nodes: their state hashes differ after the same log entry.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Mismatch {
     index: u64,
-    /// The names of the nodes with each hash.
+    /// For each state hash, the names of the nodes that report it.
     hashes: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -107,8 +107,8 @@ pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
     }
 }
 
-/// Requests the status of all nodes in parallel. When a node answers with further members, also
-/// requests their status.
+/// Requests the status of all endpoints in parallel. If an answer lists members that were not asked
+/// yet, requests their status too.
 pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Asked> {
     let mut known: BTreeSet<String> = endpoints.iter().cloned().collect();
     let mut asking: JoinSet<_> = known.iter().map(|address| ask(client, address)).collect();
@@ -169,8 +169,8 @@ fn mismatches<'a>(statuses: impl Iterator<Item = &'a NodeStatus>) -> Vec<Mismatc
     by_index.into_iter().map(|(index, hashes)| Mismatch { index, hashes }).collect()
 }
 
-/// The JSON document of `-o json`. The object of each node also contains the most useful numbers at
-/// its top level.
+/// Builds the output for `-o json`. Each node's object repeats a few nested fields, such as
+/// `commit_index`, at its top level.
 fn document(rows: &[Row], mismatches: &[Mismatch]) -> Value {
     let cluster_id = rows.iter().find_map(|row| row.status.as_ref().ok()?.cluster_id.clone());
     json!({

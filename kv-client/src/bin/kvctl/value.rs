@@ -16,7 +16,7 @@ use crate::exit::Usage;
 /// The help text for values.
 pub(crate) const HELP: &str = "The value as text; - for standard input; @FILE for the content of a file";
 
-/// A key or a prefix on the command line. The shell completes arguments of this type with keys.
+/// A key or a prefix on the command line. For this type, tab completion offers keys from the store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Key(pub(crate) Vec<u8>);
 

@@ -48,7 +48,7 @@ struct Event<'a> {
     meta: Option<Meta>,
 }
 
-/// The metadata of a new version, without the revision, which the event already contains.
+/// The metadata of a changed key. `mod_revision` is left out, because it equals `Event::revision`.
 #[derive(Serialize)]
 struct Meta {
     create_revision: u64,

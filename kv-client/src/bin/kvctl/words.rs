@@ -51,8 +51,8 @@ impl Splitter {
         None
     }
 
-    /// Takes a byte after a backslash. A backslash before a line end joins the two lines. In double
-    /// quotes, a backslash before most characters stays in the word.
+    /// Handles the byte after a backslash. A backslash before a line end joins the two lines. In double
+    /// quotes, a backslash is literal unless it precedes `"`, `$`, a backtick or another backslash.
     fn push_escaped(&mut self, byte: u8) {
         if byte == b'\n' {
             return;
@@ -97,7 +97,7 @@ pub(crate) struct Typed {
     pub(crate) words: Vec<OsString>,
     /// The typed part of the last word. This text is empty if the cursor is between two words.
     pub(crate) last: String,
-    /// The position of the last word in the text.
+    /// The byte offset at which the last word starts in the text.
     pub(crate) start: usize,
 }
 

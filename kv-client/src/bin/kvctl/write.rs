@@ -141,8 +141,8 @@ fn at_revision(revision: Option<u64>) -> Expect {
     revision.map_or(Expect::Anything, Expect::ModRevision)
 }
 
-/// Prints the number that a write has returned. If the write has returned no number and the output
-/// format is a table, prints the new revision.
+/// Prints the result of a write. `made` is the write's numeric result with its JSON field name, such as the
+/// new length after an append. Without such a number, the table format prints the new revision.
 fn print<T>(
     output: Option<Format>,
     response: &Response<T>,

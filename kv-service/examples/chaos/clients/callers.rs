@@ -56,8 +56,8 @@ impl Caller {
         format!("{kind}{}", self.rng.below(KEYS_OF_A_TYPE))
     }
 
-    /// Returns a random write. Each change of the write contains a number that no other call
-    /// writes.
+    /// Returns a random write. Its values contain a unique number, so the judge can tell which call wrote
+    /// them.
     fn write(&mut self) -> Vec<u8> {
         let id = self.recorder.shared.next_id();
         let (value, token, delta) = (id.to_string(), format!("{id};"), id.cast_signed());
@@ -70,7 +70,7 @@ impl Caller {
             2 => Transaction::of(append),
             3 | 4 => Transaction::of(increment(counter.as_bytes(), delta)),
             5 | 6 => return self.swap(&value),
-            // A list is not a number, unless it is empty. So the increment fails, and the store
+            // Incrementing a non-empty list fails, because its value is not a number. Then the store
             // must also reject the put of the same transaction.
             7 => Transaction::of(put).then(increment(list.as_bytes(), delta)),
             8 | 9 => {
@@ -91,7 +91,7 @@ impl Caller {
         encode(transaction)
     }
 
-    /// Sets the register that this caller has read last, if its value has not changed.
+    /// Returns a compare-and-swap that sets the last register read, if it is unchanged since that read.
     fn swap(&self, value: &str) -> Vec<u8> {
         let (key, comparison) = match &self.register {
             Some(Register { key, value, .. }) => (&key[..], Comparison::equal(key, Target::Value(value))),

@@ -1,9 +1,9 @@
 //! The clients that contend for a lock. The holder of the lock writes on the condition that its
 //! fencing token is valid.
 //!
-//! Each contender has its own thread with its own runtime. So this module can suspend a contender
-//! like a process. A suspended holder does not renew its lease, and does not detect that it has
-//! lost the lock.
+//! Each contender has its own thread with its own runtime. So blocking that thread suspends the whole
+//! contender, as SIGSTOP suspends a process. A suspended holder does not renew its lease, and does not detect
+//! that it has lost the lock.
 
 use std::sync::Arc;
 use std::thread;

@@ -11,9 +11,9 @@ use tokio::time::sleep;
 use super::Recorder;
 use crate::record::{Lease, Record};
 
-/// The possible times to live of a lease, in milliseconds.
+/// Each lease gets one of these values as its time to live (TTL), in milliseconds.
 const TTLS: [u64; 3] = [1000, 2000, 4000];
-/// The limit for the random number of renewals of a lease (exclusive).
+/// An owner renews each lease a random number of times, which is less than this limit.
 const MAX_RENEWALS: u64 = 8;
 /// The pause after a failed attempt to create a lease.
 const PAUSE: Duration = Duration::from_millis(100);

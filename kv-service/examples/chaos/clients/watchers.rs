@@ -15,7 +15,7 @@ use crate::record::{Received, Watched};
 const PREFIXES: [&str; NODES] = ["", "l", "", "r", ""];
 /// The keys that the last write of the run sets. Each watcher watches at least one of these keys.
 pub(super) const LAST_KEYS: [&[u8]; 2] = [b"l-last", b"r-last"];
-/// The longest time between two checks that the run has ended.
+/// How long a watcher waits for a change before it checks whether the run has ended.
 const CHECK: Duration = Duration::from_millis(200);
 /// The time limit for a watcher to receive the last change of the run.
 const LIMIT: Duration = Duration::from_secs(30);

@@ -1,6 +1,6 @@
 //! Decides whether the calls were strictly serializable.
 //!
-//! Every answer contains the revision of the store to which the answer refers. So the judge does
+//! Every answer contains the revision of the store at which the call took effect. So the judge does
 //! not search for a valid order of the calls, but sorts the calls by their revisions. Among the
 //! calls with the same revision, the call that has created the revision comes first. The calls that
 //! have changed nothing follow, in the order of their starts. Then the judge verifies this order:
@@ -19,14 +19,14 @@
 //!
 //! Exactly one call has created each revision. If no answer contains the revision, a write with an
 //! unknown outcome must have created it. Each change writes a value that no other call writes, so
-//! only one call can explain the revision. Each such call may explain only one revision. A write
-//! that was reported as not applied may explain none.
+//! only one call can explain the revision. The judge matches each such call to at most one revision. It never
+//! matches a write that was reported as not applied.
 //!
 //! Some revisions are not created by a recorded call: the end of a lease deletes keys, and each
 //! candidate for a lock creates a key.
 //!
-//! Serializable reads can be older than the newest state, so (2) holds only among the reads that
-//! one process has answered.
+//! Serializable reads can be older than the newest state, so (2) holds only among the reads that the same
+//! node has answered without a restart in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -137,8 +137,8 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Continues with the next revision. `writers` contains the calls whose answers report that
-    /// they have created this revision.
+    /// Advances the replay to `revision`, and checks its changes. `writers` contains the calls whose answers
+    /// report that they have created this revision.
     fn advance(&mut self, revision: u64, changes: &Changes, writers: &[&Call]) -> Result<(), String> {
         let before = self.keys.clone();
         patch(&mut self.keys, changes);
@@ -219,7 +219,7 @@ fn execute(revision: u64, keys: &Pairs, call: &Call) -> (Option<TransactionResul
     let transaction = call.transaction();
     let mut model = Model { revision, versions: keys.iter().map(versions).collect(), ..Model::default() };
     // The history contains no leases, so the model assumes that all leases exist. The module
-    // `leases` checks their existence.
+    // `leases` checks when each lease existed.
     model.leases = leases(&transaction).map(|lease| (lease, EXISTING)).collect();
     let reply = model.apply(None, 0, &Command::Transaction(transaction.clone()));
     let result = match reply.outcome {

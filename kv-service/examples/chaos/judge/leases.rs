@@ -19,7 +19,7 @@ use crate::record::{Call, History, Lease, Outcome, Record, Source, text};
 /// The cluster counts as serving for at most this time between two successful writes. The rest of a
 /// longer gap counts as an outage.
 const GAP: Duration = Duration::from_millis(250);
-/// The tolerated delay of the end of a lease.
+/// How long a lease may outlive its expected expiry before the judge reports a violation.
 const SLACK: Duration = Duration::from_secs(3);
 
 pub(super) fn judge(record: &Record) -> Vec<String> {
@@ -96,7 +96,7 @@ fn late(lease: &Lease, end: Option<u64>, clock: &Clock<'_>) -> Option<String> {
     })
 }
 
-/// Shows when revisions were created, and when the cluster served.
+/// A timeline, derived from the calls, of when revisions were created and when the cluster was available.
 struct Clock<'a> {
     returned: Returned<'a>,
     /// For each revision in an answer: among the calls that have returned this revision or an

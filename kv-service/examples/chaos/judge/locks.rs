@@ -1,4 +1,4 @@
-//! Decides whether the lock never had two holders at the same time.
+//! Checks that the lock never had two holders at the same time.
 //!
 //! The judge uses revisions instead of times, so suspended holders need no special rule. At each
 //! revision, the candidate with the lowest create revision holds the lock. Some calls succeed only

@@ -1,4 +1,4 @@
-//! Tests that the judge accepts correct runs, and detects each kind of wrong record.
+//! Tests that the judge accepts correct runs, and detects each kind of violation in a falsified record.
 
 mod calls;
 mod leases;
@@ -73,8 +73,8 @@ fn leased<'a>(key: &'a [u8], value: &'a [u8], lease: u64) -> Transaction<'a> {
     Transaction::of(Operation::Put(Put { key, value: Some(value), lease: Some(lease), previous: false }))
 }
 
-/// The name of a test case, the change that makes the record wrong, and a part of the expected
-/// violation.
+/// The name of a test case, the change that makes the record wrong, and a substring of the expected violation
+/// message.
 type Case = (&'static str, fn(&mut Run), &'static str);
 
 /// Checks that the judge accepts the correct run, and finds the expected violation after each

@@ -21,8 +21,8 @@ const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 const MAX_LAG: u64 = 200;
 
 impl Nemesis {
-    /// Makes one sync of a member fail, or one sync and all later syncs. The node must end after a
-    /// failed sync, because the kernel may have dropped the data.
+    /// Makes one sync of a member fail, or one sync and all later syncs. Unless the error is a full disk, the
+    /// node must exit, because the kernel may have dropped the data.
     pub(crate) fn fail_syncs(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         let when = format!("{}{}", 1 + self.below(60), self.pick(&["", "+"]));
@@ -45,8 +45,8 @@ impl Nemesis {
         detach(strace)
     }
 
-    /// Starts `strace`, which changes the behaviour of all syncs of a node. `inject` contains the
-    /// effect in the format of strace.
+    /// Starts `strace`, which makes the syncs of a node fail or take longer. `inject` describes the fault in
+    /// the syntax of strace's `-e inject` option.
     fn strace(&self, node: usize, inject: &str) -> Result<Child> {
         let pid = self.cluster.process(node).context("the node has just ended")?.as_raw_nonzero().to_string();
         let inject = format!("inject=fdatasync,fsync,msync:{inject}");

@@ -22,8 +22,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Transfers leadership to a suspended member. The member continues only after the command has
-    /// ended.
+    /// Transfers leadership to a suspended member. The member is resumed only after `kvctl` has exited.
     pub(crate) fn transfer_late(&mut self) -> Result<()> {
         let (target, name) = self.choose(Target::Follower)?;
         self.cluster.say(format!("move leadership to {name}, which is frozen"));

@@ -74,7 +74,7 @@ fn cut(node: usize, other: usize) -> Result<()> {
     drop_from(other, node + 1)
 }
 
-/// Drops the packets that `node` receives from the address that ends with `host`.
+/// Drops the packets that `node` receives from the IP address whose last byte is `host`.
 fn drop_from(node: usize, host: usize) -> Result<()> {
     sandbox::filter(node, &format!("add element inet chaos cut {{ {NETWORK}.{host} }}"))
 }

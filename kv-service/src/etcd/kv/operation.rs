@@ -81,8 +81,9 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
         ) => number,
         Some(TargetUnion::Value(_)) | None => 0,
     };
-    // The store compares unsigned numbers. Each property of a key is greater than a negative number, but less
-    // than the unsigned form of that number. So `Less` and `Greater` are swapped for a negative number.
+    // The store compares unsigned numbers. A key's version, revisions and lease are greater than a negative
+    // operand, but less than that operand cast to `u64`. So `Less` and `Greater` are swapped for a negative
+    // operand.
     let is_negative = number < 0;
     let relation = match known(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
@@ -128,7 +129,7 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
     }))
 }
 
-/// Decodes the number of an enum, or returns `error`.
+/// Converts a number to the variant of a Protobuf enum. Fails with the text `error` if there is none.
 fn known<T: TryFrom<i32>>(number: i32, error: &str) -> Result<T, Status> {
     T::try_from(number).map_err(|_unknown| invalid(format!("etcdserver: {error}")))
 }
@@ -170,8 +171,9 @@ pub(super) fn response(
     responses(request, done, newest, &mut revision)
 }
 
-/// Converts the results of a transaction or of a nested transaction. Until the first change, `revision` is
-/// the revision of the store before the transaction. From the first change on, it is `newest`.
+/// Converts the results of a transaction or of a nested transaction. `revision` goes into the header of each
+/// result. It starts as the revision before the transaction, and becomes `newest` at the first operation that
+/// changes the store.
 fn responses(
     request: &TxnRequest,
     done: TransactionResult,

@@ -1,6 +1,6 @@
-//! Counts the parts (comparisons and operations) of a transaction before the transaction is
-//! decoded. Each part needs much more memory than its bytes in the request, so a short request
-//! could otherwise fill the memory of the node.
+//! Counts the parts (comparisons and operations) of a transaction before the transaction is decoded. Each
+//! part needs much more memory after decoding than in the request, so a short request could otherwise fill
+//! the memory of the node.
 
 use bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -11,8 +11,7 @@ use crate::etcd::answers::Encoding;
 /// transaction between the two limits.
 const MOST: usize = 10_000;
 
-/// The maximum depth of nested transactions that are counted. The store has a lower limit, and the
-/// decoder refuses a greater depth.
+/// The nesting depth up to which parts are counted. The Protobuf decoder refuses deeper transactions.
 const DEEPEST: usize = 100;
 
 /// The number of the Protobuf field in which an operation holds a nested transaction.
@@ -21,7 +20,7 @@ const NESTED: u32 = 4;
 /// Whether an encoded transaction has too many comparisons and operations.
 pub(in crate::etcd) fn too_many(encoding: Encoding, message: &[u8]) -> bool {
     match encoding {
-        // Keys and values are in Base64, so each brace starts a part.
+        // Keys and values are in Base64, so each `{` starts a JSON object. One part can need several objects.
         Encoding::Json => message.iter().filter(|byte| **byte == b'{').count() > 3 * MOST,
         Encoding::Grpc => {
             let mut left = MOST;

@@ -40,7 +40,8 @@ struct Long {
     query: RangeQuery,
     /// The maximum number of keys in the response.
     limit: usize,
-    /// Whether the range can contain more keys than the response, because of a limit or of revision bounds.
+    /// Whether the keys of the range must be counted separately, because a limit or revision bounds can
+    /// exclude some of them from the response.
     needs_total: bool,
     /// The response without its keys.
     head: RangeResponse,
@@ -125,8 +126,8 @@ fn pairs(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
 }
 
 impl Long {
-    /// Reads all pages. Completes the head of the response, and returns the encoded length of all
-    /// pages, without the head.
+    /// Reads all pages. Sets `more` and `count` in `head`, and returns the encoded length of all pages,
+    /// without the head.
     fn measure(&mut self, mut pages: Pages) -> Result<usize, Status> {
         let (mut length, mut count, mut follows) = (0, 0, false);
         while let Some((kvs, more)) = pages.next()? {
@@ -136,7 +137,7 @@ impl Long {
         self.head.more = follows;
         self.head.count = count;
         if self.needs_total {
-            // The count of the first read can belong to an earlier revision than the copy.
+            // Counts again, because the store may have changed between the first read and the copy.
             let counting =
                 RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
             self.head.count = self.store.range(&counting).total.cast_signed();
@@ -149,7 +150,8 @@ impl Long {
         let measure = move || {
             let pages = Pages::new(&self);
             let length = self.measure(pages.clone())?;
-            // The thread keeps the permit, because the thread continues even if the client cancels the call.
+            // This thread holds the permit until now, because it keeps running if the client cancels the
+            // call.
             drop(permit);
             Ok::<_, Status>((self.head, pages, length))
         };
@@ -219,8 +221,8 @@ struct Pages {
 enum Rest {
     /// All keys after this one, in ascending order.
     After(Vec<u8>),
-    /// All keys in the requested order, and the position of the next one. Used for every order
-    /// other than ascending by key.
+    /// All keys in the requested order, and the position of the next one. This variant is used unless the
+    /// range is sorted by ascending key.
     Keys(Arc<[Bytes]>, usize),
 }
 

@@ -27,7 +27,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(60);
 /// The pause before a watch reads the history again after a failed read.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// An open watch with its position in the history.
+/// An open watch, which follows the history of the store. The name is unrelated to Raft's followers.
 pub(super) struct Follower {
     pub(super) api: Arc<Api>,
     pub(super) answers: Answers,
@@ -66,7 +66,7 @@ impl Place {
         Self { unsent, waiter: AtomicU64::new(0), sent: AtomicU64::new(0), answer: Mutex::new(None) }
     }
 
-    /// The id under which the service has registered the watch for its next change.
+    /// The id under which the service has registered the watch while it waits for a change.
     pub(super) fn waiter(&self) -> u64 {
         self.waiter.load(Ordering::Relaxed)
     }
@@ -125,9 +125,9 @@ impl Follower {
                         Some(turn) => turn,
                         None if answered.data.is_empty() => self.turn().await,
                         None => {
-                            // Another watch holds the lock. The changes just read count as unread
-                            // by the client, and could prevent that watch from reading its next
-                            // changes. So this watch drops its changes, and reads them again later.
+                            // Another watch holds the lock. The changes in `answered` count towards the
+                            // stream's limit of unsent bytes, and so could block the lock holder. So this
+                            // watch drops its changes, and reads them again later.
                             drop(answered.data);
                             self.kept_turn = Some(self.turn().await);
                             continue;
@@ -177,9 +177,8 @@ impl Follower {
         self.kept_turn.take().or_else(|| Arc::clone(&self.turn).try_lock_owned().ok())
     }
 
-    /// Sends the changes before the position of the next query. If the client does not accept
-    /// fragments, stores the changes of an incomplete revision in `held`. Returns `false` if the
-    /// watch has ended.
+    /// Sends `events`, the changes that the watch has just read. If the client does not accept fragments,
+    /// stores the changes of an incomplete revision in `held`. Returns `false` if the watch has ended.
     fn deliver(&mut self, mut header: ResponseHeader, mut events: Vec<Event>, bytes: usize) -> bool {
         let next = self.query.revision.cast_signed();
         let is_whole = self.query.after.is_empty();

@@ -6,8 +6,8 @@ const SECOND: u64 = 1_000_000;
 /// The cluster time at which the node becomes the leader.
 const START: u64 = 60 * SECOND;
 
-/// A store with the leases 1 and 2, which live for one and for five seconds. Their ids are also the
-/// indexes of their entries.
+/// A store with the leases 1 and 2, which live for one and for five seconds. Their ids are also the indexes
+/// of the entries that granted them.
 fn store() -> Store {
     let mut store = Store::new();
     for (lease, ttl_ms) in [(1, 1000), (2, 5000)] {

@@ -1,12 +1,12 @@
 //! Finds the ranges that contain a key.
 //!
-//! The ranges are sorted by their start. The list is also a binary search tree, whose root is the
-//! middle element. Each element refers to the greatest end in its subtree, so a search skips
-//! subtrees that end before the key. A search takes O((k + 1) log n) steps for n ranges and k
-//! results.
+//! The ranges are sorted by their start. The list is also a binary search tree, whose root is the middle
+//! element. Each element records the greatest range end in its subtree, so a search skips subtrees that end
+//! before the key. A search takes O((k + 1) log n) steps for n ranges and k results.
 //!
-//! A tree never changes. Each new range becomes a tree, and trees of similar sizes are merged. So there
-//! are O(log n) trees. Removed ranges stay until the next merge, and the caller ignores them.
+//! There are several such trees, and each is immutable. Each new range starts as a tree of one element, and
+//! trees of similar sizes are merged. So there are O(log n) trees. Removed ranges stay until the next merge,
+//! and the caller ignores them.
 
 /// The end of a range. The derived order puts a range without an end last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +54,7 @@ impl Ranges {
     pub(super) fn add(&mut self, start: Vec<u8>, end: Vec<u8>, id: u64, is_wanted: impl Fn(u64) -> bool) {
         let end = if end.is_empty() { End::Never } else { End::Before(end) };
         let mut sorted = vec![Range { start, end, id }];
-        // A large tree can consist of removed ranges, so from time to time all trees are merged.
+        // Only a merge discards removed ranges, and large trees rarely merge. So all are merged at intervals.
         let all = self.trees.first().is_some_and(|largest| self.added >= largest.sorted.len());
         self.added = if all { 0 } else { self.added + 1 };
         while let Some(tree) = self.trees.pop_if(|tree| all || tree.sorted.len() <= 2 * sorted.len()) {

@@ -51,7 +51,7 @@ async fn users_and_roles_work_as_in_etcd() {
     grpc.call::<_, AuthRoleGrantPermissionResponse>(path, request).await.unwrap();
     add_user(&grpc, "ann", "app").await;
     grpc.call::<_, AuthEnableResponse>("etcdserverpb.Auth/AuthEnable", AuthEnableRequest {}).await.unwrap();
-    // A follower can learn of the change a little later.
+    // The follower may not have applied the entry that enables access control yet.
     eventually("that a login is necessary", async || put(&grpc, "a1").await.err()).await;
 
     assert_eq!(put(&grpc, "a1").await, Err(failed(3, "etcdserver: user name is empty")));
@@ -60,7 +60,7 @@ async fn users_and_roles_work_as_in_etcd() {
     let wrong = log_in(&grpc, "ann", "root's").await.err();
     assert_eq!(wrong, Some(failed(3, "etcdserver: authentication failed, invalid user ID or password")));
 
-    // Each node accepts the tokens of the others.
+    // Each node accepts the login tokens that other nodes have issued.
     let ann = log_in(&grpc, "ann", "ann's").await.unwrap();
     let request = AuthRoleGetRequest { role: name() };
     let role: AuthRoleGetResponse = ann.call("etcdserverpb.Auth/RoleGet", request).await.unwrap();

@@ -126,7 +126,7 @@ async fn a_snapshot_contains_the_whole_store_and_its_checksum() {
         left = Some(remaining_bytes);
     }
     assert_eq!(left, Some(0));
-    // `etcdctl` detects the checksum at the end of a snapshot by the length of the file.
+    // `etcdctl` assumes a trailing checksum only if the file is 32 bytes longer than a multiple of 512.
     assert_eq!(file.len() % 512, 32);
     let (content, hash) = file.split_at(file.len() - 32);
     assert_eq!(Sha256::digest(content)[..], *hash);

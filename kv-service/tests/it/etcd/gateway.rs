@@ -78,7 +78,7 @@ async fn a_long_range_is_one_object() {
     for number in 0..12 {
         super::store::put(&grpc, &format!("key{number:02}"), vec![b'v'; 200_000]).await;
     }
-    // In Base64, "a2V5" is "key", and "AA==" is a zero byte, which means the end of the store.
+    // In Base64, "a2V5" is "key", and "AA==" is a zero byte, which as `range_end` means no upper bound.
     let query = json!({ "key": "a2V5", "range_end": "AA==" });
     let (_, text) = ask(&cluster.nodes[0].client, "/v3/kv/range", Some(&query)).await;
     let found: Value = serde_json::from_str(&text).unwrap();
@@ -119,7 +119,7 @@ async fn calls_from_pages_in_browsers_are_refused() {
     for (request, status) in [
         ("POST /v3/kv/deleterange HTTP/1.1\r\norigin: http://other", 403),
         ("POST /etcdserverpb.KV/DeleteRange HTTP/1.1\r\norigin: null", 200),
-        // Browsers also send an origin for the script of the page `/ui`.
+        // Browsers also send `Origin` when they load the script of `/ui`, so this GET must succeed.
         ("GET /ui/app.js HTTP/1.1\r\norigin: http://node", 200),
     ] {
         let mut stream = TcpStream::connect(address).await.unwrap();

@@ -29,7 +29,7 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
         }
     });
     source.put("leased", "1").await.unwrap();
-    // The order of these keys differs from the order of their creation.
+    // The keys are created out of alphabetical order, to check that the import keeps the creation order.
     for candidate in ["lock/c", "lock/a", "lock/b"] {
         let lease = source.lease(Duration::from_secs(10)).await.unwrap();
         lease.put(candidate, "").await.unwrap();
@@ -43,7 +43,7 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     let mut said = BufReader::new(moving.stderr.take().unwrap()).lines();
     while !said.next_line().await.unwrap().expect("it copies all keys").contains("press Ctrl-C") {}
 
-    // Changes continue to arrive, also after a node of the old cluster has failed.
+    // The import keeps copying changes, even after a node of the old cluster has failed.
     source.put("key/0001", "changed").await.unwrap();
     source.delete("key/0002").await.unwrap();
     let leader = old.leader().await;

@@ -82,7 +82,7 @@ async fn incomplete_requests_delay_no_other_client() {
     let rude = Grpc::connect(&cluster.nodes[cluster.follower().await].client).await;
     let mut open = Vec::new();
     for _ in 0..70 {
-        // The prefix announces a request of 4.2 MB.
+        // This gRPC length prefix announces a request of 4.2 MB, which the client never sends.
         let bytes = [&[0], &4_200_000_u32.to_be_bytes()[..]].concat();
         let path = "etcdserverpb.Lease/LeaseKeepAlive";
         open.push(rude.incomplete::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await);

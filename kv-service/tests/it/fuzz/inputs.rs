@@ -46,7 +46,7 @@ impl Inputs {
         bytes
     }
 
-    /// Creates a JSON message with at most `depth` levels of other messages.
+    /// Creates a JSON message with at most `depth` levels of nested messages.
     pub(super) fn json(&mut self, depth: u32) -> String {
         let mut fields = Vec::new();
         for (name, form) in FIELDS.split_whitespace().filter_map(|field| field.split_once(':')) {
@@ -65,7 +65,7 @@ impl Inputs {
         format!("{{{}}}", fields.join(","))
     }
 
-    /// Creates a Protobuf message. As in most requests, the first fields are keys or other messages.
+    /// Creates a Protobuf message. As in most requests, the first fields are keys or nested messages.
     pub(super) fn protobuf(&mut self, depth: u32) -> Vec<u8> {
         let (mut message, texts) = (Vec::new(), self.pick(&[0, 2, 2, 4]));
         for field in 1..14 {

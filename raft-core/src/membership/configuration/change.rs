@@ -24,7 +24,7 @@ pub enum MemberChange {
     Remove(NodeId),
     /// Records the newest cluster version that the member supports. Changes nothing else.
     Upgrade {
-        /// The member.
+        /// The member whose supported version has changed.
         id: NodeId,
         /// The newest cluster version that the member supports.
         newest_version: u32,
@@ -50,12 +50,12 @@ pub enum ChangeError {
         /// The id of the member.
         id: NodeId,
     },
-    /// The role cannot be requested for this member.
+    /// The requested role exists only in joint configurations, or is `Promotable` although the member votes.
     #[error(
         "node {id}: role {role:?} cannot be requested (expected Voter or Learner, or Promotable for a non-voter)"
     )]
     Role {
-        /// The member.
+        /// The member for which the role was requested.
         id: NodeId,
         /// The requested role.
         role: MemberRole,
@@ -69,7 +69,7 @@ pub enum ChangeError {
     TooManyMembers {
         /// The number of members, including those that leave.
         found: usize,
-        /// [`Configuration::MAX_MEMBERS`].
+        /// The maximum number of members, [`Configuration::MAX_MEMBERS`].
         limit: usize,
     },
     /// The configuration is too long for an entry. Use shorter names and addresses, or increase
@@ -85,7 +85,7 @@ pub enum ChangeError {
     /// Another member has the same name, the name is empty, or a name or address is too long.
     #[error("node {id}: its name is taken or empty, or a text is longer than 65535 bytes")]
     BadText {
-        /// The member.
+        /// The member whose name or address is invalid.
         id: NodeId,
     },
     /// The member's program is too old for the formats that the cluster uses.
@@ -93,7 +93,7 @@ pub enum ChangeError {
         "node {id} supports cluster versions up to {found} (expected at least {needed}): upgrade its program first"
     )]
     TooOld {
-        /// The member.
+        /// The member whose program is too old.
         id: NodeId,
         /// The newest cluster version that the member supports.
         found: u32,
@@ -103,7 +103,7 @@ pub enum ChangeError {
     /// The previous change is not complete. Retry when it is complete.
     #[error("the change at entry {index} is not complete")]
     InProgress {
-        /// The entry of the previous change.
+        /// The index of the newest configuration entry, which is joint or not committed yet.
         index: LogIndex,
     },
     /// The leader has not committed an entry of its own term yet, so it does not know which configuration is
@@ -121,7 +121,7 @@ impl Configuration {
     pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
         if found > limit {
-            // Each change names one member, and a joint configuration lists even the members that leave.
+            // The next configuration would list at least one member for each change, even for a removal.
             return Err(ChangeError::TooManyMembers { found, limit });
         }
         let requested = self.requested(changes)?;
@@ -139,7 +139,7 @@ impl Configuration {
         Self::new(cluster_version, members).map_err(|error| match error {
             ConfigurationError::Name { id, .. } => ChangeError::BadText { id },
             ConfigurationError::TooMany { found, limit } => ChangeError::TooManyMembers { found, limit },
-            // No other error is possible: the ids are unique, and this code decodes nothing.
+            // Only a lack of voters remains: the ids are unique, and the other errors come from decoding.
             _ => ChangeError::NoVoter,
         })
     }

@@ -12,8 +12,8 @@ use crate::types::NodeId;
 /// A campaign for votes or pre-votes. `[Raft §5.2]`
 ///
 /// A campaign ends when a node wins the election, or when the election timer expires. Refusals do not end a
-/// campaign. A voter may have refused only because it had heard from the old leader shortly before that
-/// leader failed.
+/// campaign, because they can be temporary. For example, a voter refuses for one election timeout after the
+/// last message of a failed leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Campaign {
     request: RequestVote,
@@ -62,8 +62,8 @@ impl Campaign {
             return;
         }
         self.ask_again_at = server.now + server.options.heartbeat_interval;
-        // Until this node's vote for itself is durable, the first requests are not sent, so there is nothing
-        // to repeat.
+        // A candidate holds back its first requests until its vote for itself is durable. Before then, there
+        // is nothing to repeat.
         if server.vote_is_durable() {
             self.ask_all(server);
         }
@@ -77,7 +77,7 @@ impl Campaign {
         self.request.pre
     }
 
-    /// Whether the sender of `request`, which has asked for a pre-vote, could vote for this campaign.
+    /// Whether a rival that has sent the pre-vote `request` could still vote for this node.
     pub(in crate::raft) fn can_win_against(&self, request: RequestVote) -> bool {
         request.term == self.request.term && (!self.is_pre() || request.last_entry < self.request.last_entry)
     }

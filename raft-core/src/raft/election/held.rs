@@ -17,7 +17,7 @@ pub(crate) struct Held(Vec<HeldMessage>);
 struct HeldMessage {
     /// The write that must be durable before the node sends the message.
     until: WriteId,
-    /// The term in which the message is valid.
+    /// The node's term when it created the message. The node discards the message if its term changes.
     term: Term,
     to: NodeId,
     message: Message,
@@ -45,8 +45,8 @@ impl Held {
         }
     }
 
-    /// Returns the messages whose write is durable. Removes the messages of earlier terms, because their
-    /// votes are no longer valid.
+    /// Removes and returns the messages whose write `until` is now durable. Discards the messages of terms
+    /// before `term`, because those elections are over.
     pub(crate) fn release(
         &mut self,
         term: Term,

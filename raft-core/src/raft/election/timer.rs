@@ -1,9 +1,9 @@
 //! The election timer: how long a node waits for a leader before it campaigns. `[Raft §5.2]`
 //!
-//! The timer runs in two stages. When it expires for the first time, the node waits for one more heartbeat
-//! interval. When it expires for the second time, the node campaigns. After a process was suspended, its
-//! timer can have expired although the leader is alive. During the additional interval, the node processes
-//! the messages that have arrived meanwhile.
+//! The timer runs in two stages. At the first expiry, the node waits for one more heartbeat interval. At the
+//! second expiry, the node campaigns. The second stage helps a node whose process was suspended: its timer
+//! can expire while heartbeats wait unread. The node reads these heartbeats during the second stage, and so
+//! avoids a needless election.
 
 use std::time::Duration;
 
@@ -47,8 +47,8 @@ impl ElectionTimer {
         self.has_warned
     }
 
-    /// Returns whether the node must campaign now. If the timer has expired for the first time, this method
-    /// starts the additional interval.
+    /// Returns whether the node must campaign now. At the first expiry, this method returns false and extends
+    /// the timer by one heartbeat interval.
     pub(in crate::raft) fn has_run_out(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
         if now < self.expires_at {
             return false;

@@ -1,12 +1,12 @@
 //! Transfers leadership to another node. `[Ongaro §3.10]`
 //!
-//! A leader transfers leadership when an operator requests this. The leader also transfers leadership when
-//! its disk hangs or is full, when it has lost entries, or when it is no longer a voter.
+//! A leader transfers leadership at an operator's request. It starts an *automatic* transfer when its disk
+//! hangs or is full, when it has lost log entries, or when it is no longer a voter.
 //!
-//! First the successor confirms in a heartbeat response that it can lead. The leader then refuses proposals,
-//! sends all missing entries to the successor, and orders it to campaign. The leader continues to lead until
-//! the successor has won. If the successor has not won within an election timeout, the leader gives up the
-//! transfer and accepts proposals again.
+//! First the target of the transfer, the *successor*, confirms in a heartbeat response that it can lead. The
+//! leader then refuses proposals, and sends the successor all missing entries and an *order to campaign*
+//! (`TimeoutNow`). The leader continues to lead until the successor has won. If the successor has not won
+//! within an election timeout, the leader gives up the transfer and accepts proposals again.
 
 use crate::error::TransferError;
 use crate::membership::quorum::VoteResult;
@@ -27,8 +27,8 @@ pub(in crate::raft) struct Transfer {
     pub(in crate::raft) to: NodeId,
     /// When the leader gives up the transfer.
     pub(in crate::raft) until: Time,
-    /// When the order to campaign becomes void, by the successor's clock. `None` until the successor has
-    /// answered that it can lead.
+    /// When the order to campaign expires, on the successor's clock. `None` until the successor has answered
+    /// that it can lead.
     pub(in crate::raft) lapses_at: Option<Time>,
     /// Whether the leader has ordered the successor to campaign since the last heartbeat.
     pub(in crate::raft) ordered: bool,
@@ -54,15 +54,15 @@ impl Leader {
         };
         let until = server.now + server.options.election_timeout;
         self.transfer = Some(Transfer { to, until, lapses_at: None, ordered: false });
-        // The answer to this heartbeat contains the time of the successor's clock. From this time, the leader
-        // calculates when its order to campaign becomes void.
+        // The answer to this heartbeat contains a reading of the successor's clock. The leader needs that
+        // reading to calculate `lapses_at`.
         server.send(to, self.heartbeat(server));
         Ok(to)
     }
 
-    /// The voter with the highest match index, among those that could win an election now. A successor that
-    /// loses its election would still make this leader step down, and the cluster would have no leader.
-    /// Voters with room on their disks are preferred.
+    /// The voter with the highest match index, among those that could win an election now. Voters with free
+    /// disk space are preferred. A voter that cannot win is never chosen: its higher term would make this
+    /// leader step down, and the cluster would have no leader.
     fn best_successor(&self, server: &Server, is_welcome: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.configurations.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
@@ -76,7 +76,7 @@ impl Leader {
         able.map(|(progress, id)| (!progress.disk_is_full, progress.match_index, id)).max().map(|(.., id)| id)
     }
 
-    /// Whether a quorum of voters would vote for `successor`, and could store their votes soon.
+    /// Whether a quorum of voters would vote for `successor`, with disks fast enough to store the votes.
     fn could_win(&self, server: &Server, successor: &Progress) -> bool {
         let last = successor.last_entry(server);
         let votes = |id| match self.progress.get(id) {
@@ -91,9 +91,9 @@ impl Leader {
     /// Records the state that a peer reports with a heartbeat response. If the peer is the successor, this
     /// method also sets the time limit for the order to campaign.
     ///
-    /// Invariant (order-lapses): an order to campaign is void when the leader gives up the transfer. The
-    /// successor's clock showed `clock` before this response arrived. The time limit is `clock` plus the time
-    /// that is left for the transfer. So the order becomes void no later than the transfer ends.
+    /// Invariant (order-lapses): an order to campaign has expired by the time the leader gives up the
+    /// transfer. The order expires at `response.clock` plus the time that is left for the transfer. The
+    /// successor read `response.clock` before now, so the order expires no later than the transfer ends.
     pub(in crate::raft) fn note_readiness(
         &mut self,
         server: &Server,
@@ -113,7 +113,7 @@ impl Leader {
         }
     }
 
-    /// Orders the successor to campaign, if it can lead and has all entries that the leader can send.
+    /// Sends `TimeoutNow` once the successor can lead and has all entries that the leader can send.
     pub(in crate::raft) fn hand_over(&mut self, server: &mut Server) {
         let Some(Transfer { to, lapses_at: Some(lapses_at), ordered: false, .. }) = self.transfer else {
             return;
@@ -124,7 +124,7 @@ impl Leader {
         };
         if self.progress.get(to).is_some_and(is_ready) {
             self.transfer = self.transfer.map(|transfer| Transfer { ordered: true, ..transfer });
-            // Enforces lease: from now on, voters do not wait for the end of the lease.
+            // Enforces lease: voters may elect the successor before the lease ends, so lease reads must stop.
             self.lease_is_off = true;
             let term = server.hard_state.current_term;
             server.send(to, Message::TimeoutNow(TimeoutNow { term, lapses_at }));
@@ -155,8 +155,8 @@ impl Leader {
         if !must_leave && !server.disk_is_full {
             return;
         }
-        // A node with little room on its disk can still apply commands that delete data. So a leader that
-        // must give up leadership accepts such a node as its successor.
+        // If `must_leave` is true, even a successor with a nearly full disk is better than this leader. Such
+        // a successor can still apply commands that delete data.
         let is_welcome = |progress: &Progress| {
             server.now >= progress.passed_over_until && (must_leave || !progress.disk_is_full)
         };
@@ -167,7 +167,7 @@ impl Leader {
     }
 
     fn must_leave(&self, server: &Server) -> bool {
-        // A hang counts only if the leader sees it at two heartbeats in a row. After this process was
+        // The disk counts as hanging only if it also hung at the previous heartbeat. After this process was
         // suspended, writes can seem pending only because the node has not processed their completion yet.
         let disk_hangs = self.disk_hung && server.disk_hangs();
         let is_whole = server.damage.is_whole(server.terms.last());
@@ -184,9 +184,9 @@ impl Progress {
         hole.map_or(server.terms.last().index, LogIndex::prev)
     }
 
-    /// The last entry of the peer's log after the leader has sent all entries that it can send. The result is
-    /// usually the last of these entries. If damage limits what the leader can send, the peer's log may
-    /// already end with a more up-to-date entry, which is then the result.
+    /// Predicts the last entry of the peer's log after replication has finished. The result is usually the
+    /// entry at `last_sendable`. If the leader's log is damaged, the peer may already have a more up-to-date
+    /// entry. The result is then the entry that the peer has reported in `votes_from`.
     fn last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);
         let sent = server.terms.term_at(index).map(|term| EntryId::new(term, index));
@@ -200,8 +200,8 @@ impl Progress {
 }
 
 impl Server {
-    /// This node votes only for candidates whose last entry is at least as up-to-date as the returned one.
-    /// `None` if the node could not store a vote soon, or may never vote again because of damage.
+    /// Returns the least up-to-date last entry with which a candidate can get this node's vote. `None` if the
+    /// disk is too slow to store a vote soon, or if the node has lost unknown entries and must never vote.
     pub(in crate::raft) fn votes_from(&self) -> Option<EntryId> {
         let lags = self.disk_lags(self.options.election_timeout / 2);
         self.damage.floor_above(self.terms.last()).filter(|_| !lags)
@@ -209,9 +209,9 @@ impl Server {
 
     /// Whether this node would obey an order to campaign.
     ///
-    /// The node refuses if its disk has not completed a write for half an election timeout. A leader
-    /// transfers leadership only after its disk has hung for a whole election timeout. If all disks hang at
-    /// the same time, the leader therefore continues to lead.
+    /// The node refuses if its disk has stalled for half an election timeout. A leader starts a transfer only
+    /// after its own disk has stalled for a whole election timeout. So if all disks stall at the same time,
+    /// all followers already refuse by then, and no useless transfer takes place.
     pub(in crate::raft) fn can_take_over(&self) -> bool {
         self.may_campaign() && !self.disk_lags(self.options.election_timeout / 2)
     }

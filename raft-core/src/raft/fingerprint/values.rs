@@ -10,8 +10,8 @@ use crate::raft::message::{
 use crate::snapshot::{SnapshotInfo, SnapshotMeta};
 
 impl Block {
-    /// A configuration contributes its decoded content, because its bytes also contain names and addresses,
-    /// which do not influence `Raft`.
+    /// Hashes the entries. A configuration entry is decoded first, so that the hash can omit the members'
+    /// names and addresses, which do not influence `Raft`.
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         mixer.list(self.entries(), |mixer, entry| {
             mixer.entry(entry.id);
@@ -47,7 +47,7 @@ impl SnapshotMeta {
 }
 
 impl SnapshotInfo {
-    /// The digest identifies the file, so the length and the chunks do not contribute to the fingerprint.
+    /// The fingerprint omits the length and the chunk size, because the digest already identifies the file.
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         let Self { meta, length: _, chunk_bytes: _, digest } = self;
         meta.mix(mixer);

@@ -1,5 +1,5 @@
-//! Records which entries of the log this node has lost. Lost entries are damaged, or missing at the end of
-//! the log. The node may have acknowledged these entries, so other nodes may rely on them.
+//! Records which log entries this node has lost: those that are damaged on the disk, or missing at the end of
+//! the log. The node may have acknowledged these entries, so a leader may have counted them for a commit.
 //!
 //! A *hole* is a damaged entry. A *fill* replaces holes by copies from the leader. The *floor* is the last
 //! entry that the node may ever have acknowledged.
@@ -24,8 +24,8 @@ pub(crate) struct Damage {
     /// The damaged entries. Their index and term are still known.
     holes: BTreeSet<LogIndex>,
     floor: VoteFloor,
-    /// The fills that are not durable yet. Each element contains the id of the write, the first entry and the
-    /// last entry (inclusive).
+    /// The repairs (fills) that are not durable yet. Each element contains the id of the write, and the first
+    /// and the last index that the write repairs.
     filling: VecDeque<(WriteId, LogIndex, LogIndex)>,
 }
 
@@ -47,9 +47,9 @@ impl Damage {
         self.holes.is_empty() && self.floor_above(last) == Some(last)
     }
 
-    /// This node votes only for candidates whose last entry is at least as up-to-date as the returned one.
-    /// `last` is the last entry of the log. Returns `None` if the node must never vote again, because it does
-    /// not know which entries it has lost.
+    /// Returns the floor or `last`, the last entry of the log, whichever is more up-to-date. A candidate gets
+    /// this node's vote only if its last entry is at least as up-to-date as the result. Returns `None` if the
+    /// node must never vote again, because it does not know which entries it has lost.
     pub(crate) fn floor_above(&self, last: EntryId) -> Option<EntryId> {
         match self.floor {
             VoteFloor::LastEntry => Some(last),
@@ -73,8 +73,8 @@ impl Damage {
         self.holes.insert(index);
     }
 
-    /// Returns the parts of `block` that replace damaged entries, for the caller to add to the write `id`.
-    /// The log already contains all entries of `block`, possibly damaged.
+    /// Returns the parts of the leader's `block` that replace damaged entries. The caller must add them to
+    /// the write `id`. Each entry of `block` must already be in the log, intact or damaged.
     pub(crate) fn fill(&mut self, block: &Block, id: WriteId) -> Vec<Block> {
         let mut fills = Vec::new();
         let mut from = block.first_index();
@@ -105,7 +105,7 @@ impl Damage {
         !self.filling.is_empty()
     }
 
-    /// Forgets the holes whose fills are now durable. Returns whether there were any.
+    /// Marks damaged entries as repaired if their replacements are now durable. Returns whether any were.
     pub(crate) fn filled(&mut self, is_durable: impl Fn(WriteId) -> bool) -> bool {
         let before = self.holes.len();
         while let Some((_, first, last)) = self.filling.pop_front_if(|(id, ..)| is_durable(*id)) {
@@ -121,7 +121,7 @@ impl Damage {
         self.filling.retain(|(_, first, _)| *first < from);
     }
 
-    /// A snapshot covers all entries through `index`, so their damage no longer matters.
+    /// Forgets the damaged entries through `index`, because a snapshot covers them.
     pub(crate) fn covered(&mut self, index: LogIndex) {
         self.holes = self.holes.split_off(&index.next());
     }

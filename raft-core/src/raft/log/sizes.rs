@@ -1,4 +1,5 @@
-//! Counts the bytes of the entries after an index. The result is accurate to about one mebibyte.
+//! Estimates the size of the log after a given index, to within about 1 MiB. A leader uses the estimate to
+//! measure how far a peer is behind.
 //!
 //! The result does not include entries that were appended before the node's last start.
 
@@ -6,7 +7,7 @@ use std::collections::VecDeque;
 
 use crate::types::LogIndex;
 
-/// The minimum number of bytes between two elements of `LogSizes::marks`.
+/// The minimum number of appended bytes between two samples in `LogSizes::marks`.
 const MARK_BYTES: u64 = 1 << 20;
 
 /// The sizes of the entries in a log.
@@ -14,7 +15,7 @@ const MARK_BYTES: u64 = 1 << 20;
 pub(crate) struct LogSizes {
     /// The bytes of all entries that were appended, without those that were truncated later.
     total: u64,
-    /// Sampled indexes in ascending order, each with the value of `total` after its entry was appended.
+    /// Samples of the running total, oldest first: an index, and `total` just after that entry was appended.
     marks: VecDeque<(LogIndex, u64)>,
 }
 
@@ -26,15 +27,15 @@ impl LogSizes {
         }
     }
 
-    /// The log has removed the entry at `from` and all entries after it. The entries between the last
-    /// remaining mark and `from` are no longer counted.
+    /// Records that the log has removed the entries from `from` on. `total` falls back to the last remaining
+    /// sample, so it also omits the entries between that sample and `from`.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.marks.pop_back_if(|(index, _)| *index >= from).is_some() {}
         self.total = self.marks.back().map_or(0, |(_, total)| *total);
     }
 
-    /// The log has removed the entries through `through`. The last mark at or before `through` stays, because
-    /// the following bytes are counted from this mark.
+    /// Records that the log has removed the entries through `through`. Keeps the last sample at or before
+    /// `through`, because `bytes_after` needs it for the first remaining entries.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         while self.marks.get(1).is_some_and(|(index, _)| *index <= through) {
             self.marks.pop_front();

@@ -28,7 +28,7 @@ impl LogTerms {
         Self { base, runs: runs.iter().copied().collect(), last: EntryId::new(term, last) }
     }
 
-    /// The entry before the first one.
+    /// The entry just before the first entry of the log: the last compacted entry, or `EntryId::ZERO`.
     pub(crate) const fn base(&self) -> EntryId {
         self.base
     }
@@ -77,8 +77,8 @@ impl LogTerms {
         block.last_index() <= self.last.index && self.first_mismatch(block).is_none()
     }
 
-    /// The first entry of `block` that this log does not contain. Entries before the base are committed, so
-    /// they count as contained.
+    /// The first entry of `block` that this log does not contain. Entries before the base count as matching,
+    /// because they were committed before the log removed them.
     pub(crate) fn first_mismatch(&self, block: &Block) -> Option<LogIndex> {
         let runs = block.runs();
         let ends = runs[1..].iter().map(|run| run.first.prev()).chain([block.last_index()]);

@@ -1,7 +1,7 @@
 //! Combines all changes of a batch into one write, and records which writes are durable.
 //!
-//! Changes go into the open write. [`Writes::take`] closes and returns this write. The closed write is then
-//! pending until the log store reports that it is durable.
+//! The *open* write collects the changes of the current batch. [`Writes::take`] *closes* this write, and
+//! returns it for the log store. The write is then *pending* until the log store reports that it is durable.
 //!
 //! Invariant (durable-prefix): all entries through [`Writes::durable_last`] are on the disk exactly as they
 //! are in memory. A truncation lowers this index at once, and only a completed write raises it.
@@ -22,9 +22,9 @@ use crate::types::{EntryId, HardState, LogIndex, WriteId};
 #[derive(Clone, Debug)]
 pub(crate) struct Writes {
     open: Option<Write>,
-    /// Set if the open write truncates or resets the log: disk and memory can differ after this index.
+    /// If the open write truncates the log, the last index that it keeps. 0 if the write resets the log.
     open_cut: Option<LogIndex>,
-    /// The last write that was closed.
+    /// The id of the last write that `take` has returned.
     last_closed: WriteId,
     pending: VecDeque<Pending>,
     /// The last write that is durable, and when the log store reported it.
@@ -42,9 +42,9 @@ struct Pending {
     id: WriteId,
     submitted_at: Time,
     hard_state: Option<HardState>,
-    /// Set if this write truncates or resets the log: disk and memory can differ after this index.
+    /// If this write truncates the log, the last index that it keeps. 0 if the write resets the log.
     cut: Option<LogIndex>,
-    /// The last entry of the log when this write is durable. `None` if the write does not change the log.
+    /// The index at which the log on the disk ends after this write. `None` if the end does not change.
     last: Option<LogIndex>,
 }
 
@@ -137,10 +137,10 @@ impl Writes {
         self.cut(LogIndex::ZERO);
     }
 
-    /// From now on, the disk and the memory can have different entries after `keeps`.
+    /// Records that the open write removes the entries after `keeps`, so they no longer count as durable.
     fn cut(&mut self, keeps: LogIndex) {
         self.open_cut = Some(self.open_cut.map_or(keeps, |cut| cut.min(keeps)));
-        // Enforces durable-prefix: the index decreases at once, and not when the truncation is durable.
+        // Enforces durable-prefix: `durable_last` decreases at once, before the truncation reaches the disk.
         self.durable_last = self.durable_last.min(keeps);
     }
 
@@ -171,7 +171,7 @@ impl Writes {
             self.hard_state = write.hard_state.unwrap_or(self.hard_state);
             self.durable_last = write.last.unwrap_or(self.durable_last);
         }
-        // Enforces durable-prefix: pending writes can still remove entries.
+        // Enforces durable-prefix: entries that an open or pending write will remove do not count as durable.
         let cuts = self.pending.iter().filter_map(|write| write.cut).chain(self.open_cut);
         self.durable_last = cuts.fold(self.durable_last, LogIndex::min);
         true
@@ -182,7 +182,7 @@ impl Writes {
         self.hard_state
     }
 
-    /// The last entry through which the log is the same on the disk and in memory.
+    /// The index through which the log on the disk equals the log in memory.
     pub(crate) const fn durable_last(&self) -> LogIndex {
         self.durable_last
     }
@@ -194,8 +194,8 @@ impl Writes {
 
     /// When the disk started to work on the oldest pending write. `None` if no write is pending.
     ///
-    /// A write that was submitted during an earlier sync has to wait for that sync. That wait does not count,
-    /// because queueing does not mean that the disk hangs.
+    /// The result is never before the completion of the previous write. The time that a write spends queued
+    /// behind other writes does not mean that the disk hangs.
     pub(crate) fn stalled_since(&self) -> Option<Time> {
         self.pending.front().map(|write| write.submitted_at.max(self.completed_at))
     }

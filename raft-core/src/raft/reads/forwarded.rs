@@ -23,7 +23,7 @@ use crate::time::Time;
 pub(crate) struct Forwarded {
     /// Reads of the current batch, which are not sent yet.
     gathered: Vec<Ticket>,
-    /// The proof that the leader must give for the reads in `gathered`.
+    /// How the leader must prove its leadership for the reads in `gathered`: by a quorum or by its lease.
     proof: ReadProof,
     /// The requests without an answer, oldest first.
     sent: VecDeque<Sent>,
@@ -52,8 +52,8 @@ impl Forwarded {
         self.gathered.push(ticket);
     }
 
-    /// Puts all gathered reads into a request with the id `request`. Returns the proof that the leader must
-    /// give, or `None` if there are no reads.
+    /// Records that the reads in `gathered` are sent in the request with the id `request`. Returns the
+    /// `ReadProof` for that request, or `None` if there are no reads to send.
     pub(crate) fn send(&mut self, request: u64, at: Time) -> Option<ReadProof> {
         if self.gathered.is_empty() {
             return None;

@@ -1,9 +1,10 @@
-//! Read rounds: a leader proves that it still leads, without writing to the log. `[Ongaro §6.4]`
+//! A *read round* is a numbered round of heartbeats, with which a leader proves that it still leads. Reads
+//! therefore need no log entry. `[Ongaro §6.4]`
 //!
-//! Each message of the leader contains the number of the newest round, and each answer repeats it. If a
-//! quorum repeats the number of a round or a higher one, no newer leader existed when that round began. These
-//! answers therefore confirm all reads that arrived before the round began. Only one round is under way at a
-//! time, so the number of messages does not grow with the number of reads.
+//! Each heartbeat and AppendEntries contains the number of the newest round, and each answer echoes this
+//! number. If a quorum echoes n or more, no newer leader existed when round n began. These answers therefore
+//! *confirm* all reads that arrived before round n began. Only one round is under way at a time, so the
+//! number of messages does not grow with the number of reads.
 //!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
 //! committed. Before that commit, the leader may not know which entries are committed. So the read waits
@@ -26,7 +27,7 @@ pub(crate) enum Reader {
     Follower {
         /// The id of the follower.
         id: NodeId,
-        /// The id of its request.
+        /// The id of the follower's `ReadIndex` request, which the response must contain.
         request: u64,
     },
 }
@@ -34,10 +35,10 @@ pub(crate) enum Reader {
 /// The reads that wait at a leader.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Reads {
-    /// Reads without an index, which wait until an entry of this term is committed.
+    /// Reads that have no read index yet, because no entry of the leader's term is committed.
     parked: Vec<Reader>,
-    /// Reads with an index, in the order of their rounds. Each read waits until a quorum has answered its
-    /// round.
+    /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a round that
+    /// began after the read got its index.
     waiting: VecDeque<Waiting>,
     /// The newest round that has begun. 0 if there is none.
     round: u64,
@@ -53,7 +54,7 @@ struct Waiting {
 }
 
 impl Reads {
-    /// The newest round that has begun. Each message of the leader contains this number.
+    /// The newest round that has begun. Each heartbeat and AppendEntries contains this number.
     pub(crate) const fn round(&self) -> u64 {
         self.round
     }
@@ -75,7 +76,7 @@ impl Reads {
         }
     }
 
-    /// An entry of the leader's own term is committed, so the parked reads get an index.
+    /// Gives the parked reads `commit_index` as their read index. An entry of this term must be committed.
     pub(crate) fn unpark(&mut self, commit_index: LogIndex) {
         for reader in std::mem::take(&mut self.parked) {
             self.push(reader, Some(commit_index));

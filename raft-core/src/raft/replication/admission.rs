@@ -1,4 +1,4 @@
-//! Counts the bytes of a leader's uncommitted entries. The leader refuses proposals above a limit.
+//! Counts the bytes of a leader's uncommitted entries, to enforce `Options::max_uncommitted_bytes`.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -22,7 +22,7 @@ impl Uncommitted {
         self.bytes += bytes;
     }
 
-    /// Removes the blocks that are committed, because they end at or before `commit_index`.
+    /// Stops counting the blocks that end at or before `commit_index`.
     pub(crate) fn committed(&mut self, commit_index: LogIndex) {
         while let Some((_, bytes)) = self.blocks.pop_front_if(|(last, _)| *last <= commit_index) {
             self.bytes -= bytes;

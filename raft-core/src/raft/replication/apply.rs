@@ -2,7 +2,7 @@
 //! machine applies them.
 //!
 //! Invariant (apply-durable): a node applies an entry only when the entry is committed, and also durable on
-//! this node. The state therefore never contains an entry that the log could lose.
+//! this node. The state machine therefore never reflects an entry that a crash could remove from the log.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -46,8 +46,8 @@ impl Applying {
 }
 
 impl Server {
-    /// Passes committed entries to the state machine. Passes no further entries while the state machine still
-    /// has to apply [`Options::max_applying_bytes`](crate::Options::max_applying_bytes) or more bytes.
+    /// Passes committed entries to the state machine. Pauses while the backlog of passed but unapplied
+    /// entries is at least [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
     pub(in crate::raft) fn emit_applies(&mut self) {
         // Enforces apply-durable: `intact_through` is the last entry that is durable and undamaged.
         let through = self.commit_index.min(self.intact_through());
@@ -80,8 +80,8 @@ impl Server {
         self.effects.push(Effect::Apply(blocks));
     }
 
-    /// Handles entries that were read from the log for the state machine. Returns true if an entry is
-    /// damaged, and the leader must learn of the damage.
+    /// Handles entries that were read from the log for the state machine. Returns true if the read has found
+    /// a damaged entry, which the caller must report to the leader.
     pub(in crate::raft) fn on_apply_read(&mut self, answer: Result<Vec<Block>, ReadFailure>) -> bool {
         self.applying.fetching = false;
         let from = self.applying.next;

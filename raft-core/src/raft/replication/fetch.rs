@@ -1,7 +1,7 @@
 //! Reads entries from this node's log when the cache no longer contains them.
 //!
-//! The log can change during a read. The node therefore uses the entries that it has read only if the log
-//! still has the same terms at their indexes.
+//! Reads are asynchronous, so a new leader can replace entries while they are being read. The node therefore
+//! uses the result of a read only if each returned entry is still in the log, with the same term.
 
 use crate::block::Block;
 use crate::error::{Halt, ReadFailureText};
@@ -15,9 +15,9 @@ use crate::types::{LogIndex, NodeId};
 /// The purpose of a read from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fetch {
-    /// The node applies the entries.
+    /// The entries are read for this node's state machine.
     Apply,
-    /// The leader sends the entries to this peer.
+    /// The entries are read so that the leader can send them to this peer.
     Peer(NodeId),
 }
 
@@ -39,7 +39,7 @@ impl Raft {
 }
 
 impl Server {
-    /// Starts to read the entries `from..=through`, or fewer. Returns the id of the read.
+    /// Starts to read the entries `from..=through`, and returns the id of the read. The result may end early.
     pub(in crate::raft) fn fetch(&mut self, what: Fetch, from: LogIndex, through: LogIndex) -> u64 {
         let id = self.next_fetch;
         self.next_fetch += 1;
@@ -73,9 +73,9 @@ impl Server {
         next > from
     }
 
-    /// Handles an entry that cannot be read. The node gets a damaged entry again from another member. The
-    /// node halts if there is no other member, or if the log no longer contains the entry. Returns true if
-    /// the leader must learn of the damage.
+    /// Handles a failed read of the log. The node records a damaged entry, to get an intact copy from another
+    /// member. The node halts if there is no other member, or if the log store has compacted the entry.
+    /// Returns true if the caller must report the damage to the leader.
     pub(in crate::raft) fn on_unreadable(&mut self, from: LogIndex, reason: ReadFailure) -> bool {
         let is_other = |member: &Member| member.id != self.id;
         let has_others = self.configuration().is_some_and(|members| members.members().iter().any(is_other));

@@ -63,14 +63,14 @@ pub(crate) struct Progress {
     pub(crate) state: ProgressState,
     /// When the peer last answered. If it has not answered yet, when the leader started to replicate to it.
     pub(crate) heard_at: Time,
-    /// The newest read round that the peer has answered.
+    /// The highest `read_seq` that the peer has echoed. The leader confirms waiting reads with this number.
     pub(crate) read_seq: u64,
-    /// The send time of the newest message that the peer has answered with a promise to vote for no other
-    /// candidate. The leader's lease relies on this promise.
+    /// The newest `sent_at` that the peer has echoed, which is the basis of the leader's lease. The peer has
+    /// promised to vote for no other candidate for one election timeout after this time.
     pub(crate) answered_at: Time,
-    /// The time between the last answered heartbeat and its answer.
+    /// The round-trip time of the last heartbeat that the peer has answered.
     pub(crate) round_trip: Option<Duration>,
-    /// If the peer is a learner that is to become a voter, its current round of catching up.
+    /// Measures whether a `Promotable` learner has caught up and can become a voter. `None` for other peers.
     pub(crate) catch_up: Option<CatchUp>,
     /// Whether the peer lacks entries that it has acknowledged. Either its disk has lost durable writes, or
     /// its folder was restored from an old copy.
@@ -79,15 +79,15 @@ pub(crate) struct Progress {
     pub(crate) has_hole: bool,
     /// Whether the peer has answered since the leader started to replicate to it.
     pub(crate) was_heard: bool,
-    /// Whether the peer would have obeyed an order to campaign when it last answered a heartbeat.
+    /// Whether the peer can take over leadership, according to its last heartbeat response.
     pub(crate) can_lead: bool,
     /// Whether the peer's disk was full or had little room when it last answered a heartbeat.
     pub(crate) disk_is_full: bool,
-    /// The peer votes only for candidates whose last entry is at least as up-to-date as this entry. `None` if
-    /// the peer could not vote when it last answered a heartbeat.
+    /// The least up-to-date last entry with which a candidate can get the peer's vote. `None` if the peer
+    /// could not vote when it last answered a heartbeat.
     pub(crate) votes_from: Option<EntryId>,
-    /// After a failed transfer of leadership to the peer, automatic transfers avoid this peer until this
-    /// time.
+    /// Until this time, the leader does not choose this peer for a leadership transfer that the leader starts
+    /// itself. Set when a transfer to the peer fails.
     pub(crate) passed_over_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
     pub(crate) knows_commit: bool,
@@ -117,7 +117,7 @@ pub(crate) enum ProgressState {
     /// The leader does not know the last entry that both logs share. The leader sends one message (a
     /// *probe*), and the next one after an answer or at `retry_at`.
     Probe {
-        /// `None` if the leader may send now.
+        /// When the leader sends the next probe if no answer arrives. `None` if the leader may send now.
         retry_at: Option<Time>,
     },
     /// The leader knows the last entry that both logs share. The leader sends messages without waiting for
@@ -127,7 +127,7 @@ pub(crate) enum ProgressState {
     /// Entries follow when the peer has acknowledged the snapshot.
     Snapshot {
         /// When the leader probes the peer again, and offers another snapshot if necessary. `Time::MAX`
-        /// during a transfer.
+        /// (never) while the snapshot is still being sent.
         retry_at: Time,
         /// The last entry of the snapshot. The leader's log keeps the entries after it.
         last: LogIndex,
@@ -161,9 +161,9 @@ impl Progress {
         }
     }
 
-    /// The two indexes after which replication to the peer may continue, lowest first. Each index is the last
-    /// entry of the peer's log, or the last entry of a snapshot that the peer is receiving or installing. A
-    /// peer that refuses the newest snapshot may still be installing an earlier one.
+    /// Two estimates of the index after which the peer will need entries, lowest first. Compaction tries to
+    /// keep these entries. Each estimate is the match index, or the last index of a snapshot sent to the
+    /// peer. The estimates differ, for example, if the peer is still installing an earlier snapshot.
     pub(crate) fn has_through(&self) -> [LogIndex; 2] {
         let received = self.match_index.max(self.received);
         match self.state {
@@ -173,7 +173,7 @@ impl Progress {
         }
     }
 
-    /// Whether the leader replicates to the peer, and the peer has answered all messages.
+    /// Whether the state is `Replicate`, and the peer has acknowledged all AppendEntries messages.
     pub(crate) fn is_idle(&self) -> bool {
         matches!(&self.state, ProgressState::Replicate(inflights) if inflights.sent.is_empty())
     }
@@ -191,8 +191,8 @@ impl Progress {
         self.fetching = None;
     }
 
-    /// If the next entry is damaged in the leader's log, the next message asks whether the peer has this
-    /// entry.
+    /// Skips the next entry if it is damaged in the leader's log. The next probe then has the damaged entry
+    /// as its `prev_entry`, and so asks whether the peer already has that entry.
     pub(crate) fn skip_hole(&mut self, damage: &Damage) {
         let has_answered = matches!(self.state, ProgressState::Probe { .. }) || self.is_idle();
         if has_answered && damage.next_hole(self.next_index) == Some(self.next_index) {
@@ -228,8 +228,8 @@ impl Progress {
             // This acknowledgement answers a heartbeat or an earlier message, and not the probe. The leader
             // still does not know the last common entry.
             ProgressState::Probe { .. } => {}
-            // The peer has more entries than before, from a snapshot or from earlier messages. The leader can
-            // continue with the next entries.
+            // The match index has increased, because the peer has installed the snapshot or received delayed
+            // entries. So the leader resumes normal replication.
             ProgressState::Snapshot { .. } if news => {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());
@@ -239,8 +239,8 @@ impl Progress {
         news
     }
 
-    /// Restarts the time limit for the next acknowledgement. On a slow link, delivering all unanswered
-    /// messages can take longer than this limit, although no message is lost.
+    /// Restarts the acknowledgement timeout, because the peer has made progress. Otherwise, on a slow link,
+    /// messages that are queued behind others would time out although none is lost.
     pub(crate) fn advanced(&mut self, now: Time) {
         if let ProgressState::Replicate(inflights) = &mut self.state
             && let Some(next) = inflights.sent.front_mut()
@@ -262,7 +262,7 @@ pub(crate) struct Inflights {
 struct Inflight {
     last: LogIndex,
     bytes: usize,
-    /// When the leader sent the message, or when the peer acknowledged the previous one.
+    /// The start of this message's timeout: its send time, or the peer's latest progress if it is the oldest.
     since: Time,
 }
 

@@ -25,7 +25,7 @@ use crate::types::{LogIndex, NodeId, Term};
 /// The progress of a snapshot that this node receives. A node receives at most one snapshot at a time.
 #[derive(Clone, Debug)]
 pub(in crate::raft) enum Installing {
-    /// The chunks are arriving.
+    /// The transport is still receiving the chunks of the snapshot file.
     Receiving(SnapshotInfo),
     /// The snapshot is complete. The node publishes the snapshot once the sender's term (the second field) is
     /// durable on this node.
@@ -111,12 +111,12 @@ impl Server {
         let retained = if self.disk_is_full { 0 } else { self.options.retained_entries };
         let unneeded = LogIndex(covered.0.saturating_sub(retained));
         let unneeded = needed_after.map_or(unneeded, |needed| unneeded.min(needed));
-        // The log can remove a damaged entry that the snapshot covers, and all entries before it. A peer that
-        // needs the removed entries gets the snapshot.
+        // If the snapshot covers a damaged entry, compaction extends through that entry, despite the limits
+        // above. A peer that needs the removed entries gets the snapshot.
         let unneeded = self.damage.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
-        // Entries that the state machine has not received yet may have to be read from the log, even if a
-        // received snapshot covers them. Entries after `durable_last` stay as well: a truncation may be
-        // pending, so the disk can still have other entries there.
+        // The log keeps the entries that the state machine still has to receive, even if a snapshot from the
+        // leader covers them. The log also keeps the entries after `durable_last`. While a truncation is
+        // pending, the disk can still have outdated entries at those indexes.
         let through = unneeded.min(self.applying.emitted()).min(self.writes.durable_last());
         if through > self.terms.base().index {
             self.terms.compact(through);
@@ -156,8 +156,8 @@ impl Server {
         }
     }
 
-    /// Keeps the log, because it contains the last entry of the snapshot. All entries that a snapshot covers
-    /// are committed.
+    /// Adopts a received snapshot whose last entry is already in the log, so the log is kept. The commit
+    /// index advances to that entry, because a snapshot covers only committed entries.
     ///
     /// `[Raft Figure 13, 6]`: "If existing log entry has same index and term as snapshot's last included
     /// entry, retain log entries following it and reply".
@@ -182,7 +182,7 @@ impl Server {
             self.effects.push(Effect::Restore(last));
         }
         if let Some(configuration) = &meta.configuration {
-            // The entry that contains this configuration may be damaged.
+            // Takes the configuration from the snapshot, because its log entry may be among the damaged ones.
             self.configurations.insert(meta.configuration_index, Arc::clone(configuration));
         }
     }
@@ -202,8 +202,8 @@ impl Server {
     /// `[Raft Figure 13, 7 and 8]`: "Discard the entire log. Reset state machine using snapshot contents (and
     /// load snapshot's cluster configuration)".
     fn restart_from(&mut self, meta: SnapshotMeta) {
-        // On a full disk, the reset waits for earlier writes. So the log first removes the entries that the
-        // state machine has received, to make room for these writes.
+        // The write that discards the log queues behind earlier writes, which a full disk can block. To free
+        // space for those writes, the node first compacts the entries that the state machine has received.
         let through = self.applying.emitted().min(self.writes.durable_last());
         if through > self.terms.base().index {
             self.effects.push(Effect::Compact { through });

@@ -41,7 +41,7 @@ pub enum SnapshotMessage {
     },
     /// From the sender: all chunks have been sent.
     Done,
-    /// From the receiver: the disk is still busy. This message prevents a stall timeout of the sender.
+    /// From the receiver: a keepalive while its disk is busy, so that the sender does not time out.
     Working,
     /// From the receiver: the result. The transfer ends here.
     Finished {

@@ -17,7 +17,7 @@ pub(crate) struct Dialed {
     pub stream: FramedStream,
     /// The peer's hello.
     pub answer: Hello,
-    /// Only for greetings: why the peer would refuse Raft messages of this node.
+    /// Only on `Lane::Greeting`: why the peer would refuse Raft messages from this node.
     pub objection: Option<Refused>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct Welcome<T> {
     pub admitted: T,
     /// The receiver's own hello.
     pub hello: HelloBody,
-    /// Only for greetings: why the receiver would refuse Raft messages of the caller.
+    /// Only on `Lane::Greeting`: why the receiver would refuse Raft messages from the caller.
     pub objection: Option<Refusal>,
 }
 
@@ -92,11 +92,12 @@ pub(crate) struct Answered<T> {
     pub caller: Hello,
     /// This node's state for the connection, from [`Welcome::admitted`].
     pub admitted: T,
-    /// Only for greetings: why this node would refuse Raft messages of the caller.
+    /// Only on `Lane::Greeting`: why this node would refuse Raft messages from the caller.
     pub objection: Option<Refused>,
 }
 
-/// Waits for the caller's hello, and replies with the decision of `judge`. `own` is the opening of this node.
+/// Waits for the caller's hello, and replies with the decision of `judge`. `own` contains this node's id,
+/// name and protocol versions for the reply.
 pub(crate) async fn answer<T>(
     stream: BoxStream,
     own: Opening,

@@ -1,12 +1,12 @@
-//! Reasons to refuse a connection. Each text says what to do.
+//! Reasons to refuse a connection. Each error message tells the operator what to do.
 
 use raft_core::types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{NodeLabel, ProtocolRange};
 
-/// What to do about a lost data folder. An older copy of the folder is unsafe: its newest vote is missing, so
-/// the node could vote twice in one term.
+/// What to do about a lost data folder. An older copy of the folder is unsafe: it may lack the node's newest
+/// vote, so the node could vote twice in one term.
 const LOST_FOLDER: &str = "put back the folder in its latest state, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
 
@@ -85,7 +85,7 @@ pub enum Refusal {
         /// The member that has the same name as the sender.
         holder: Option<NodeId>,
     },
-    /// Neither node belongs to a cluster, so only greetings are possible.
+    /// Neither node belongs to a cluster, so they can only exchange identities with [`greet`](crate::greet).
     #[error("neither node belongs to a cluster yet: only greetings are accepted")]
     NoCluster,
 }

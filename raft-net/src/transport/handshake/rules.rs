@@ -1,9 +1,9 @@
-//! Decides which callers a node accepts. The decision depends only on the receiver's own state and on the
-//! caller's hello.
+//! Decides which incoming connections a node accepts. The decision depends only on the receiver's own state
+//! and on the sender's [`Hello`].
 //!
-//! The receiver accepts every sender that names the receiver's cluster and id, even if the receiver's
-//! configuration does not list the sender. This configuration may be outdated, and the receiver must still be
-//! able to vote for a new member. The consensus core decides which votes and replies count.
+//! The receiver accepts every sender whose hello contains the receiver's cluster id and node id, even if the
+//! receiver's configuration does not list the sender. This configuration may be outdated, and the receiver
+//! must still be able to vote for a new member. The consensus core decides which votes and replies count.
 
 use raft_core::configuration::Configuration;
 use raft_core::types::{ClusterId, NodeId};
@@ -40,8 +40,8 @@ impl Receiver<'_> {
         }
     }
 
-    /// The reason to refuse the sender on any lane, if there is one. The receiver still answers a greeting,
-    /// and includes this reason.
+    /// Why the receiver refuses Raft messages from the sender, if it does. The receiver still accepts a
+    /// connection on the greeting lane, and includes this reason in its answer.
     pub(crate) fn objection(self, hello: &Hello) -> Option<Refusal> {
         let (sender, found) = (&hello.opening.node, hello.body.group);
         if found != GROUP {

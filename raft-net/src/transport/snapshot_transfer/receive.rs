@@ -17,7 +17,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::shared::Shared;
 
-/// The receiver sends `Working` this many times in each stall timeout.
+/// While its disk is busy, the receiver sends this many `Working` keepalives per stall timeout.
 const WORKING_PER_STALL: u32 = 4;
 
 /// Receives an offer from `from`, reports it to the local node, and receives the snapshot if the node
@@ -123,8 +123,8 @@ impl Receiving<'_> {
         outcome
     }
 
-    /// Reads until the sender has closed the connection. If this node closed the connection while bytes still
-    /// arrive, the sender might never receive the result.
+    /// Reads until the sender has closed the connection. If this node closed the connection with unread
+    /// bytes, the TCP reset could make the sender lose the `Finished` message.
     async fn wait_for_close(mut self) {
         if !self.is_result_sent {
             return;

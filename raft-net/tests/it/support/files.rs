@@ -53,7 +53,7 @@ pub(crate) struct Received {
     pub dropped: bool,
 }
 
-/// The call of a [`Sink`] that returns an error.
+/// Selects which method of a [`Sink`] returns an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     Have,

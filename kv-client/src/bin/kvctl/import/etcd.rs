@@ -2,10 +2,11 @@
 //! new cluster.
 //!
 //! Leases keep their ids, so the clients can renew them at the new cluster after the switch. Until
-//! then, `leases` renews each lease that exists in etcd.
+//! then, the module `leases` renews each copied lease for as long as the original exists in etcd.
 //!
-//! The new cluster starts with a revision far after that of etcd. A client may resume a watch at a revision
-//! that it got from etcd. That client learns that its revision was compacted, and reads the keys again.
+//! The new cluster starts at a much higher revision than etcd's. After the switch, a client may
+//! resume a watch at a revision that it got from etcd. The new cluster reports that revision as
+//! compacted, so the client reads the keys again instead of silently missing changes.
 
 mod leases;
 mod source;
@@ -27,21 +28,21 @@ use crate::signals::Signals;
 use leases::Leases;
 use source::Source;
 
-/// The maximum number of changes in one transaction, and the approximate maximum of their bytes.
+/// A transaction holds at most this many changes, and about [`BYTES_AT_ONCE`] bytes at most.
 const CHANGES_AT_ONCE: usize = 100;
 const BYTES_AT_ONCE: usize = 1 << 20;
 
-/// A key whose value is longer than this does not count as a candidate; see [`is_candidate`].
+/// A key with a longer value is assumed not to belong to a lock or an election; see [`is_candidate`].
 const CANDIDATE_BYTES: usize = 4 << 10;
 
 /// The pause between two checks for leases that have ended in etcd.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
 
-/// The number of revisions that the new cluster skips after the revision of etcd. etcd must not
-/// create more revisions than this number while the command runs.
+/// The new cluster starts at etcd's current revision plus this number. The revisions of the two
+/// clusters do not overlap unless etcd makes this many changes during the import.
 const SKIPPED: u64 = 1_000_000_000;
 
-/// The number of attempts to write changes whose lease has ended in the new cluster.
+/// The maximum number of attempts for a transaction that fails because a copied lease has expired.
 const ATTEMPTS: usize = 3;
 
 #[derive(Debug, Args)]
@@ -102,7 +103,8 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
             _ = leases.tick() => {
                 mirror.leases.end_others(&mirror.source.leases().await?).await;
                 if is_over {
-                    // etcd ignores a request for progress while it still sends earlier changes.
+                    // Asks again, because etcd ignores a progress request while it still sends
+                    // earlier changes.
                     position.request_progress();
                 }
             }
@@ -168,7 +170,8 @@ impl Mirror<'_> {
         Ok(revision)
     }
 
-    /// Applies changes in their order. Each transaction changes a key at most once.
+    /// Writes etcd's changes to the new cluster in order, batched into transactions. A second change of the
+    /// same key starts a new batch, because a transaction may change each key only once.
     async fn apply(&mut self, events: Vec<Event>) -> Result<()> {
         let pairs =
             events.iter().filter_map(|event| Some((event.r#type() == EventType::Put, event.kv.as_ref()?)));
@@ -200,7 +203,7 @@ impl Mirror<'_> {
             let done = self.client.transaction(Transaction { then, ..Transaction::default() }).await;
             attempts += 1;
             match done {
-                // The lease has ended in the new cluster, for example during an election.
+                // The copied lease has expired, for example during an election, so it is granted again.
                 Err(Error::Rejected(Rejection::LeaseUnknown { lease })) if attempts < ATTEMPTS => {
                     self.leases.forget(lease.cast_signed());
                     self.adopt(lease.cast_signed()).await?;
@@ -252,7 +255,7 @@ impl Mirror<'_> {
         // deletion of the lease's keys later.
         let ttl = self.source.granted_ttl(id).await?.unwrap_or(LEASE_CHECK);
         match self.client.grant_lease(id.cast_unsigned(), ttl).await {
-            // An earlier attempt to import has created the lease.
+            // `LeaseExists` is harmless: an earlier attempt to import has already created the lease.
             Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => {}
             Err(error) => return Err(error.into()),
         }
@@ -261,9 +264,9 @@ impl Mirror<'_> {
     }
 }
 
-/// Whether a key may be a candidate for a lock or an election. The oldest candidate wins, so
-/// candidates need different create revisions, in the same order as in etcd. Libraries name
-/// candidates in different ways, but all candidates have a lease and a short value.
+/// Whether a key may be a *candidate*: a key with which a client competes for a lock or an election. The
+/// oldest candidate wins, so the copies need distinct create revisions, in the same order as in etcd. Key
+/// names differ between client libraries, so the check looks only for a lease and a short value.
 fn is_candidate(pair: &KeyValue) -> bool {
     pair.lease != 0 && pair.value.len() <= CANDIDATE_BYTES
 }

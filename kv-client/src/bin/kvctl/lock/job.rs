@@ -1,10 +1,10 @@
 //! Runs the command of `kvctl lock`. The command must not outlive `kvctl`, because another machine
 //! can get the lock once `kvctl` has exited.
 //!
-//! An environment variable with a random name marks the command and the programs that it starts. A
-//! process group cannot serve this purpose, because only the group of `kvctl` can use the terminal.
-//! A separate process, the watchdog, stops the marked processes with signals. So the command also
-//! ends if `kvctl` is killed.
+//! A separate watchdog process stops the command and its descendants, even if `kvctl` is killed.
+//! The watchdog finds these processes by a marker: an inherited environment variable with a random
+//! name. Giving the command its own process group would not work, because only the foreground
+//! group, that of `kvctl`, can read from the terminal.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -39,7 +39,7 @@ impl Job {
         Ok(job)
     }
 
-    /// Waits until the command ends by itself. Programs that it has left in the background continue.
+    /// Waits until the command exits by itself. Background processes that it has started keep running.
     pub(super) async fn finish(&mut self) -> io::Result<ExitStatus> {
         let status = self.child.wait().await?;
         self.watchdog.kill()?;

@@ -251,8 +251,8 @@ impl Candidate {
         Ok(WishedMember { id, name, peer_address, client_address, newest_version, role })
     }
 
-    /// Requests the node's status. If the client cannot connect and the command line contains no
-    /// id, repeats the request for [`STARTING`].
+    /// Requests the node's status. The node may still be starting, so failed connections are retried for up
+    /// to [`STARTING`]. With `--id`, the node need not run yet, and there is no retry.
     async fn asked(&self, client: &Client) -> Result<NodeStatus, NodeError> {
         let give_up = Instant::now() + STARTING;
         loop {

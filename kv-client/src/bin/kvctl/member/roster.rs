@@ -92,7 +92,7 @@ fn leader(asked: Vec<status::Asked>) -> Option<NodeStatus> {
     statuses.filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
 }
 
-/// Creates the request for the same member with a new role.
+/// Builds a request that changes a member's role and keeps its other properties.
 pub(crate) fn as_wished(member: &MemberStatus, role: WishedRole) -> Result<WishedMember, NotAnId> {
     Ok(WishedMember {
         id: parse_id(&member.node_id)?,

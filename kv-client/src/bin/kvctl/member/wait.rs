@@ -57,7 +57,7 @@ async fn until(
     let bar = progress::entries();
     let mut stands = "no node has led since".to_owned();
     loop {
-        // If the leader changes, the loop continues with the status of the next leader.
+        // Errors are ignored: there may be no leader during an election, so the loop polls again.
         if let Ok(roster) = Roster::of(client, global).await {
             let member = roster.member(id)?;
             if is_done(&roster.leader, member) {

@@ -1,5 +1,5 @@
-//! Finds the words that can continue a line. All words except for keys come from the definition of
-//! the commands.
+//! Tab completion: finds the words that can come next in a line. Commands, options and option
+//! values come from the clap definition. If a key comes next, the caller looks it up in the store.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -23,7 +23,7 @@ pub(super) enum Next {
 /// dash.
 pub(super) fn next(line: &Command, words: &[OsString], is_option: bool) -> Next {
     let (mut command, mut position, mut has_options) = (line, 0, true);
-    // The option whose value is the next word.
+    // Set if the previous word was an option that still needs its value.
     let mut option = None;
     for word in words.iter().skip_while(|word| *word == PROGRAM) {
         let word = word.to_string_lossy();

@@ -17,10 +17,10 @@ use super::completion::{Next, next};
 use super::line::Line;
 use crate::words::{self, Typed};
 
-/// The maximum number of keys that the editor shows.
+/// The maximum number of keys that tab completion offers.
 const MOST_KEYS: u32 = 100;
 
-/// The maximum time to wait for keys. If the cluster does not answer, there is no completion.
+/// The time limit for fetching keys for tab completion. After a timeout, no keys are offered.
 const KEYS_WITHIN: Duration = Duration::from_millis(500);
 
 /// Completes and checks the input of the line editor.
@@ -33,7 +33,7 @@ pub(super) struct LineHelper {
 impl LineHelper {
     pub(super) fn new(client: Client, runtime: Handle) -> Self {
         let mut definition = Line::command();
-        // `build` adds the options that all commands have.
+        // `build` copies the global options into every subcommand, so that completion finds them there.
         definition.build();
         // Any node can answer a serializable read, even if the cluster has no leader.
         let reads = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
@@ -71,8 +71,8 @@ impl Completer for LineHelper {
         let mut candidates: Vec<_> =
             found.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
         if has_more {
-            // The editor inserts the common prefix of all candidates. The keys that are not shown may have a
-            // shorter common prefix, so the additional candidate `…` prevents the insertion.
+            // The editor inserts the common prefix of all candidates, but the keys that were not fetched may
+            // not share that prefix. The extra candidate `…` equals the typed text, so nothing is inserted.
             candidates
                 .push(Pair { display: "…".to_owned(), replacement: line[start..position].to_owned() });
         }

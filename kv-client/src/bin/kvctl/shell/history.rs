@@ -11,7 +11,7 @@ pub(super) fn path() -> Option<PathBuf> {
     Some(state.or_else(|| Some(env::home_dir()?.join(".local/state")))?.join("kvctl/history"))
 }
 
-/// Creates the file if it does not exist. Values can be secret, so only the user can read it.
+/// Creates the history file if needed. Only its owner can read it, because commands can contain secrets.
 pub(super) fn create(path: &Path) -> io::Result<()> {
     if let Some(folder) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;

@@ -53,8 +53,8 @@ impl Shell {
     }
 }
 
-/// Returns standard input, and replaces it with `/dev/null`. The programs that `lock` and `watch`
-/// start inherit standard input, and must not read the rest of the script.
+/// Returns a duplicate of standard input, and redirects the original to `/dev/null`. Child processes of
+/// `lock` and `watch` must not inherit the script as their input, or they could consume its lines.
 fn take_stdin() -> io::Result<tokio::fs::File> {
     let script = io::stdin().as_fd().try_clone_to_owned()?;
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;

@@ -1,11 +1,11 @@
-//! The part of a node's fingerprint that comes from a campaign.
+//! Adds a campaign to the node's fingerprint (the hash of its state).
 
 use super::Campaign;
 use crate::fingerprint::{Mixer, Moment};
 
 impl Campaign {
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
-        // The term and the last entry of the request follow from other parts of the node's state.
+        // The hash omits the request's term and last entry, because the node's term and log determine them.
         let Self { request, answers, ask_again_at } = self;
         mixer.flag(request.forced);
         mixer.set(answers, |mixer, (voter, granted)| {

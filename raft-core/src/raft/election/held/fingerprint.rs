@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from held messages.
+//! Adds the messages that wait for a durable vote to the node's fingerprint (the hash of its state).
 
 use super::{Held, HeldMessage};
 use crate::fingerprint::Mixer;

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from the cache of entries.
+//! Adds the cache of entries to the node's fingerprint (the hash of its state).
 
 use super::Cache;
 use crate::fingerprint::Mixer;

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from damage to its log.
+//! Adds the record of lost log entries to the node's fingerprint (the hash of its state).
 
 use super::Damage;
 use crate::fingerprint::Mixer;

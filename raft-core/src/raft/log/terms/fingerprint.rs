@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from the terms of a log.
+//! Adds the terms of a log to the node's fingerprint (the hash of its state).
 
 use super::LogTerms;
 use crate::fingerprint::Mixer;

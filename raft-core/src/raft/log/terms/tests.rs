@@ -2,7 +2,7 @@ use super::*;
 use crate::block::{BlockBuilder, BlockHeader, EntryKind};
 use crate::rng::Rng;
 
-/// A log with one entry for each given term, after `base`.
+/// Builds a log that starts after `base`, and has one entry for each element of `terms`.
 fn naive(base: EntryId, terms: &[u64]) -> LogTerms {
     let mut log = LogTerms::new(base, &[], base.index);
     for &term in terms {

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from pending writes.
+//! Adds pending writes to the node's fingerprint (the hash of its state).
 
 use super::{Pending, Writes};
 use crate::fingerprint::{Mixer, Moment};
@@ -6,7 +6,7 @@ use crate::storage::Write;
 use crate::types::WriteId;
 
 impl Writes {
-    /// The number of writes from `id` to the open write. The result is 0 for the open write itself.
+    /// How many writes ago `id` was created. The result is 0 for the write that is still collecting changes.
     pub(crate) const fn age(&self, id: WriteId) -> u64 {
         self.open_id().0.saturating_sub(id.0)
     }
@@ -33,10 +33,10 @@ impl Writes {
             mixer.option(*last, Mixer::index);
         });
         mixer.add(self.age(*completed));
-        // This time matters only for the question whether the disk hangs.
+        // `Raft` uses `stalled_since` only to detect a hanging disk, so the hash reduces this time to a flag.
         mixer.option(self.stalled_since(), |mixer, since| mixer.flag(moment.is_recent(since)));
         mixer.hard_state(*hard_state);
-        // All durable writes contribute the same value, because their age does not matter.
+        // Once the write of the hard state is durable, its age no longer matters, so a constant replaces it.
         mixer.add(if self.is_durable(*hard_state_write) { u64::MAX } else { self.age(*hard_state_write) });
         mixer.index(*durable_last);
     }

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from forwarded reads.
+//! Adds forwarded reads to the node's fingerprint (the hash of its state).
 
 use super::{Forwarded, Sent};
 use crate::fingerprint::{Mixer, Moment};
@@ -7,7 +7,7 @@ impl Forwarded {
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
         let Self { gathered, proof, sent, sent_reads: _ } = self;
         mixer.list(gathered, |mixer, ticket| mixer.add(ticket.0));
-        // If no read is gathered, `proof` belongs to an earlier batch and does not matter.
+        // If `gathered` is empty, `proof` is left over from earlier reads, so the hash omits it.
         mixer.add(if gathered.is_empty() { 0 } else { *proof as u64 });
         mixer.list(sent, |mixer, sent| {
             let Sent { request, at, tickets } = sent;

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from reads that wait for a quorum.
+//! Adds reads that wait for a quorum to the node's fingerprint (the hash of its state).
 
 use super::{Reader, Reads, Waiting};
 use crate::fingerprint::Mixer;

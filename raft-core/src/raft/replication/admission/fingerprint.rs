@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from uncommitted bytes.
+//! Adds the sizes of a leader's uncommitted entries to the node's fingerprint (the hash of its state).
 
 use super::Uncommitted;
 use crate::fingerprint::Mixer;

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from the entries that are being applied.
+//! Adds the entries that are being applied to the node's fingerprint (the hash of its state).
 
 use super::Applying;
 use crate::fingerprint::Mixer;

@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from a leader's state of replication to a peer.
+//! Adds a leader's state of replication to a peer to the node's fingerprint (the hash of its state).
 
 use super::{CatchUp, Inflight, Inflights, Progress, ProgressState};
 use crate::fingerprint::{Mixer, Moment};
@@ -69,7 +69,7 @@ impl ProgressState {
                 mixer.add(2);
                 mixer.index(*last);
                 mixer.flag(moment.is_past(*retry_at));
-                // `Time::MAX` means that a transfer is under way.
+                // `Time::MAX` means that the snapshot is still being sent.
                 mixer.flag(*retry_at == Time::MAX);
             }
         }

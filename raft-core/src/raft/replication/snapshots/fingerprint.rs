@@ -1,4 +1,4 @@
-//! The part of a node's fingerprint that comes from a snapshot that the node receives.
+//! Adds a snapshot that the node receives to the node's fingerprint (the hash of its state).
 
 use super::Installing;
 use crate::fingerprint::Mixer;

@@ -82,9 +82,10 @@ async fn renew(client: Client, known: Known) {
         let mut renewed: JoinSet<_> = renewed.collect();
         while let Some(Ok((id, renewed))) = renewed.join_next().await {
             match renewed {
-                // The import grants the lease again when it next copies a key of this lease.
+                // The copied lease has expired. The import grants it again when it next copies one
+                // of its keys.
                 Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => drop(lock(&known).remove(&id)),
-                // The next check tries again.
+                // The lease stays due, so the next pass of the outer loop retries the renewal.
                 Err(_) => {}
                 Ok(_) => {
                     if let Some(lease) = lock(&known).get_mut(&id) {

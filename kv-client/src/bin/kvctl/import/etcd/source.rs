@@ -38,7 +38,7 @@ const ATTEMPTS: usize = 20;
 /// The number of keys that one call reads, if the network is fast enough.
 const PAGE_KEYS: i64 = 1000;
 
-/// As the start of a range, this key means the first key. As the end, it means that the range has no end.
+/// etcd's marker for an unbounded side of a range: from the first key, or through the last key.
 const OPEN: &[u8] = b"\0";
 
 pub(super) struct Source {
@@ -49,7 +49,7 @@ pub(super) struct Source {
     page_keys: i64,
 }
 
-/// A watch of all keys, and the position of the last change that it has received.
+/// A watch of all keys in etcd, and the revision through which it has received all changes.
 pub(super) struct Position {
     watch: Call<WatchRequest, WatchResponse>,
     last: i64,
@@ -231,7 +231,7 @@ async fn any_server(args: &EtcdArgs, connector: &dyn Connector) -> Result<Grpc> 
     Err(last_error.context("there is no address")?)
 }
 
-/// Connects to a server, and gets a token if there is a user.
+/// Connects to an etcd server. With `--from-user`, also logs in and attaches the token to all calls.
 async fn log_in(args: &EtcdArgs, connector: &dyn Connector, address: &str) -> Result<Grpc, GrpcError> {
     let address = address.trim_start_matches("http://").trim_start_matches("https://");
     let grpc = Grpc::connect(connector, address).await?;
