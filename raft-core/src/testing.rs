@@ -42,8 +42,6 @@ pub mod world;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use sim_fs::SimFs;
-pub use sim_log::SimLog;
-pub use sim_snapshots::SimSnapshots;
 
 /// Locks a mutex. A panic never leaves the data invalid, so a poisoned lock is still usable.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -25,7 +25,6 @@ use std::sync::Arc;
 
 pub use action::{Action, Command, Delivery, Loss, TransferStep};
 pub use application::{Application, REFUSED, Request, Service, Started, View};
-use messages::digest;
 pub use messages::{kind, summary};
 pub use real::{Disks, OpenStores, OpenedStores, Stepped};
 pub(super) use transfers::TransferState;
@@ -48,8 +47,8 @@ use checker::Checker;
 use machine::SimMachine;
 use node::SimNode;
 use real::NodeSnapshots;
-use transfers::Transfers;
-use transport::{NodeTransport, Outgoing};
+use transfers::Transfer;
+use transport::NodeTransport;
 
 type SimDriver = Driver<SimLog, NodeTransport, NodeSnapshots, SimMachine>;
 
@@ -73,7 +72,7 @@ pub struct Setup {
     /// The random seed for the election timeouts of the initial processes, and for the disks of real stores.
     pub seed: u64,
     /// Opens real stores for each node. If this is `None`, the nodes use [`SimLog`] and
-    /// [`SimSnapshots`](crate::testing::SimSnapshots).
+    /// [`SimSnapshots`](super::sim_snapshots::SimSnapshots).
     pub stores: Option<OpenStores>,
     /// An application that each node runs in addition to the state machine of the simulator.
     pub application: Option<Arc<dyn Application>>,
@@ -142,7 +141,9 @@ pub(super) struct Cluster {
     /// The true time: the global time of the simulation. The clocks of the nodes can deviate from it.
     now: Time,
     nodes: Vec<SimNode>,
-    transfers: Transfers,
+    /// The snapshot transfers in progress, by the places of sender and receiver.
+    transfers: BTreeMap<(usize, usize), Transfer>,
+    last_transfer: u64,
     pub(super) checker: Checker,
     pub(super) output: Output,
     pub(super) last_ticket: u64,
@@ -163,7 +164,8 @@ impl Cluster {
             founder,
             now: Time::ZERO,
             nodes,
-            transfers: Transfers::default(),
+            transfers: BTreeMap::new(),
+            last_transfer: 0,
             checker: Checker::default(),
             output: Output::default(),
             last_ticket: 0,
@@ -185,16 +187,11 @@ impl Cluster {
     pub(super) fn tally(&self) -> Tally {
         Tally {
             elections: self.checker.history.leaders.len() as u64,
-            committed: self.checker.commit_index().0,
+            committed: self.checker.history.commit_index().0,
             nodes: self.nodes.len() as u64,
             trace_hash: self.trace.value(),
             ..self.tally
         }
-    }
-
-    /// A hash of all actions and their results so far.
-    pub(super) const fn trace_hash(&self) -> u64 {
-        self.trace.value()
     }
 
     pub(super) fn node(&self, place: usize) -> &SimNode {
@@ -259,7 +256,7 @@ impl Cluster {
 
     /// The state of the snapshot transfer from one node to another.
     pub(super) fn transfer(&self, from: usize, to: usize) -> Option<&TransferState> {
-        self.transfers.by_link.get(&(from, to)).map(|transfer| &transfer.state)
+        self.transfers.get(&(from, to)).map(|transfer| &transfer.state)
     }
 
     /// The number of requests that running members have not answered. Removed nodes do not count, because
@@ -276,10 +273,9 @@ impl Cluster {
             let Some(machine) = machine else { continue };
             let mut state = Vec::new();
             machine.freeze().write_to(&mut state).expect("memory takes every write");
-            if states.entry(machine.applied).or_insert_with(|| state.clone()) != &state {
-                let what = format!("the state of node {} differs from another node", place + 1);
-                return Err(Violation::new(Rule::StateMachineSafety, what));
-            }
+            let what = || format!("the state of node {} differs from another node", place + 1);
+            let expected = states.entry(machine.applied).or_insert_with(|| state.clone());
+            Rule::StateMachineSafety.require(*expected == state, what)?;
         }
         Ok(())
     }

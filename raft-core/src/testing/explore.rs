@@ -37,7 +37,7 @@ use action::Action;
 use model::Model;
 use seen::Seen;
 use state::State;
-use trail::Trail;
+use trail::Edge;
 
 /// The number of states that the search looks up in [`Seen`] at the same time.
 const BATCH: usize = 64;
@@ -72,7 +72,7 @@ pub fn explore(bounds: &Bounds, mut watch: impl FnMut(&Report)) -> Result<Report
     seen.insert(model.fingerprint(&initial));
     let report = Report { states: 1, newest: 1, ..Report::default() };
     let mut search =
-        Search { model, seen, trail: Trail::default(), reached: Vec::new(), level: vec![initial], report };
+        Search { model, seen, trail: Vec::new(), reached: Vec::new(), level: vec![initial], report };
     while !search.level.is_empty() && search.report.states < bounds.states {
         search.next_level(bounds.states)?;
         watch(&search.report);
@@ -87,7 +87,8 @@ struct Search {
     /// search misses one of them. Among n states, n² / 2⁶³ such collisions are expected: one in 900 runs
     /// with 100 million states.
     seen: Seen,
-    trail: Trail,
+    /// For each state after the first, the edge over which the search has found it.
+    trail: Vec<Edge>,
     reached: Vec<Reached>,
     /// The states at the current depth, in the order of `trail`.
     level: Vec<State>,
@@ -98,9 +99,7 @@ struct Search {
 struct Reached {
     state: State,
     print: u64,
-    /// The number of the previous state in the trail.
-    from: u64,
-    action: Action,
+    edge: Edge,
 }
 
 impl Search {
@@ -109,14 +108,15 @@ impl Search {
         let first = self.report.states - level.len() as u64;
         let mut actions = Vec::new();
         for (state, number) in level.iter().zip(first..) {
+            let number = u32::try_from(number).expect("the memory ends before the numbers");
             self.model.actions(state, &mut actions);
             let mut all_fit = true;
             for &action in &actions {
-                all_fit &= self.try_action(state, number, action)?;
+                all_fit &= self.try_action(state, (number, action))?;
             }
             let places = 0..u8::try_from(state.messages().len()).expect("few messages are in flight");
             for place in places.filter(|_| !all_fit) {
-                self.try_action(state, number, Action::Lose { place })?;
+                self.try_action(state, (number, Action::Lose { place }))?;
             }
             if self.reached.len() >= BATCH {
                 self.keep_new_states();
@@ -133,39 +133,26 @@ impl Search {
         Ok(())
     }
 
-    /// Applies `action` to `state`. `number` is the number of `state` in `trail`. Returns `false` if the
-    /// action would exceed the limit of messages in flight.
-    fn try_action(
-        &mut self,
-        state: &State,
-        number: u64,
-        action: Action,
-    ) -> Result<bool, Box<Counterexample>> {
+    /// Applies the action of `edge` to `state`. Returns `false` if the action would exceed the limit of
+    /// messages in flight.
+    fn try_action(&mut self, state: &State, edge @ (_, action): Edge) -> Result<bool, Box<Counterexample>> {
         self.report.actions += 1;
-        let next = match self.model.apply(state, action) {
-            Ok(Some(next)) => next,
-            Ok(None) => return Ok(false),
-            Err(violation) => {
-                let actions = self.trail.to(number).chain([action]).collect();
-                return Err(Counterexample::new(&mut self.model, actions, violation));
-            }
-        };
+        let next = self
+            .model
+            .apply(state, action)
+            .map_err(|violation| Counterexample::new(&mut self.model, &self.trail, edge, violation))?;
+        let Some(next) = next else { return Ok(false) };
         if next != *state {
-            self.reached.push(Reached {
-                state: next,
-                print: self.model.fingerprint(&next),
-                from: number,
-                action,
-            });
+            self.reached.push(Reached { state: next, print: self.model.fingerprint(&next), edge });
         }
         Ok(true)
     }
 
     fn keep_new_states(&mut self) {
         self.seen.prefetch(self.reached.iter().map(|reached| reached.print));
-        for Reached { state, print, from, action } in self.reached.drain(..) {
+        for Reached { state, print, edge } in self.reached.drain(..) {
             if self.seen.insert(print) {
-                self.trail.push(from, action);
+                self.trail.push(edge);
                 self.level.push(state);
                 self.report.states += 1;
             }

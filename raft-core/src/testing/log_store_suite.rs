@@ -9,7 +9,6 @@ mod crashes;
 mod faults;
 mod full;
 mod judge;
-mod model;
 mod reads;
 mod recovery;
 mod script;
@@ -93,18 +92,13 @@ sentences! {
     }
 }
 
-/// A sentence of the contract that the store breaks.
-pub type LogFailure = SuiteFailure<LogSentence>;
-
-type Checked<T = ()> = Result<T, LogFailure>;
+type Checked<T = ()> = Result<T, SuiteFailure<LogSentence>>;
 
 /// Runs the whole suite. `fresh` creates a harness with an empty medium.
 ///
 /// # Errors
 /// The first violation that the suite finds.
-pub fn check_log_store<H: LogHarness>(
-    mut fresh: impl FnMut() -> H,
-) -> Result<Passed<LogSentence>, LogFailure> {
+pub fn check_log_store<H: LogHarness>(mut fresh: impl FnMut() -> H) -> Checked<Passed<LogSentence>> {
     recovery::check(&mut fresh)?;
     reads::check(&mut fresh)?;
     let mut skipped = faults::check(&mut fresh)?;

@@ -37,10 +37,7 @@ struct Link {
 
 impl Player {
     pub(super) fn new(setup: Setup) -> Result<Self, Violation> {
-        let cluster = Cluster::new(setup)?;
-        let mut player = Self { cluster, links: BTreeMap::new(), delivered: None };
-        player.collect();
-        Ok(player)
+        Ok(Self { cluster: Cluster::new(setup)?, links: BTreeMap::new(), delivered: None })
     }
 
     /// Performs a step. Returns `false` if the step was not possible.
@@ -49,27 +46,18 @@ impl Player {
         if step.node >= self.cluster.node_count() && !matches!(step.action, Action::Join(_)) {
             return Ok(false);
         }
-        let happened = match step.action {
-            Action::Deliver(delivery) => self.deliver(step, &delivery),
-            ref other => self.cluster.perform(step.at, step.node, other),
+        for sent in std::mem::take(&mut self.cluster.output).sent {
+            self.links.entry((sent.from, sent.to)).or_default().put(sent);
+        }
+        let Action::Deliver(delivery) = &step.action else {
+            return self.cluster.perform(step.at, step.node, &step.action);
         };
-        self.collect();
-        happened
-    }
-
-    fn deliver(&mut self, step: &Step, delivery: &Delivery) -> Result<bool, Violation> {
         let Some(link) = self.links.get_mut(&(delivery.from, step.node)) else { return Ok(false) };
         let Some(place) = link.find(delivery) else { return Ok(false) };
         self.delivered = Some(link.messages[place].message.clone());
         let happened = self.cluster.deliver(step.at, link.messages[place].clone())?;
         link.arrived[place] |= happened;
         Ok(happened)
-    }
-
-    fn collect(&mut self) {
-        for sent in std::mem::take(&mut self.cluster.output).sent {
-            self.links.entry((sent.from, sent.to)).or_default().put(sent);
-        }
     }
 }
 
@@ -118,7 +106,7 @@ pub fn replay(setup: &Setup, steps: &[Step]) -> Replayed {
     for (place, step) in steps.iter().enumerate() {
         let happened = guarded(|| player.play(step));
         replayed.happened.push(happened.as_ref().copied().unwrap_or(true));
-        replayed.traces.push(player.cluster.trace_hash());
+        replayed.traces.push(player.cluster.tally().trace_hash);
         if let Err(violation) = happened {
             replayed.violation = Some((place, violation));
             break;

@@ -43,6 +43,11 @@ sentences! {
 }
 
 impl Rule {
+    /// Fails with a violation of this rule unless `is_kept`. `what` describes the violation.
+    pub(super) fn require(self, is_kept: bool, what: impl FnOnce() -> String) -> Result<(), Violation> {
+        if is_kept { Ok(()) } else { Err(Violation::new(self, what())) }
+    }
+
     /// Whether a replay cannot find violations of this rule. Such a rule applies only after the faults have
     /// ended, and the recorded actions do not show that moment.
     #[must_use]
@@ -88,14 +93,9 @@ pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T
 /// the read also sees all entries that were committed by then. A deposed leader cannot confirm a read, and a
 /// new leader serves reads only after it has committed an entry of its own term.
 pub(super) fn check_read(node: NodeId, index: LogIndex, floor: LogIndex) -> Result<(), Violation> {
-    if index >= floor {
-        return Ok(());
-    }
-    let what = format!(
-        "{} serves a read at index {index}, but entry {floor} was committed before the read began",
-        name(node)
-    );
-    Err(Violation::new(Rule::LinearizableReads, what))
+    let what =
+        || format!("{} serves a read at {index}, but {floor} was committed before it began", name(node));
+    Rule::LinearizableReads.require(index >= floor, what)
 }
 
 /// The properties that must be equal for all entries with the same index and term, in all logs. By induction,
@@ -115,11 +115,8 @@ pub(super) fn check_matching(
     found: Content,
     expected: Content,
 ) -> Result<(), Violation> {
-    if found == expected {
-        return Ok(());
-    }
-    let what = format!("in the log of {} entry {entry} is {found:?}, elsewhere {expected:?}", name(node));
-    Err(Violation::new(Rule::LogMatching, what))
+    let what = || format!("in the log of {} entry {entry} is {found:?}, elsewhere {expected:?}", name(node));
+    Rule::LogMatching.require(found == expected, what)
 }
 
 /// The violation of a node that has given a wrong answer.

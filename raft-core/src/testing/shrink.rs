@@ -27,12 +27,9 @@ pub struct Shrunk {
     pub replays: u64,
 }
 
-struct Shrinker<'a> {
-    setup: &'a Setup,
-    steps: Vec<Step>,
-    traces: Vec<u64>,
-    violation: Violation,
-    replays: u64,
+struct Shrinker {
+    /// The shortest failing run so far.
+    best: Shrunk,
     /// The number of steps that the shrinker can still replay.
     budget: u64,
 }
@@ -49,22 +46,20 @@ pub fn shrink(
     budget: u64,
 ) -> Result<Option<Shrunk>, Diverged> {
     retrace(setup, &recording)?;
-    let (violation, Recording { steps, traces }) = (violation.clone(), recording);
-    let mut shrinker = Shrinker { setup, steps, traces, violation, replays: 0, budget };
-    let all = shrinker.steps.clone();
+    let all = recording.steps.clone();
+    let best = Shrunk { setup: setup.clone(), recording, violation: violation.clone(), replays: 0 };
+    let mut shrinker = Shrinker { best, budget };
     if !shrinker.try_with(all) {
         return Ok(None);
     }
     loop {
-        let before = shrinker.steps.len();
+        let before = shrinker.best.recording.steps.len();
         shrinker.drop_kinds();
         shrinker.drop_parts();
-        if shrinker.steps.len() == before || shrinker.budget == 0 {
-            break;
+        if shrinker.best.recording.steps.len() == before || shrinker.budget == 0 {
+            return Ok(Some(shrinker.best));
         }
     }
-    let Shrinker { setup, steps, traces, violation, replays, .. } = shrinker;
-    Ok(Some(Shrunk { setup: setup.clone(), recording: Recording { steps, traces }, violation, replays }))
 }
 
 /// Tries up to `attempts` very short random runs, until one breaks the rule of `violation` and can be reduced
@@ -108,41 +103,39 @@ const SEARCH_BUDGET: u64 = 400_000;
 
 const STREAM: u64 = 4;
 
-impl Shrinker<'_> {
+impl Shrinker {
     /// Replays `steps`. If they break the same rule, makes them the current run and returns `true`. Drops the
     /// steps that the replay has skipped, and those after the violation.
     fn try_with(&mut self, steps: Vec<Step>) -> bool {
         if self.budget == 0 {
             return false;
         }
-        let Replayed { violation: found, happened, traces } = replay(self.setup, &steps);
-        self.replays += 1;
+        let Replayed { violation: found, happened, traces } = replay(&self.best.setup, &steps);
+        self.best.replays += 1;
         self.budget = self.budget.saturating_sub(happened.len() as u64 + 20);
-        let Some((last, violation)) = found.filter(|(_, violation)| violation.rule == self.violation.rule)
-        else {
-            return false;
-        };
-        let played = steps.into_iter().zip(traces).zip(happened).take(last + 1);
-        (self.steps, self.traces) = played.filter(|(_, happened)| *happened).map(|(kept, _)| kept).unzip();
-        self.violation = violation;
+        let same = found.filter(|(_, violation)| violation.rule == self.best.violation.rule);
+        let Some((_, violation)) = same else { return false };
+        // `happened` ends with the step that breaks the rule.
+        let played = steps.into_iter().zip(traces).zip(happened);
+        let (steps, traces) = played.filter(|(_, happened)| *happened).map(|(kept, _)| kept).unzip();
+        (self.best.recording, self.best.violation) = (Recording { steps, traces }, violation);
         true
     }
 
     fn try_without(&mut self, drop: impl Fn(&Step) -> bool) {
-        let kept: Vec<Step> = self.steps.iter().filter(|step| !drop(step)).cloned().collect();
-        if kept.len() < self.steps.len() {
+        let kept: Vec<Step> = self.best.recording.steps.iter().filter(|step| !drop(step)).cloned().collect();
+        if kept.len() < self.best.recording.steps.len() {
             self.try_with(kept);
         }
     }
 
     /// Tries to remove all steps of each node, and all steps of each kind.
     fn drop_kinds(&mut self) {
-        let nodes = self.steps.iter().map(|step| step.node).max().unwrap_or(0);
+        let nodes = self.best.recording.steps.iter().map(|step| step.node).max().unwrap_or(0);
         for node in 0..=nodes {
             self.try_without(|step| step.node == node);
         }
-        let mut kinds: Vec<_> = self.steps.iter().map(|step| kind_of(&step.action)).collect();
-        kinds.dedup();
+        let mut kinds: Vec<_> = self.best.recording.steps.iter().map(|step| kind_of(&step.action)).collect();
         while let Some(kind) = kinds.pop() {
             kinds.retain(|other| *other != kind);
             self.try_without(|step| kind_of(&step.action) == kind);
@@ -151,15 +144,15 @@ impl Shrinker<'_> {
 
     /// Tries to remove ranges of steps. The length of the ranges decreases from half the run to one step.
     fn drop_parts(&mut self) {
-        let mut length = self.steps.len().div_ceil(2);
+        let mut length = self.best.recording.steps.len().div_ceil(2);
         while length > 0 && self.budget > 0 {
-            let mut end = self.steps.len();
+            let mut end = self.best.recording.steps.len();
             while end > 0 && self.budget > 0 {
                 let begin = end.saturating_sub(length);
-                let mut rest = self.steps[..begin].to_vec();
-                rest.extend_from_slice(&self.steps[end..]);
+                let mut rest = self.best.recording.steps[..begin].to_vec();
+                rest.extend_from_slice(&self.best.recording.steps[end..]);
                 self.try_with(rest);
-                end = begin.min(self.steps.len());
+                end = begin.min(self.best.recording.steps.len());
             }
             length /= 2;
         }

@@ -29,6 +29,7 @@ mod power;
 mod tests;
 
 pub use faults::{Crashed, Operation, OperationKind};
+pub(super) use file_data::flip_each;
 pub use power::PowerLoss;
 
 use std::collections::BTreeMap;
@@ -40,7 +41,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use self::disk::Disk;
-use self::faults::Fate;
 use self::file_data::FileData;
 use self::names::{Entry, Node, absolute};
 use super::lock;
@@ -69,7 +69,7 @@ impl SimFs {
     /// and failed writes.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self::over(Disk::new(seed), Arc::default())
+        Self::over(Disk { seed, ..Disk::default() }, Arc::default())
     }
 
     fn over(disk: Disk, sites: SyncSites) -> Self {
@@ -78,6 +78,12 @@ impl SimFs {
 
     fn disk(&self) -> MutexGuard<'_, Disk> {
         lock(&self.disk)
+    }
+
+    /// Locks the disk for a call of the code under test. Fails if the simulated process has ended.
+    fn live_disk(&self) -> io::Result<MutexGuard<'_, Disk>> {
+        let disk = self.disk();
+        disk.faults.check_alive().map(|()| disk)
     }
 
     /// The number of operations so far. Reads do not count.
@@ -252,8 +258,7 @@ impl Fs for SimFs {
     type Lock = SimLock;
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
-        let mut disk = self.disk();
-        disk.faults.check_alive()?;
+        let mut disk = self.live_disk()?;
         let mut missing: Vec<PathBuf> = Vec::new();
         for folder in absolute(path)?.ancestors() {
             match disk.names.get(folder) {
@@ -270,28 +275,24 @@ impl Fs for SimFs {
     }
 
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
-        let disk = self.disk();
-        disk.faults.check_alive()?;
+        let disk = self.live_disk()?;
         let path = absolute(path)?;
         let names = disk.names.below(&path)?.filter(|(path, _)| path.components().count() == 1);
         Ok(names.map(|(path, _)| path.display().to_string()).collect())
     }
 
     fn create_new(&self, path: &Path) -> io::Result<SimFile> {
-        let node = self.disk().create_new(path)?;
+        let node = self.live_disk()?.create_new(path)?;
         Ok(SimFile { fs: self.clone(), node, path: path.into(), writable: true })
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<SimFile> {
-        let disk = self.disk();
-        disk.faults.check_alive()?;
-        let node = disk.find_file(path)?;
+        let node = self.live_disk()?.find_file(path)?;
         Ok(SimFile { fs: self.clone(), node, path: path.into(), writable })
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut disk = self.disk();
-        disk.faults.check_alive()?;
+        let mut disk = self.live_disk()?;
         let (node, added) = (disk.find_file(from)?, absolute(to)?);
         if disk.names.find(&added)? == Some(Entry::Folder) {
             return Err(ErrorKind::IsADirectory.into());
@@ -302,8 +303,7 @@ impl Fs for SimFs {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
-        let mut disk = self.disk();
-        disk.faults.check_alive()?;
+        let mut disk = self.live_disk()?;
         let node = disk.find_file(path)?;
         disk.begin(OperationKind::RemoveFile, path)?;
         disk.names.change(Entry::File(node), Some(absolute(path)?), None);
@@ -313,24 +313,20 @@ impl Fs for SimFs {
     #[track_caller]
     fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let suppressed = *lock(&self.sites).entry(Location::caller()).or_default();
-        let mut disk = self.disk();
-        disk.faults.check_alive()?;
+        let mut disk = self.live_disk()?;
         let folder = absolute(path)?;
         disk.names.find(&folder)?.ok_or(ErrorKind::NotFound)?;
-        match disk.faults.begin(OperationKind::SyncDir, path.to_owned())? {
-            Fate::Broken(error) => {
-                disk.names.fail_sync(&folder);
-                return Err(error);
-            }
-            Fate::Whole if suppressed => {}
-            Fate::Whole => disk.names.sync(&folder),
+        let outcome = disk.faults.begin(OperationKind::SyncDir, path)?;
+        match outcome {
+            Err(_) => disk.names.fail_sync(&folder),
+            Ok(()) if suppressed => {}
+            Ok(()) => disk.names.sync(&folder),
         }
-        Ok(())
+        outcome
     }
 
     fn lock(&self, path: &Path) -> io::Result<SimLock> {
-        let mut disk = self.disk();
-        disk.faults.check_alive()?;
+        let mut disk = self.live_disk()?;
         let node = match disk.find_file(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => disk.create_new(path)?,
             found => found?,
@@ -361,12 +357,12 @@ impl SimFile {
 
 impl File for SimFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.fs.disk().cached(self.node)?.len() as u64)
+        Ok(self.fs.live_disk()?.files[&self.node].cached().len() as u64)
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let disk = self.fs.disk();
-        let bytes = disk.cached(self.node)?;
+        let disk = self.fs.live_disk()?;
+        let bytes = disk.files[&self.node].cached();
         let start = usize::try_from(offset).map_err(|_| ErrorKind::UnexpectedEof)?;
         let range = start..start.saturating_add(buffer.len());
         buffer.copy_from_slice(bytes.get(range).ok_or(ErrorKind::UnexpectedEof)?);
@@ -377,16 +373,11 @@ impl File for SimFile {
         self.check_writable()?;
         let mut disk = self.fs.disk();
         let offset = usize::try_from(offset).map_err(|_| ErrorKind::FileTooLarge)?;
-        let (bytes, outcome) = match disk.faults.begin(OperationKind::Write, self.path.to_path_buf())? {
-            Fate::Whole => (bytes, Ok(())),
-            Fate::Broken(error) => {
-                let kept = disk.faults.broken_write(disk.seed, bytes.len());
-                (&bytes[..kept], Err(error))
-            }
-        };
+        let outcome = disk.faults.begin(OperationKind::Write, &self.path)?;
+        let kept =
+            if outcome.is_ok() { bytes.len() } else { disk.faults.broken_write(disk.seed, bytes.len()) };
         let room = disk.room_for(self.node).saturating_sub(offset);
-        let file = disk.file(self.node);
-        file.write(&bytes[..bytes.len().min(room)], offset);
+        disk.file(self.node).write(&bytes[..kept.min(room)], offset);
         outcome?;
         if bytes.len() > room { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
@@ -407,23 +398,17 @@ impl File for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         let suppressed = *lock(&self.fs.sites).entry(Location::caller()).or_default();
         let mut disk = self.fs.disk();
-        let fate = disk.faults.begin(OperationKind::SyncData, self.path.to_path_buf())?;
-        let file = disk.file(self.node);
-        match fate {
-            Fate::Broken(error) => {
-                file.fail_sync();
-                return Err(error);
-            }
-            Fate::Whole if suppressed => {}
-            Fate::Whole => file.sync(),
+        let outcome = disk.faults.begin(OperationKind::SyncData, &self.path)?;
+        match outcome {
+            Err(_) => disk.file(self.node).fail_sync(),
+            Ok(()) if suppressed => {}
+            Ok(()) => disk.file(self.node).sync(),
         }
-        Ok(())
+        outcome
     }
 
     fn drop_cache(&self) -> io::Result<()> {
-        let mut disk = self.fs.disk();
-        disk.faults.check_alive()?;
-        disk.file(self.node).drop_cache();
+        self.fs.live_disk()?.file(self.node).drop_cache();
         Ok(())
     }
 

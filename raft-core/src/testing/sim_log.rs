@@ -10,8 +10,7 @@ mod tests;
 
 pub use image::{LogImage, Part};
 
-use std::collections::VecDeque;
-use std::iter;
+use std::collections::vec_deque::{Iter, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use crate::storage::{LogEvent, LogStore, ReadRequest, Recovered, Sink, StoreError, Write};
@@ -95,14 +94,8 @@ impl SimLog {
         let needs_room = |write: &Write| {
             Write { id: write.id, hard_state: write.hard_state, ..Write::default() } != *write
         };
-        let count = match state.poisoned {
-            true => 0,
-            false if state.full => {
-                state.writes.iter().take(count).take_while(|write| !needs_room(write)).count()
-            }
-            false => count.min(state.writes.len()),
-        };
-        let newest = state.writes.get(count.checked_sub(1)?)?.id;
+        let can_complete = |write: &&Write| !(state.poisoned || (state.full && needs_room(write)));
+        let newest = state.writes.iter().take(count).take_while(can_complete).last()?.id;
         drop(state);
         self.report(LogEvent::Durable(newest));
         Some(newest)
@@ -189,25 +182,17 @@ impl SimLog {
     pub(in crate::testing) fn crash_as(&self, found: &Recovered, floor: EntryId) -> LogImage {
         let writes = lock(&self.state).writes.clone();
         let durable = self.crash(Survivors::default());
-        let mut before = durable.clone();
-        let partly = writes.iter().flat_map(|write| {
-            let stages = before.stages(write);
-            before.apply(write);
-            stages
-        });
-        let mut allowed = iter::once(durable.clone()).chain(partly);
-        let recovered = allowed.find_map(|mut log| {
+        let recovered = durable.crash_outcomes(&writes).find_map(|mut log| {
             log.start_after(floor);
             log.is_recovered_as(found).then_some(log)
         });
         recovered.unwrap_or(durable)
     }
 
-    /// Calls `look` with each waiting write that was submitted after write `after`, oldest first.
-    pub fn with_submitted_after(&self, after: WriteId, look: impl FnMut(&Write)) {
-        let state = lock(&self.state);
-        let newest = state.writes.iter().rev().take_while(|write| write.id > after).count();
-        state.writes.range(state.writes.len() - newest..).for_each(look);
+    /// Calls `look` with the waiting writes that were submitted after write `after`, oldest first.
+    pub(super) fn with_writes_after<T>(&self, after: WriteId, look: impl FnOnce(Iter<'_, Write>) -> T) -> T {
+        let writes = &lock(&self.state).writes;
+        look(writes.range(writes.partition_point(|write| write.id <= after)..))
     }
 
     /// Calls `look` with the durable log.

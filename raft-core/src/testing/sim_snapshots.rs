@@ -28,10 +28,8 @@ use crate::types::EntryId;
 /// A handle to a simulated snapshot store. Clones share the store.
 #[derive(Clone)]
 pub struct SimSnapshots {
-    state: Shared,
+    state: Arc<Mutex<State>>,
 }
-
-type Shared = Arc<Mutex<State>>;
 
 struct State {
     image: SnapshotImage,
@@ -59,10 +57,12 @@ impl Job {
     fn carry_out(self, state: &mut State) -> SnapshotEvent {
         let (last, received) = self.subject();
         let done = match self {
-            Self::Create { meta, view } => {
-                SnapshotFile::create(meta, &*view).map_err(|error| Arc::new(error) as _)
+            Self::Create { meta, view } => SnapshotFile::create(meta, &*view),
+            Self::Publish { info } => {
+                let whole = state.received.take_if(|received| received.finished && received.info == info);
+                let file = whole.map(|whole| SnapshotFile { info, bytes: whole.bytes.into() });
+                file.ok_or_else(|| io::Error::other("the simulated snapshot was not received completely"))
             }
-            Self::Publish { info } => state.take_received(&info),
         };
         match done {
             Ok(file) => {
@@ -70,7 +70,7 @@ impl Job {
                 state.image.publish(file);
                 if received { SnapshotEvent::Published(info) } else { SnapshotEvent::Created(info) }
             }
-            Err(reason) => SnapshotEvent::Failed { last, received, reason },
+            Err(error) => SnapshotEvent::Failed { last, received, reason: Arc::new(error) },
         }
     }
 
@@ -78,16 +78,6 @@ impl Job {
         match self {
             Self::Create { meta, .. } => (meta.last, false),
             Self::Publish { info } => (info.meta.last, true),
-        }
-    }
-}
-
-impl State {
-    /// The received file that `info` describes, if its sink has finished.
-    fn take_received(&mut self, info: &SnapshotInfo) -> Result<SnapshotFile, StoreError> {
-        match self.received.take_if(|received| received.finished && received.info == *info) {
-            Some(whole) => Ok(SnapshotFile { info: whole.info, bytes: whole.bytes.into() }),
-            None => Err(Arc::new(io::Error::other("the simulated snapshot was not received completely"))),
         }
     }
 }
@@ -116,12 +106,12 @@ impl SimSnapshots {
 
     /// Completes the oldest job. Returns `false` if no job is waiting.
     pub fn complete_next(&self) -> bool {
-        self.next_job(Job::carry_out)
+        self.let_do(|job| job.carry_out(&mut lock(&self.state)))
     }
 
     /// Makes the oldest job fail. Returns `false` if no job is waiting.
     pub fn fail_next(&self, reason: StoreError) -> bool {
-        self.next_job(|job, _| {
+        self.let_do(|job| {
             let (last, received) = job.subject();
             SnapshotEvent::Failed { last, received, reason }
         })
@@ -129,16 +119,9 @@ impl SimSnapshots {
 
     /// Removes the oldest job, and calls `work` to do it. Returns `false` if no job is waiting.
     pub(in crate::testing) fn let_do(&self, work: impl FnOnce(Job) -> SnapshotEvent) -> bool {
-        self.next_job(|job, _| work(job))
-    }
-
-    fn next_job(&self, end: impl FnOnce(Job, &mut State) -> SnapshotEvent) -> bool {
-        let mut state = lock(&self.state);
-        let Some(job) = state.jobs.pop_front() else { return false };
-        let event = end(job, &mut state);
-        let sink = state.sink.clone();
-        drop(state);
-        sink(event);
+        let Some(job) = lock(&self.state).jobs.pop_front() else { return false };
+        let sink = lock(&self.state).sink.clone();
+        sink(work(job));
         true
     }
 
@@ -226,7 +209,7 @@ impl ChunkSource for SimSource {
 }
 
 struct SimSink {
-    state: Shared,
+    state: Arc<Mutex<State>>,
     info: SnapshotInfo,
 }
 

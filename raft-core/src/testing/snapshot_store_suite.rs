@@ -64,11 +64,6 @@ pub trait SnapshotHarness {
         let _ = pattern;
         None
     }
-
-    /// Whether the store can resume an interrupted transfer. If not, the suite skips that check.
-    fn resumes(&self) -> bool {
-        true
-    }
 }
 
 sentences! {
@@ -89,10 +84,7 @@ sentences! {
     }
 }
 
-/// A sentence of the contract that the store breaks.
-pub type SnapshotFailure = SuiteFailure<SnapshotSentence>;
-
-type Checked<T = ()> = Result<T, SnapshotFailure>;
+type Checked<T = ()> = Result<T, SuiteFailure<SnapshotSentence>>;
 
 /// Runs the whole suite. `fresh` creates a harness with an empty medium.
 ///
@@ -103,10 +95,13 @@ type Checked<T = ()> = Result<T, SnapshotFailure>;
 /// If the store uses chunks that are too large for the suite.
 pub fn check_snapshot_store<H: SnapshotHarness>(
     mut fresh: impl FnMut() -> H,
-) -> Result<Passed<SnapshotSentence>, SnapshotFailure> {
+) -> Checked<Passed<SnapshotSentence>> {
     creating::check(&mut fresh)?;
-    let mut skipped = receiving::check(&mut fresh)?;
-    skipped.extend(faults::check(&mut fresh)?);
-    skipped.extend(crashes::check(&mut fresh)?);
+    let mut leader = session::Session::open("a leader that sends", fresh())?;
+    leader.create(30)?;
+    let shipment = leader.shipment()?;
+    receiving::check(&mut fresh, &shipment)?;
+    let mut skipped = faults::check(&mut fresh)?;
+    skipped.extend(crashes::check(&mut fresh, &shipment)?);
     Ok(Passed { skipped })
 }

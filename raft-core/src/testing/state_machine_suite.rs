@@ -29,10 +29,7 @@ sentences! {
     }
 }
 
-/// A sentence of the contract that the state machine breaks.
-pub type MachineFailure = SuiteFailure<MachineSentence>;
-
-type Checked<T = ()> = Result<T, MachineFailure>;
+type Checked<T = ()> = Result<T, SuiteFailure<MachineSentence>>;
 
 /// Runs the whole suite. `fresh` creates a machine to which no entry was applied. `command` creates the
 /// payload of the entry at the given index. Commands should change the state in many ways and get different
@@ -40,10 +37,7 @@ type Checked<T = ()> = Result<T, MachineFailure>;
 ///
 /// # Errors
 /// The first violation that the suite finds.
-pub fn check_state_machine<M>(
-    fresh: impl FnMut() -> M,
-    command: impl FnMut(u64) -> Vec<u8>,
-) -> Result<(), MachineFailure>
+pub fn check_state_machine<M>(fresh: impl FnMut() -> M, command: impl FnMut(u64) -> Vec<u8>) -> Checked
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
 {
@@ -89,13 +83,8 @@ where
                 failure(MachineSentence::NoError, check, found)
             })?;
             let expected = last + 1 - from;
-            if replies.len() as u64 != expected {
-                let found = format!(
-                    "after entries {from} to {last} there are {} replies, not {expected}",
-                    replies.len()
-                );
-                return Err(failure(MachineSentence::OneReply, check, found));
-            }
+            let found = format!("entries {from} to {last} get {} replies, not {expected}", replies.len());
+            expect(replies.len() as u64 == expected, MachineSentence::OneReply, check, &found)?;
             next = last + 1;
         }
         Ok(replies)
@@ -175,8 +164,12 @@ where
     }
 }
 
-fn failure(sentence: MachineSentence, check: &str, found: impl Into<String>) -> MachineFailure {
-    MachineFailure { sentence, check: check.to_owned(), found: found.into() }
+fn failure(
+    sentence: MachineSentence,
+    check: &str,
+    found: impl Into<String>,
+) -> SuiteFailure<MachineSentence> {
+    SuiteFailure { sentence, check: check.to_owned(), found: found.into() }
 }
 
 fn expect(is_kept: bool, sentence: MachineSentence, check: &str, found: &str) -> Checked {

@@ -64,16 +64,13 @@ sentences! {
     }
 }
 
-/// A sentence of the contract that the transport breaks.
-pub type TransportFailure = SuiteFailure<TransportSentence>;
-
-type Checked<T = ()> = Result<T, TransportFailure>;
+type Checked<T = ()> = Result<T, SuiteFailure<TransportSentence>>;
 
 /// Runs the whole suite. `fresh` creates a harness with an empty network.
 ///
 /// # Errors
 /// The first violation that the suite finds.
-pub fn check_transport<H: TransportHarness>(mut fresh: impl FnMut() -> H) -> Result<(), TransportFailure> {
+pub fn check_transport<H: TransportHarness>(mut fresh: impl FnMut() -> H) -> Checked {
     messages::check(&mut fresh)?;
     snapshots::check(&mut fresh)
 }
@@ -87,20 +84,21 @@ fn id(number: u64) -> NodeId {
 
 /// A check of the suite, with its network.
 struct Session<H> {
-    name: String,
+    name: &'static str,
     harness: H,
 }
 
 impl<H: TransportHarness> Session<H> {
-    fn new(name: &str, harness: H) -> Self {
-        Self { name: name.to_owned(), harness }
+    /// Starts the nodes `1..=count` in one cluster, and connects them.
+    fn cluster(name: &'static str, harness: H, count: usize) -> Self {
+        Self::in_clusters(name, harness, &vec![CLUSTER; count])
     }
 
-    /// Starts and connects the nodes `1..=count` of one cluster.
-    fn cluster(name: &str, harness: H, count: u64) -> Self {
-        let mut session = Self::new(name, harness);
-        for number in 1..=count {
-            session.harness.start(number, Some(CLUSTER));
+    /// Starts one node in each of `clusters`. The configuration of each node lists all nodes.
+    fn in_clusters(name: &'static str, harness: H, clusters: &[ClusterId]) -> Self {
+        let (mut session, count) = (Self { name, harness }, clusters.len() as u64);
+        for (number, cluster) in (1..).zip(clusters) {
+            session.harness.start(number, Some(*cluster));
         }
         for number in 1..=count {
             session.configure(number, 1..=count);
@@ -109,12 +107,12 @@ impl<H: TransportHarness> Session<H> {
         session
     }
 
-    fn failure(&self, sentence: TransportSentence, found: impl Into<String>) -> TransportFailure {
-        TransportFailure { sentence, check: self.name.clone(), found: found.into() }
+    fn failure(&self, sentence: TransportSentence, found: String) -> SuiteFailure<TransportSentence> {
+        SuiteFailure { sentence, check: self.name.to_owned(), found }
     }
 
     fn require(&self, is_kept: bool, sentence: TransportSentence, found: impl Into<String>) -> Checked {
-        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
+        if is_kept { Ok(()) } else { Err(self.failure(sentence, found.into())) }
     }
 
     /// Gives node `number` a configuration with `members` as voters.
@@ -152,11 +150,8 @@ impl<H: TransportHarness> Session<H> {
     fn talks(&mut self, from: u64, to: u64, number: u64) -> Checked {
         self.must_send(from, to, heartbeat(number))?;
         let got = messages(&self.told(to));
-        if got.contains(&(from, heartbeat(number))) {
-            return Ok(());
-        }
         let found = format!("node {to} got {got:?}, and not heartbeat {number} of node {from}");
-        Err(self.failure(TransportSentence::Arrives, found))
+        self.require(got.contains(&(from, heartbeat(number))), TransportSentence::Arrives, found)
     }
 
     /// Runs the network. Returns the events of node `number` since the last call.

@@ -20,21 +20,20 @@ mod plan;
 mod queue;
 mod recording;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use plan::Plan;
-pub use recording::{Recorded, Recording, Step, record_faults, record_seed, run_seed};
+pub(super) use recording::record_faults;
+pub use recording::{Recorded, Recording, Step, record_seed, run_seed};
 
-use crate::raft::input::Ticket;
 use crate::testing::cluster::{
-    Action, Answer, Cluster, Delivery, Sent, Tally, TransferState, TransferStep, Violation,
+    Action, Cluster, Delivery, Sent, Tally, TransferState, TransferStep, Violation,
 };
 use crate::testing::draw::Dice;
 use crate::time::Time;
-use clients::{Client, Next};
-use network::{Fate, Network};
-use plan::{DiskPlan, Range};
+use clients::Client;
+use network::Network;
+use plan::DiskPlan;
 use queue::{Event, Job, Queue};
 
 /// The result of a run.
@@ -58,6 +57,7 @@ struct Site {
     timer: Option<Time>,
     /// For each [`Job`], whether it is in progress.
     busy: [bool; 4],
+    /// Whether the restart of the node is scheduled.
     is_restarting: bool,
     is_down: bool,
     /// Whether the node restarts soon after its next crash.
@@ -82,12 +82,11 @@ pub(super) struct World {
     queue: Queue,
     network: Network,
     clients: Vec<Client>,
-    /// The client that waits for the answer to each ticket.
-    tickets: BTreeMap<Ticket, u16>,
     /// The nodes to which the clients can send requests.
     endpoints: Vec<usize>,
     sites: Vec<Site>,
     dice: Dice,
+    /// The number of partitions so far, which identifies the current one.
     partitions: u32,
     /// No faults occur before this time.
     calm_until: Time,
@@ -95,7 +94,7 @@ pub(super) struct World {
     has_operator: bool,
     /// Whether the run is ending. Clients then retry their open requests, but start no new ones.
     is_closing: bool,
-    recording: Option<Recording>,
+    pub(super) recording: Option<Recording>,
 }
 
 impl World {
@@ -109,7 +108,6 @@ impl World {
             queue: Queue::default(),
             network: Network::new(seed),
             clients: (1..=plan.clients.count).map(|number| Client::new(seed, number)).collect(),
-            tickets: BTreeMap::new(),
             endpoints: Vec::new(),
             sites: Vec::new(),
             dice: Dice::new(seed, WORLD_STREAM),
@@ -121,29 +119,14 @@ impl World {
             cluster,
             plan,
         };
-        (0..count).for_each(|node| world.add_site(node));
         (0..count).for_each(|node| world.schedule_node(node));
         world.schedule_in(Duration::ZERO, Event::Initialize);
-        (0..world.plan.clients.count).for_each(|client| world.think(client));
+        (0..world.clients.len()).for_each(|client| world.think(client));
         for fault in 0..world.plan.faults.len() {
-            let every = world.plan.faults[fault].every;
-            let wait = world.dice.between(every.min, every.max);
+            let wait = world.plan.faults[fault].every.draw(&mut world.dice);
             world.schedule_in(wait, Event::Fault { fault });
         }
         Ok(world)
-    }
-
-    pub(super) fn record(&mut self) {
-        self.recording = Some(Recording::default());
-    }
-
-    pub(super) fn take_recording(&mut self) -> Recording {
-        let mut recording = self.recording.take().unwrap_or_default();
-        // A violation interrupts the last action, so this action has no trace hash yet.
-        if recording.traces.len() < recording.steps.len() {
-            recording.traces.push(self.cluster.trace_hash());
-        }
-        recording
     }
 
     fn schedule_in(&mut self, wait: Duration, event: Event) {
@@ -171,10 +154,10 @@ impl World {
         Ok(())
     }
 
-    fn process_event(&mut self, at: Time, event: Event) -> Result<(), Violation> {
+    fn process_event(&mut self, event: Event) -> Result<(), Violation> {
         match event {
             Event::Deliver(sent) => self.deliver(*sent),
-            Event::Timer { node, incarnation } => self.fire_timer(at, node, incarnation),
+            Event::Timer { node, incarnation } => self.fire_timer(self.now, node, incarnation),
             Event::Job { node, incarnation, job, writes } if self.is_same_process(node, incarnation) => {
                 self.end_job(node, job, writes)
             }
@@ -183,9 +166,8 @@ impl World {
             Event::Gone { node, peer } => self.notice_end(node, peer),
             Event::Initialize => self.initialize(),
             Event::Client { client } => self.request(client),
-            Event::ClientTimeout { client, attempt } => {
-                let next = self.clients[usize::from(client)].time_out(attempt, &self.endpoints);
-                self.schedule_client(client, next);
+            Event::ClientTimeout(ticket) => {
+                self.time_out(ticket);
                 Ok(())
             }
             Event::Fault { fault } => self.strike(fault),
@@ -258,7 +240,7 @@ impl World {
         self.act(node, Action::Gone(peer))
     }
 
-    /// Initializes the cluster on the first node. Checks again later, because a crash can undo that write.
+    /// Creates the cluster on the first node. Repeats later, because a crash can lose the first entry.
     fn initialize(&mut self) -> Result<(), Violation> {
         if self.plan.setup.founded {
             return Ok(());
@@ -292,19 +274,18 @@ impl World {
     }
 
     fn schedule_transfer(&mut self, from: usize, to: usize) {
-        let Range { min, max } = self.plan.network.delay;
-        let wait = self.sites[to].dice.between(min, max);
+        let wait = self.plan.network.delay.draw(&mut self.sites[to].dice);
         self.schedule_in(wait, Event::Transfer { from, to });
     }
 
     /// Schedules the events that follow from an action on `node`.
     fn follow_up(&mut self, node: usize) {
         if let Some(recording) = &mut self.recording {
-            recording.traces.push(self.cluster.trace_hash());
+            recording.traces.push(self.cluster.tally().trace_hash);
         }
         let output = std::mem::take(&mut self.cluster.output);
         for sent in output.sent {
-            self.send(sent);
+            self.network.send(&self.plan.network, self.now, sent, &mut self.queue);
         }
         for (ticket, answer) in output.ended {
             self.answer(ticket, answer);
@@ -312,36 +293,16 @@ impl World {
         for (from, to) in output.offered {
             self.schedule_transfer(from, to);
         }
-        if node == self.sites.len() {
-            self.add_site(node);
-        }
         self.schedule_node(node);
-    }
-
-    fn add_site(&mut self, node: usize) {
-        let dice = Dice::new(self.seed, SITE_STREAM + node as u64);
-        self.sites.push(Site { dice, ..Site::default() });
-        self.endpoints.push(node);
-    }
-
-    fn send(&mut self, sent: Sent) {
-        let Sent { from, to, .. } = sent;
-        match self.network.fate(&self.plan.network, self.now, from, to) {
-            Fate::Lost { reported: false } => {}
-            Fate::Lost { reported: true } => {
-                self.schedule_in(self.plan.network.delay.max, Event::Unreachable { node: from, peer: to });
-            }
-            Fate::Arrives { at, again } => {
-                if let Some(again) = again {
-                    self.queue.push(again, Event::Deliver(Box::new(sent.clone())));
-                }
-                self.queue.push(at, Event::Deliver(Box::new(sent)));
-            }
-        }
     }
 
     /// Schedules the next timer event and disk jobs of a node. If the node is down, schedules its restart.
     fn schedule_node(&mut self, node: usize) {
+        if node == self.sites.len() {
+            let dice = Dice::new(self.seed, SITE_STREAM + node as u64);
+            self.sites.push(Site { dice, ..Site::default() });
+            self.endpoints.push(node);
+        }
         let view = self.cluster.node(node);
         let site = &mut self.sites[node];
         let incarnation = view.incarnation;
@@ -383,9 +344,8 @@ impl World {
         // Peers detect the end of a process, because its machine refuses connections. Peers do not detect a
         // power failure.
         if ends && site.dice.chance(500) {
-            let Range { min, max } = self.plan.network.delay;
             for other in (0..self.cluster.node_count()).filter(|other| *other != node) {
-                let wait = site.dice.between(min, max);
+                let wait = self.plan.network.delay.draw(&mut site.dice);
                 self.queue.push(self.now + wait, Event::Gone { node: other, peer: node });
             }
         }
@@ -396,62 +356,6 @@ impl World {
             let wait = site.dice.span(timeout / 100, longest);
             let incarnation = site.incarnation;
             self.queue.push(self.now + wait, Event::Restart { node, incarnation });
-        }
-    }
-
-    /// Schedules the next request of a client that has received the answer to its last request.
-    fn think(&mut self, client: u16) {
-        let Range { min, max } = self.plan.clients.think;
-        let wait = self.clients[usize::from(client)].dice.between(min, max);
-        self.schedule_in(wait, Event::Client { client });
-    }
-
-    /// Sends the next request of a client, or its last request again.
-    fn request(&mut self, number: u16) -> Result<(), Violation> {
-        let client = &mut self.clients[usize::from(number)];
-        if self.is_closing && client.request.is_none() {
-            return Ok(());
-        }
-        let action = client.request(&self.plan.clients);
-        let node = client.target;
-        // A client does not wait for the answer to a command without a session.
-        let is_tracked = client.request.is_some();
-        let is_up = self.cluster.node(node).is_up();
-        let ticket = Ticket(self.cluster.last_ticket + 1);
-        client.ticket = (is_up && is_tracked).then_some(ticket);
-        client.attempt += 1;
-        let attempt = client.attempt;
-        if !is_tracked {
-            self.think(number);
-        } else if is_up {
-            self.tickets.insert(ticket, number);
-            let patience = self.plan.clients.patience;
-            self.schedule_in(patience, Event::ClientTimeout { client: number, attempt });
-        } else {
-            client.look_elsewhere(&self.endpoints);
-            self.schedule_client(number, Next::Retry);
-        }
-        self.act(node, action)
-    }
-
-    fn answer(&mut self, ticket: Ticket, answer: Answer) {
-        let Some(number) = self.tickets.remove(&ticket) else { return };
-        let client = &mut self.clients[usize::from(number)];
-        if client.ticket == Some(ticket) {
-            let next = client.answered(answer, &self.endpoints);
-            self.schedule_client(number, next);
-        }
-    }
-
-    fn schedule_client(&mut self, client: u16, next: Next) {
-        match next {
-            Next::Nothing => {}
-            Next::Think => self.think(client),
-            Next::Retry => {
-                let timeout = self.plan.election_timeout();
-                let wait = self.clients[usize::from(client)].dice.between(timeout / 50, timeout / 5);
-                self.schedule_in(wait, Event::Client { client });
-            }
         }
     }
 }
@@ -469,6 +373,6 @@ impl Site {
         if plan.late_permille > 0 && self.dice.chance(plan.late_permille) {
             return self.dice.span(plan.sync.max, plan.late);
         }
-        self.dice.between(plan.sync.min, plan.sync.max)
+        plan.sync.draw(&mut self.dice)
     }
 }

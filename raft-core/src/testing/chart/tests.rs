@@ -6,9 +6,9 @@ fn the_chart_of_a_long_run_ends_in_the_state_in_which_the_run_ended() {
     for seed in [20_284, 7, 8, 9] {
         let plan = Plan::draw(seed);
         let mut world = World::new(seed, plan.clone()).expect("the cluster starts");
-        world.record();
+        world.recording = Some(Recording::default());
         world.run().expect("the seed passes");
-        let recording = world.take_recording();
+        let recording = world.recording.unwrap();
         let page = draw("", &plan.setup, &recording, None);
         assert!(recording.steps.len() > 10 * MAX_ROWS, "seed {seed} is a short run");
         assert_eq!(page.matches("<tr>").count(), MAX_ROWS + 1);

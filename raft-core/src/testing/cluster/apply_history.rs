@@ -27,7 +27,6 @@ pub(super) struct Proposal {
     pub(super) command: Command,
     /// The entry that contains the proposal, and the reply. `None` until a node has applied the entry.
     pub(super) applied: Option<(EntryId, u64)>,
-    pub(super) is_answered: bool,
     /// Whether the client knows that the proposal will never be applied.
     pub(super) is_refused: bool,
 }
@@ -56,10 +55,8 @@ impl ApplyHistory {
         if is_next && expected == Some(entry) {
             return Ok(());
         }
-        if !is_next || place != self.entries.len() {
-            let what = format!("a node applies {entry:?} after entry {after}, another node {expected:?}");
-            return Err(Violation::new(Rule::StateMachineSafety, what));
-        }
+        let what = || format!("a node applies {entry:?} after entry {after}, another node {expected:?}");
+        Rule::StateMachineSafety.require(is_next && place == self.entries.len(), what)?;
         self.entries.push(entry);
         ticket.map_or(Ok(()), |ticket| self.check_proposal(entry, ticket))
     }
@@ -71,11 +68,8 @@ impl ApplyHistory {
             let what = format!("proposal {} is applied at {first} and at {id}", ticket.0);
             return Err(Violation::new(Rule::ExactlyOnce, what));
         }
-        if proposal.is_refused {
-            let what =
-                format!("proposal {} is applied at {id}, but its client knows that it never is", ticket.0);
-            return Err(Violation::new(Rule::TruthfulAnswers, what));
-        }
+        let what = || format!("proposal {} is applied at {id}, although it was refused", ticket.0);
+        Rule::TruthfulAnswers.require(!proposal.is_refused, what)?;
         proposal.applied = Some((id, reply));
         let Command { client, seq, .. } = proposal.command;
         if client == 0 || reply == REFUSED {
@@ -85,11 +79,8 @@ impl ApplyHistory {
         if first != id && reply == expected {
             mark!(DuplicateServed);
         }
-        if reply != expected {
-            let what = format!("command {seq} of client {client} takes effect at {first} and at {id}");
-            return Err(Violation::new(Rule::ExactlyOnce, what));
-        }
-        Ok(())
+        let what = || format!("command {seq} of client {client} takes effect at {first} and at {id}");
+        Rule::ExactlyOnce.require(reply == expected, what)
     }
 
     /// The index of the entry at which the first command of a client took effect.

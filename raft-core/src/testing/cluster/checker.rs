@@ -9,7 +9,6 @@ mod members;
 mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::apply_history::ApplyHistory;
@@ -81,11 +80,6 @@ struct View {
 impl Checker {
     pub(super) fn apply_history(&self) -> MutexGuard<'_, ApplyHistory> {
         lock(&self.apply_history)
-    }
-
-    /// The last entry that any node has committed.
-    pub(super) const fn commit_index(&self) -> LogIndex {
-        self.history.commit_index()
     }
 
     /// The last entry that any node has applied.
@@ -196,14 +190,9 @@ impl Checker {
         let committed = leads.then(|| raft.commit_index());
         let after = self.views[place].last_write;
         self.views[place].replaced = None;
-        let mut result = Ok(());
-        running.log.with_submitted_after(after, |write| {
-            if result.is_ok() {
-                self.views[place].last_write = write.id;
-                result = self.check_write(place, raft.id(), write, committed);
-            }
-        });
-        result
+        running.log.with_writes_after(after, |mut writes| {
+            writes.try_for_each(|write| self.check_write(place, raft.id(), write, committed))
+        })
     }
 
     fn check_written(&mut self, place: usize, raft: &Raft) -> Result<(), Violation> {
@@ -223,17 +212,16 @@ impl Checker {
         write: &Write,
         committed: Option<LogIndex>,
     ) -> Result<(), Violation> {
-        let View { log, configurations, .. } = &mut self.views[place];
+        let View { log, configurations, last_write, .. } = &mut self.views[place];
+        *last_write = write.id;
         if let Some(base) = write.reset {
             mark!(LogResetBySnapshot);
             log.reset(base);
             configurations.clear();
         }
         if let Some(from) = write.truncate_from.filter(|from| *from <= log.last().index) {
-            if committed.is_some() {
-                let what = format!("{} leads, and removes its entries from index {from} on", name(node));
-                return Err(Violation::new(Rule::LeaderAppendOnly, what));
-            }
+            let what = || format!("{} leads, and removes its entries from index {from} on", name(node));
+            Rule::LeaderAppendOnly.require(committed.is_none(), what)?;
             mark!(EntriesTruncated);
             if log.last().index.since(from) >= 9 {
                 mark!(ManyEntriesTruncated);
@@ -282,11 +270,8 @@ impl Checker {
         // vote.
         let votes_for_it = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
         let mut in_force = leader.configuration().into_iter().chain(&self.views[place].replaced);
-        if in_force.any(|members| is_quorum(members.quorum(), votes_for_it)) {
-            return Ok(());
-        }
-        let what = format!("{} leads term {term} without the votes of a quorum", name(id));
-        Err(Violation::new(Rule::ElectionQuorum, what))
+        let what = || format!("{} leads term {term} without the votes of a quorum", name(id));
+        Rule::ElectionQuorum.require(in_force.any(|members| is_quorum(members.quorum(), votes_for_it)), what)
     }
 
     fn mark_new_leader(&self, raft: &Raft, nodes: &[SimNode]) {
@@ -299,7 +284,7 @@ impl Checker {
         }
         // The entry before the no-op that starts the leader's term.
         let index = raft.last_entry().index.prev();
-        let Some(term) = raft.term_at(index).filter(|_| index > self.commit_index()) else { return };
+        let Some(term) = raft.term_at(index).filter(|_| index > self.history.commit_index()) else { return };
         let entry = EntryId::new(term, index);
         if is_quorum(members.quorum(), |id| {
             nodes.get(place_of(id)).is_some_and(|node| node.disk_holds(entry))
@@ -347,11 +332,15 @@ impl Checker {
             nodes.get(place_of(id)).is_some_and(|node| node.counts_for(entry))
                 && !(is_damaged && id == raft.id() && raft.role() == RoleName::Leader)
         };
-        let before = self.replaced(place, raft.commit_index());
+        // If the leader has appended a configuration after `entry` in this step, it may have committed `entry`
+        // with a quorum of the previous configuration.
+        let View { configurations, replaced, .. } = &self.views[place];
+        let is_later = configurations.last().is_some_and(|(set_at, _)| *set_at > entry.index);
+        let before = replaced.as_deref().filter(|_| is_later);
         // If a power failure has prevented the write of the newest configuration, a quorum of the last
         // written configuration is enough.
-        let written = self.views[place].configurations.last().map(|(_, members)| &**members);
-        let in_force = before.as_deref().into_iter().chain(written).chain(iter::once(&**configuration));
+        let written = configurations.last().map(|(_, members)| &**members);
+        let in_force = before.into_iter().chain(written).chain([&**configuration]);
         check_commit(raft.id(), entry, in_force, has_on_disk)
     }
 
@@ -364,14 +353,10 @@ impl Checker {
             return Err(not_durable(node, &format!("publishes a snapshot through entry {last}")));
         }
         let other = self.snapshots.entry(last.index).or_insert_with(|| newest.clone());
-        if *other == newest {
-            return Ok(());
-        }
-        let same_members = other.meta.configuration == newest.meta.configuration;
-        let what = if same_members { "state" } else { "configuration" };
+        let part = if other.meta.configuration == newest.meta.configuration { "state" } else { "members" };
         let what =
-            format!("the {what} in the snapshot of {} at {last} differs from another node", name(node.id));
-        Err(Violation::new(Rule::StateMachineSafety, what))
+            || format!("the snapshot of {} at {last} differs from others in its {part}", name(node.id));
+        Rule::StateMachineSafety.require(*other == newest, what)
     }
 }
 

@@ -42,10 +42,6 @@ impl Clock {
         *self = Self { since: (at, self.read(at)), permille: permille.max(1) };
     }
 
-    pub(super) fn jump(&mut self, at: Time, by: Duration) {
-        self.since = (at, self.read(at) + by);
-    }
-
     /// Jumps forward to `reading`, if this is later than the time of the clock.
     pub(super) fn advance_to(&mut self, at: Time, reading: Time) {
         self.since = (at, self.read(at).max(reading));
@@ -66,7 +62,7 @@ mod tests {
             let at = Time::ZERO + SECOND * step;
             match step % 3 {
                 0 => clock.set_rate(at, 100 * step % 3000),
-                1 => clock.jump(at, SECOND / 7),
+                1 => clock.advance_to(at, clock.read(at) + SECOND / 7),
                 _ => clock.advance_to(at, Time::ZERO + SECOND * 30),
             }
             assert!(clock.read(at) >= last);

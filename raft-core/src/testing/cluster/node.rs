@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::error::Error;
+use std::io;
 use std::sync::{Arc, Mutex};
 
 use super::action::{Action, Loss};
@@ -16,7 +17,6 @@ use crate::membership::configuration::{Configuration, MemberChange};
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
 use crate::raft::{Raft, RoleName};
-use crate::testing::fuse::Fuse;
 use crate::testing::lock;
 use crate::testing::rules::durability::Sender as _;
 use crate::testing::sim_log::{LogImage, SimLog};
@@ -40,10 +40,6 @@ pub(in crate::testing) struct SimNode {
     real: Option<RealStores>,
 }
 
-#[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("simulated disk: the write or sync failed")]
-struct DiskFailure;
-
 pub(super) struct Running {
     pub(super) driver: SimDriver,
     pub(super) log: SimLog,
@@ -59,7 +55,6 @@ pub(super) struct Running {
     /// The service of the application, if the cluster runs one.
     pub(super) serving: Option<Serving>,
     pub(super) transport: NodeTransport,
-    fuse: Fuse,
     pub(super) events: Events,
 }
 
@@ -115,11 +110,10 @@ impl SimNode {
         let found = self.real.as_ref().map(|real| real.recovered(&mut image)).transpose()?;
         let sink = Arc::new(move |event| lock(&push_log).push_back(Event::Log(event)));
         let (log, recovered) = SimLog::open(image, sink);
-        let fuse = Fuse::default();
-        log.share_fuse(&fuse);
-        queue.share_fuse(&fuse);
+        let transport = NodeTransport::default();
+        log.share_fuse(&transport.fuse);
+        queue.share_fuse(&transport.fuse);
         let snapshots = NodeSnapshots { queue, real: self.real.clone() };
-        let transport = NodeTransport::new(fuse.clone());
         let parts = Parts {
             id: self.id,
             options: setup.options.clone(),
@@ -145,7 +139,6 @@ impl SimNode {
             unanswered: BTreeSet::new(),
             serving,
             transport,
-            fuse,
             events,
         });
         Ok(())
@@ -185,7 +178,6 @@ impl SimNode {
         self.running.as_ref().is_some_and(|running| running.paused.is_none())
     }
 
-    /// The number of requests that this process has not answered.
     pub(in crate::testing) fn unanswered(&self) -> usize {
         self.running.as_ref().map_or(0, |running| running.unanswered.len())
     }
@@ -333,13 +325,13 @@ impl Running {
     }
 
     pub(super) fn crash_after(&mut self, effects: u32, loss: Loss) {
-        self.fuse.arm(effects);
+        self.transport.fuse.arm(effects);
         self.planned_crash = Some(loss);
     }
 
     /// The data that survives the planned crash, if this crash has interrupted the last flush.
     pub(super) fn interrupted(&self) -> Option<Loss> {
-        self.planned_crash.filter(|_| self.fuse.is_burnt())
+        self.planned_crash.filter(|_| self.transport.fuse.is_burnt())
     }
 
     /// Performs an action on the disk of the log.
@@ -352,7 +344,7 @@ impl Running {
             (None, Action::Sync(writes)) => _ = self.log.complete_writes(*writes),
             (None, Action::AnswerReads) => while self.log.answer_read() {},
             (None, Action::DiskFull(full)) => self.log.set_full(*full),
-            (None, _) => self.log.fail(Arc::new(DiskFailure)),
+            (None, _) => self.log.fail(Arc::new(io::Error::other("the simulated disk fails"))),
         }
     }
 
@@ -361,7 +353,7 @@ impl Running {
         let NodeSnapshots { queue, real } = &self.snapshots;
         match real {
             Some(real) => queue.let_do(|job| real.carry_out(job, fails)),
-            None if fails => queue.fail_next(Arc::new(DiskFailure)),
+            None if fails => queue.fail_next(Arc::new(io::Error::other("the simulated disk fails"))),
             None => queue.complete_next(),
         }
     }

@@ -3,9 +3,10 @@
 use super::node::Running;
 use crate::driver::Outcome;
 use crate::error::{ProposeError, ReadError};
-use crate::membership::configuration::{Configuration, Member, MemberRole};
+use crate::membership::configuration::{Configuration, MemberRole};
 use crate::raft::RoleName;
 use crate::raft::message::{AppendOutcome, Message};
+use crate::storage::Write;
 use crate::testing::sim_log::{Part, Survivors};
 use crate::types::{NodeId, WriteId};
 
@@ -60,13 +61,8 @@ pub(super) fn crashed(running: &Running, survivors: Survivors) {
             mark!(CrashTearsWrite);
         }
     }
-    let (mut place, mut loses_vote) = (0, false);
-    running.log.with_submitted_after(WriteId(0), |write| {
-        let votes = write.hard_state.is_some_and(|hard_state| hard_state.voted_for.is_some());
-        loses_vote |= votes && place > survivors.writes;
-        place += 1;
-    });
-    if loses_vote {
+    let votes = |write: &Write| write.hard_state.is_some_and(|hard_state| hard_state.voted_for.is_some());
+    if running.log.with_writes_after(WriteId(0), |all| all.skip(survivors.writes + 1).any(votes)) {
         mark!(CrashLosesVote);
     }
 }
@@ -86,10 +82,7 @@ pub(super) fn members_change(leader: NodeId, before: &Configuration, after: &Con
             _ => {}
         }
     }
-    let is_new_or_voter =
-        |member: &Member| before.member(member.id).is_none() || member.role == MemberRole::Voter;
-    let has_new_voter = after.quorum().voters().iter().any(|id| !before.quorum().contains(*id));
-    if has_new_voter && after.members().iter().any(is_new_or_voter) {
+    if after.quorum().voters().iter().any(|id| !before.quorum().contains(*id)) {
         mark!(VoterAdded);
     }
     if before.quorum().contains(leader) && !after.quorum().contains(leader) {

@@ -87,7 +87,8 @@ impl Cluster {
                 Ok(true)
             }
             Action::ClockJump(by) => {
-                self.nodes[node].clock.jump(self.now, by);
+                let clock = &mut self.nodes[node].clock;
+                clock.advance_to(self.now, clock.read(self.now) + by);
                 Ok(true)
             }
         }
@@ -116,12 +117,8 @@ impl Cluster {
 
     /// Processes one input and all its consequences.
     fn input(&mut self, node: usize, input: Waiting) -> Result<bool, Violation> {
-        if self.nodes[node].running.is_none() {
-            return Ok(false);
-        }
         self.enter(node, input);
-        self.settle(node)?;
-        Ok(true)
+        self.settle(node)
     }
 
     pub(super) fn enter(&mut self, node: usize, input: Waiting) {
@@ -162,8 +159,7 @@ impl Cluster {
     fn with_running(&mut self, node: usize, act: impl FnOnce(&mut Running)) -> Result<bool, Violation> {
         let Some(running) = &mut self.nodes[node].running else { return Ok(false) };
         act(running);
-        self.settle(node)?;
-        Ok(true)
+        self.settle(node)
     }
 
     /// Fires the timer of a node. If the timer is not due yet, the clock first jumps to the deadline. With
@@ -188,8 +184,7 @@ impl Cluster {
             mark!(SnapshotFailed);
         }
         self.checker.check_snapshot(&self.nodes[node])?;
-        self.settle(node)?;
-        Ok(true)
+        self.settle(node)
     }
 
     fn end_restoring(&mut self, node: usize) -> Result<bool, Violation> {
@@ -222,8 +217,7 @@ impl Cluster {
             let bytes = self.encode(node, command).unwrap_or_else(padding);
             self.enter(node, Waiting::Request(ticket, Call::Propose(bytes)));
         }
-        self.settle(node)?;
-        Ok(true)
+        self.settle(node)
     }
 
     fn wipe(&mut self, node: usize) -> bool {
@@ -245,7 +239,7 @@ impl Cluster {
         self.nodes[node].crash(loss);
         self.trace.add_all([2, node as u64]);
         self.tally.crashes += 1;
-        for ((_, to), transfer) in &mut self.transfers.by_link {
+        for ((_, to), transfer) in &mut self.transfers {
             let under_way = !matches!(transfer.state, TransferState::Ended { .. });
             if *to == node && under_way {
                 transfer.state = TransferState::Ended { complete: false };
@@ -267,8 +261,7 @@ impl Cluster {
             return Err(Violation::new(Rule::Restart, what));
         }
         self.checker.started(node, &self.nodes[node])?;
-        self.settle(node)?;
-        Ok(true)
+        self.settle(node)
     }
 
     fn resume(&mut self, node: usize) -> Result<bool, Violation> {
@@ -284,25 +277,20 @@ impl Cluster {
             mark!(LeaderWakesUp);
         }
         waiting.into_iter().for_each(|input| self.enter(node, input));
-        self.settle(node)?;
-        Ok(true)
+        self.settle(node)
     }
 
     fn transfer_step(&mut self, from: usize, to: usize, step: TransferStep) -> Result<bool, Violation> {
-        let Some(transfer) = self.transfers.by_link.get_mut(&(from, to)) else { return Ok(false) };
+        let Some(transfer) = self.transfers.get_mut(&(from, to)) else { return Ok(false) };
         // The connection breaks when the process of the sender ends.
         let sender = &self.nodes[from];
         let broken = sender.running.is_none() || sender.incarnation != transfer.sender;
         let step = if broken { TransferStep::Break } else { step };
         match (step, &mut transfer.state) {
-            (TransferStep::Offer, TransferState::Offered) => {
+            (TransferStep::Offer, TransferState::Offered) if self.nodes[to].is_up() => {
                 transfer.state = TransferState::Deciding;
                 let (transfer, offer) = (transfer.id, transfer.offer.clone());
-                let from_id = node_id(from);
-                if !self.report(to, TransportEvent::SnapshotOffered { from: from_id, transfer, offer })? {
-                    self.end_transfer(from, to, false);
-                }
-                Ok(true)
+                self.report(to, TransportEvent::SnapshotOffered { from: node_id(from), transfer, offer })
             }
             (TransferStep::Chunks(limit), TransferState::Accepted(sink)) => {
                 let fresh = std::mem::replace(&mut transfer.fresh, false);
@@ -311,8 +299,8 @@ impl Cluster {
                     ended => self.received(from, to, ended.is_some()),
                 }
             }
-            (TransferStep::Break, TransferState::Offered) => {
-                self.end_transfer(from, to, false);
+            (TransferStep::Offer | TransferStep::Break, TransferState::Offered) => {
+                transfer.state = TransferState::Ended { complete: false };
                 Ok(true)
             }
             (TransferStep::Break, TransferState::Accepted(_)) => {
@@ -323,17 +311,11 @@ impl Cluster {
         }
     }
 
-    fn end_transfer(&mut self, from: usize, to: usize, complete: bool) {
-        if let Some(transfer) = self.transfers.by_link.get_mut(&(from, to)) {
-            transfer.state = TransferState::Ended { complete };
-        }
-    }
-
     /// Reports the end of a transfer to the receiver.
     fn received(&mut self, from: usize, to: usize, complete: bool) -> Result<bool, Violation> {
-        let Some(transfer) = self.transfers.by_link.get(&(from, to)) else { return Ok(false) };
+        let Some(transfer) = self.transfers.get_mut(&(from, to)) else { return Ok(false) };
         let offer = transfer.offer.clone();
-        self.end_transfer(from, to, complete);
+        transfer.state = TransferState::Ended { complete };
         self.tally.installs += u64::from(complete);
         self.report(to, TransportEvent::SnapshotReceived { from: node_id(from), offer, complete })
     }
@@ -342,7 +324,7 @@ impl Cluster {
     /// began.
     fn report_transfer(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
         let Some(&TransferState::Ended { complete }) = self.transfer(from, to) else { return Ok(false) };
-        let Some(transfer) = self.transfers.by_link.remove(&(from, to)) else { return Ok(false) };
+        let Some(transfer) = self.transfers.remove(&(from, to)) else { return Ok(false) };
         if self.nodes[from].incarnation != transfer.sender {
             return Ok(true);
         }

@@ -7,7 +7,7 @@
 //! [`SimLog`] also serves as the model of what the real log must contain. After a power failure, the real log
 //! must recover a state that the contract of [`LogStore`] allows.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Mutex};
 
@@ -58,15 +58,6 @@ pub trait Stepped<S: ?Sized>: Send {
     fn idle(&mut self) {}
 }
 
-/// The error of a store that has not recovered all durable data.
-#[derive(Debug, thiserror::Error)]
-enum Lost {
-    #[error("the log recovers {found:?}, but {durable:?} was durable")]
-    Log { found: Box<Recovered>, durable: Box<Recovered> },
-    #[error("the newest snapshot ends at {found}, but the one that ends at {published} was published")]
-    Snapshot { found: EntryId, published: EntryId },
-}
-
 /// The stores and disks of a node. Clones share the stores and disks.
 #[derive(Clone)]
 pub(super) struct RealStores(Arc<Mutex<State>>);
@@ -115,7 +106,8 @@ impl RealStores {
         if image.is_recovered_as(&found) {
             return Ok(found);
         }
-        Err(Arc::new(Lost::Log { found: Box::new(found), durable: Box::new(image.recovered()) }))
+        let lost = format!("the log recovers {found:?}, but {:?} was durable", image.recovered());
+        Err(Arc::new(io::Error::other(lost)))
     }
 
     /// The last entry of the newest snapshot.
@@ -151,9 +143,7 @@ impl RealStores {
 
     /// Whether the log has writes that wait for free space on the disk.
     pub(super) fn waits_for_room(&self, queue: &SimLog) -> bool {
-        let mut newer = 0;
-        queue.with_submitted_after(lock(&self.0).submitted, |_| newer += 1);
-        queue.pending_writes() > newer
+        queue.pending_writes() > queue.with_writes_after(lock(&self.0).submitted, |newer| newer.len())
     }
 
     /// Flips a bit in every copy of `payload` on the disk of the log. `queue` is the log of the running node,
@@ -223,9 +213,8 @@ impl State {
 
     /// Passes up to `count` further writes of the driver to the log.
     fn submit(&mut self, queue: &SimLog, count: usize) {
-        let mut writes = Vec::new();
-        queue.with_submitted_after(self.submitted, |write| writes.push(write.clone()));
-        writes.truncate(count);
+        let writes: Vec<_> =
+            queue.with_writes_after(self.submitted, |new| new.take(count).cloned().collect());
         self.submitted = writes.last().map_or(self.submitted, |write| write.id);
         let compacted = queue.with_durable(LogImage::base).index;
         self.with_log(|log| {
@@ -260,7 +249,7 @@ impl State {
     fn recover(&mut self) {
         if self.dice.chance(250) {
             let leaves = self.draw_leaves();
-            self.disks = self.disks.after(leaves);
+            self.crash_disks(leaves);
             self.disks.log.crash_during(self.dice.below(10));
             self.disks.snapshots.crash_during(self.dice.below(10));
             drop(opened(self.open, self.id, &self.disks));
@@ -269,13 +258,20 @@ impl State {
         self.restart(leaves);
         let (found, published) = (self.newest_snapshot(), self.published);
         if self.stores.is_ok() && found < published {
-            self.stores = Err(Arc::new(Lost::Snapshot { found, published }));
+            let lost =
+                format!("the newest snapshot ends at {found}, but one through {published} was published");
+            self.stores = Err(Arc::new(io::Error::other(lost)));
         }
         self.published = found;
     }
 
+    fn crash_disks(&mut self, leaves: Leaves) {
+        self.disks.log = self.disks.log.after_crash(leaves);
+        self.disks.snapshots = self.disks.snapshots.after_crash(leaves);
+    }
+
     fn restart(&mut self, leaves: Leaves) {
-        self.disks = self.disks.after(leaves);
+        self.crash_disks(leaves);
         (self.stores, self.events) = opened(self.open, self.id, &self.disks);
         // The size limits end only now, to test that the stores can open on a full disk.
         self.disks.log.set_capacity(None);
@@ -295,12 +291,6 @@ impl State {
             3 => Leaves::Medium(PowerLoss::Coin(choice)),
             _ => Leaves::Medium(PowerLoss::Torn(choice)),
         }
-    }
-}
-
-impl Disks {
-    fn after(&self, leaves: Leaves) -> Self {
-        Self { log: self.log.after_crash(leaves), snapshots: self.snapshots.after_crash(leaves) }
     }
 }
 

@@ -1,26 +1,28 @@
 //! Ends each step: the node flushes its driver, the checker checks the node, and the cluster takes the
 //! messages and answers of the node.
 
+use super::messages::digest;
 use super::transfers::{Transfer, TransferState};
-use super::{Answer, Cluster, OPERATOR, Outgoing, Rule, Sent, Violation, digest, observe, place_of};
-use crate::driver::{Event, Outcome};
+use super::transport::Outgoing;
+use super::{Answer, Cluster, OPERATOR, Rule, Sent, Violation, observe, place_of};
+use crate::driver::{Applied, Event, Outcome};
 use crate::error::{Halt, ProposeError, ReadError};
-use crate::raft::input::Ticket;
 use crate::snapshot::{ChunkSource, SnapshotOffer};
 use crate::testing::lock;
-use crate::testing::rules::{name, untrue};
-use crate::transport::TransportEvent;
-use crate::types::{EntryId, NodeId};
+use crate::testing::rules::name;
+use crate::transport::{TransferId, TransportEvent};
+use crate::types::NodeId;
 
 impl Cluster {
-    /// Flushes a node, checks it, and processes its messages and answers.
-    pub(super) fn settle(&mut self, node: usize) -> Result<(), Violation> {
+    /// Flushes a node, checks it, and processes its messages and answers, unless the node is paused. Returns
+    /// `false` if the node was already down.
+    pub(super) fn settle(&mut self, node: usize) -> Result<bool, Violation> {
         if !self.nodes[node].is_awake() {
-            return Ok(());
+            return Ok(self.nodes[node].is_up());
         }
         self.submit_requests(node);
         let now = self.nodes[node].clock.read(self.now);
-        let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
+        let Some(running) = &mut self.nodes[node].running else { return Ok(false) };
         let events = running.flush(now);
         self.tally.events += events;
         let (raft, applied) = (running.driver.raft(), running.driver.applied().index);
@@ -28,22 +30,22 @@ impl Cluster {
         self.trace.add_all([self.now.as_nanos(), now.as_nanos(), node as u64, events]);
         self.trace.add_all([term.0, last.term.0, last.index.0, raft.commit_index().0, applied.0]);
         self.check(node)?;
-        let Some(running) = &self.nodes[node].running else { return Ok(()) };
+        let Some(running) = &self.nodes[node].running else { return Ok(true) };
         for outgoing in running.transport.take() {
             self.process_outgoing(node, outgoing)?;
         }
-        let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
+        let Some(running) = &mut self.nodes[node].running else { return Ok(true) };
         if let Some(loss) = running.interrupted() {
             mark!(CrashBetweenEffects);
-            self.crash(node, loss);
-            return Ok(());
+            return Ok(self.crash(node, loss));
         }
         let mut outcomes = Vec::new();
         running.driver.drain_outcomes(&mut outcomes);
         for outcome in outcomes {
             self.end_request(node, outcome)?;
         }
-        self.step_service(node)
+        self.step_service(node)?;
+        Ok(true)
     }
 
     fn check(&mut self, node: usize) -> Result<(), Violation> {
@@ -81,12 +83,12 @@ impl Cluster {
             Outgoing::Snapshot { to, offer, source } => self.begin_transfer(from, to, offer, source),
             Outgoing::Refuse { transfer } => {
                 mark!(SnapshotRefused);
-                if let Some(transfer) = self.transfers.by_id(transfer) {
+                if let Some(transfer) = self.transfers.values_mut().find(|known| known.id == transfer) {
                     transfer.state = TransferState::Ended { complete: false };
                 }
             }
             Outgoing::Accept { transfer, sink } => {
-                if let Some(transfer) = self.transfers.by_id(transfer) {
+                if let Some(transfer) = self.transfers.values_mut().find(|known| known.id == transfer) {
                     mark!(SnapshotAccepted);
                     transfer.state = TransferState::Accepted(sink);
                 }
@@ -103,7 +105,7 @@ impl Cluster {
         source: Box<dyn ChunkSource>,
     ) {
         let link = (from, place_of(to));
-        if self.transfers.by_link.contains_key(&link) {
+        if self.transfers.contains_key(&link) {
             // The link already has a transfer, so the new one fails. The sender learns this with its next
             // event.
             let event = TransportEvent::SnapshotSent { to, info: offer.info, complete: false };
@@ -112,9 +114,10 @@ impl Cluster {
             }
             return;
         }
-        let (id, sender) = (self.transfers.next_id(), self.nodes[from].incarnation);
+        self.last_transfer += 1;
+        let (id, sender) = (TransferId(self.last_transfer), self.nodes[from].incarnation);
         let state = TransferState::Offered;
-        self.transfers.by_link.insert(link, Transfer { id, offer, source, state, fresh: true, sender });
+        self.transfers.insert(link, Transfer { id, offer, source, state, fresh: true, sender });
         mark!(SnapshotOffered);
         self.output.offered.push(link);
     }
@@ -122,17 +125,20 @@ impl Cluster {
     fn end_request(&mut self, node: usize, outcome: Outcome<u64>) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         self.trace.add_all([4, outcome.ticket().0]);
-        if let Some(raft) = self.nodes[node].raft() {
-            observe::request_ended(&outcome, raft.role());
-        }
-        let is_open = self.nodes[node]
-            .running
-            .as_mut()
-            .is_none_or(|running| running.unanswered.remove(&outcome.ticket()));
+        let Some(running) = &mut self.nodes[node].running else { return Ok(()) };
+        observe::request_ended(&outcome, running.driver.raft().role());
+        let what = || format!("{} answers request {} twice", name(id), outcome.ticket().0);
+        Rule::TruthfulAnswers.require(running.unanswered.remove(&outcome.ticket()), what)?;
+        let applied = running.driver.applied().index;
         match outcome {
             Outcome::Proposal { ticket, result } if ticket >= OPERATOR => {
-                self.tally.configurations += u64::from(result.is_ok());
-                self.answer_operator(node, ticket, is_open, result.map(|done| done.id).ok())
+                let Ok(Applied { id: entry, .. }) = result else { return Ok(()) };
+                self.tally.configurations += 1;
+                // A successful change of the members must be committed on the node that answers.
+                let raft = running.driver.raft();
+                let is_here = raft.term_at(entry.index).is_none_or(|term| term == entry.term);
+                let what = || format!("{} reports a change at {entry}, which it has not committed", name(id));
+                Rule::TruthfulAnswers.require(is_here && entry.index <= raft.commit_index(), what)
             }
             Outcome::Proposal { ticket, result } => {
                 let is_from_client = !self.answer_service(node, ticket, result.is_ok());
@@ -146,7 +152,7 @@ impl Cluster {
                 self.output.ended.push((ticket, answer));
                 self.checker.proposal_ended(id, ticket, result)
             }
-            Outcome::Transfer { ticket, .. } => self.answer_operator(node, ticket, is_open, None),
+            Outcome::Transfer { .. } => Ok(()),
             Outcome::Read { ticket, result } => {
                 let is_from_client = !self.answer_service(node, ticket, result.is_ok());
                 self.tally.reads += u64::from(result.is_ok() && is_from_client);
@@ -156,34 +162,8 @@ impl Cluster {
                     Err(_) => Answer::Refused,
                 };
                 self.output.ended.push((ticket, answer));
-                let applied = self.nodes[node].running.as_ref().map(|running| running.driver.applied().index);
-                self.checker.read_ended(id, ticket, result, applied.unwrap_or_default())
+                self.checker.read_ended(id, ticket, result, applied)
             }
         }
-    }
-
-    /// Checks the answer to an operator. A request must get only one answer. If the answer reports a
-    /// successful change of the members, the entry with this change must be committed on the node that
-    /// answers.
-    fn answer_operator(
-        &self,
-        node: usize,
-        ticket: Ticket,
-        is_open: bool,
-        done: Option<EntryId>,
-    ) -> Result<(), Violation> {
-        let Some(raft) = self.nodes[node].raft() else { return Ok(()) };
-        let is_committed = |id: EntryId| {
-            let is_here = raft.term_at(id.index).is_none_or(|term| term == id.term);
-            is_here && id.index <= raft.commit_index()
-        };
-        let truth = match done {
-            _ if !is_open => "it had been answered before",
-            Some(id) if !is_committed(id) => "no such entry is committed there",
-            _ => return Ok(()),
-        };
-        let answer =
-            done.map_or_else(|| "a change of members or leaders".to_owned(), |id| format!("changed at {id}"));
-        Err(untrue(self.nodes[node].id, ticket, &answer, truth))
     }
 }

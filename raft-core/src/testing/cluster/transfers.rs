@@ -1,7 +1,5 @@
 //! The snapshot transfers of a simulated cluster. Each link has at most one transfer at a time.
 
-use std::collections::BTreeMap;
-
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotOffer};
 use crate::transport::TransferId;
 
@@ -25,24 +23,6 @@ pub(in crate::testing) enum TransferState {
     Accepted(Box<dyn ChunkSink>),
     /// The transfer has ended. The receiver knows this, but the sender does not.
     Ended { complete: bool },
-}
-
-/// The current transfers, keyed by the positions of the sender and the receiver in the cluster.
-#[derive(Default)]
-pub(super) struct Transfers {
-    pub(super) by_link: BTreeMap<(usize, usize), Transfer>,
-    last_id: u64,
-}
-
-impl Transfers {
-    pub(super) const fn next_id(&mut self) -> TransferId {
-        self.last_id += 1;
-        TransferId(self.last_id)
-    }
-
-    pub(super) fn by_id(&mut self, id: TransferId) -> Option<&mut Transfer> {
-        self.by_link.values_mut().find(|transfer| transfer.id == id)
-    }
 }
 
 /// Copies up to `limit` missing chunks. Returns whether the file is complete, or `None` if the transfer has

@@ -19,17 +19,13 @@ pub(super) enum Outgoing {
 }
 
 /// Collects what a node sends. The cluster takes these effects after it has flushed the node's driver.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct NodeTransport {
     outgoing: Arc<Mutex<Vec<Outgoing>>>,
-    fuse: Fuse,
+    pub(super) fuse: Fuse,
 }
 
 impl NodeTransport {
-    pub(super) fn new(fuse: Fuse) -> Self {
-        Self { outgoing: Arc::default(), fuse }
-    }
-
     fn push(&self, outgoing: Outgoing) {
         if self.fuse.admits() {
             lock(&self.outgoing).push(outgoing);

@@ -1,6 +1,6 @@
 //! The past events that the exploration needs for its checks.
 
-use super::node::{Node, Tag};
+use super::node::Node;
 use crate::block::EntryKind;
 use crate::fingerprint::{Mixer, Naming};
 use crate::raft::Raft;
@@ -71,16 +71,14 @@ fn configured_at(node: &Node) -> usize {
 }
 
 fn check_matching(node: &Node, other: &Node) -> Result<(), Violation> {
-    let content = |log: &[Tag], place: usize| {
-        let previous = place.checked_sub(1).map_or(Term(0), |before| log[before].term);
-        Content { previous, kind: log[place].kind, crc: 0 }
-    };
-    for place in 0..node.log.len().min(other.log.len()) {
-        let term = node.log[place].term;
-        if term == other.log[place].term {
-            let entry = EntryId::new(term, LogIndex(place as u64 + 1));
-            rules::check_matching(node.id, entry, content(&node.log, place), content(&other.log, place))?;
+    let mut previous = [Term(0); 2];
+    for (index, (own, theirs)) in (1..).zip(node.log.iter().zip(&other.log)) {
+        if own.term == theirs.term {
+            let found = Content { previous: previous[0], kind: own.kind, crc: 0 };
+            let expected = Content { previous: previous[1], kind: theirs.kind, crc: 0 };
+            rules::check_matching(node.id, EntryId::new(own.term, LogIndex(index)), found, expected)?;
         }
+        previous = [own.term, theirs.term];
     }
     Ok(())
 }

@@ -65,10 +65,7 @@ impl Model {
     pub(super) fn initial(&mut self) -> Result<State, Violation> {
         let voters = usize::from(self.bounds.nodes);
         let configuration = founder(voters, 0);
-        let logs = match self.bounds.logs.is_empty() {
-            true => vec![vec![1]; voters],
-            false => self.bounds.logs.clone(),
-        };
+        let logs = if self.bounds.logs.is_empty() { &vec![vec![1]; voters] } else { &self.bounds.logs };
         let current_term = Term(logs.iter().flatten().max().copied().unwrap_or_default());
         // The first node with an entry of the highest term counts as the former leader of that term. All
         // voters have voted for this node.

@@ -311,8 +311,7 @@ impl Node {
 
     /// Whether the election timer is due but has not fired.
     pub(super) fn is_overdue(&self) -> bool {
-        let waits = self.raft.as_ref().filter(|raft| raft.role() != RoleName::Leader);
-        waits.is_some_and(|raft| raft.next_deadline() <= self.clock)
+        !self.leads() && self.raft().is_some_and(|raft| raft.next_deadline() <= self.clock)
     }
 
     /// The number of writes that are not durable.

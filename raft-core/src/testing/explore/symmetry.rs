@@ -53,9 +53,8 @@ pub(super) fn renamings(voters: u64, nodes: u64, lives: u64) -> Vec<Renaming> {
     orders.into_iter().map(renaming).collect()
 }
 
-fn insertions(order: &[u64], id: u64) -> Vec<Vec<u64>> {
-    let at = |place: usize| [&order[..place], &[id], &order[place..]].concat();
-    (0..=order.len()).map(at).collect()
+fn insertions(order: &[u64], id: u64) -> impl Iterator<Item = Vec<u64>> {
+    (0..=order.len()).map(move |place| [&order[..place], &[id], &order[place..]].concat())
 }
 
 fn first_requests(nodes: u64, lives: u64) -> Vec<(u64, u64)> {

@@ -1,6 +1,6 @@
-//! Records how the search has reached each state, and describes counterexamples.
+//! Reconstructs and describes the actions that lead to a violation.
 
-use std::fmt;
+use std::{fmt, iter};
 
 use super::action::{Action, Event};
 use super::model::Model;
@@ -10,31 +10,8 @@ use crate::membership::configuration::MemberChange;
 use crate::testing::cluster::{kind, summary};
 use crate::testing::rules::Violation;
 
-/// For each state after the first, in the order of discovery: the number of the previous state, and the
-/// action that led from there to this state.
-#[derive(Default)]
-pub(super) struct Trail {
-    steps: Vec<(u32, Action)>,
-}
-
-impl Trail {
-    pub(super) fn push(&mut self, before: u64, action: Action) {
-        let before = u32::try_from(before).expect("the memory ends before the numbers");
-        self.steps.push((before, action));
-    }
-
-    /// The actions from the first state to the state with this number.
-    pub(super) fn to(&self, number: u64) -> impl Iterator<Item = Action> + use<> {
-        let mut actions = Vec::new();
-        let mut number = usize::try_from(number).expect("states are counted in memory");
-        while number > 0 {
-            let (before, action) = self.steps[number - 1];
-            actions.push(action);
-            number = before as usize;
-        }
-        actions.into_iter().rev()
-    }
-}
+/// The number of a state, counted in the order of discovery, and an action in that state.
+pub(super) type Edge = (u32, Action);
 
 /// A shortest sequence of actions that breaks a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,20 +32,17 @@ impl fmt::Display for Counterexample {
 }
 
 impl Counterexample {
-    /// Describes `actions`, which start in the first state. The last action breaks the rule.
-    pub(super) fn new(model: &mut Model, actions: Vec<Action>, violation: Violation) -> Box<Self> {
+    /// Follows `trail` back to the first state. The action of `last` breaks the rule.
+    pub(super) fn new(model: &mut Model, trail: &[Edge], last: Edge, violation: Violation) -> Box<Self> {
+        let earlier = |(number, _): &Edge| Some(trail[number.checked_sub(1)? as usize]);
+        let path: Vec<Edge> = iter::successors(Some(last), earlier).collect();
         let mut steps = Vec::new();
         let mut state = model.initial().expect("exploration began there");
-        for action in actions {
-            let text = describe(model, &state, action);
-            match model.apply(&state, action) {
-                Ok(next) => {
-                    let next = next.expect("this action was possible before");
-                    steps.push(format!("{text}{}", changes(model, &state, &next)));
-                    state = next;
-                }
-                Err(_) => steps.push(text),
-            }
+        for (_, action) in path.into_iter().rev() {
+            // The last action fails, so it has no next state.
+            let next = model.apply(&state, action).ok().flatten().unwrap_or(state);
+            steps.push(describe(model, &state, action) + &changes(model, &state, &next));
+            state = next;
         }
         Box::new(Self { violation, steps })
     }

@@ -31,11 +31,9 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
     session.submit(append([block(1, 6, 9)]));
     session.submit(with_vote(2, 2, append([block(2, 10, 11)])));
     let events = session.run()?;
-    if !matches!(events[..], [LogEvent::Failed(_)]) || session.queued.len() != 2 {
-        let found =
-            format!("after a failed sync it reports {events:?}, and {} writes not", session.queued.len());
-        return Err(session.failure(LogSentence::Poisoned, found));
-    }
+    let found = format!("a failed sync reports {events:?}, and leaves {} writes", session.queued.len());
+    let has_failed = matches!(events[..], [LogEvent::Failed(_)]);
+    session.require(has_failed && session.queued.len() == 2, LogSentence::Poisoned, found)?;
     session.submit(append([block(2, 12, 12)]));
     let events = session.run()?;
     let found = format!("after Failed it reports {events:?}, and {} writes not", session.queued.len());

@@ -14,11 +14,14 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec
     if !fresh().set_full(false) {
         return Ok(vec![LogSentence::Full]);
     }
-    writes_wait(Session::open("writes on a full disk", fresh())?)?;
-    votes_do_not_wait(Session::open("votes on a full disk", fresh())?)?;
-    for is_crash in [false, true] {
-        open_and_go_on(Session::open("opening on a full disk", fresh())?, is_crash)?;
-    }
+    let mut with_entries = |name: &str| {
+        let mut session = Session::open(name, fresh())?;
+        session.write(with_vote(1, 1, append([block(1, 1, 10)]))).map(|()| session)
+    };
+    writes_wait(with_entries("writes on a full disk")?)?;
+    votes_do_not_wait(with_entries("votes on a full disk")?)?;
+    open_and_go_on(with_entries("opening on a full disk")?, false)?;
+    open_and_go_on(with_entries("recovery on a full disk")?, true)?;
     Ok(Vec::new())
 }
 
@@ -30,9 +33,7 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
         let first = session.submitted.last().index.0 + 1;
         session.submit(append([block(1, first, first + 9)]));
         let others = session.run()?;
-        if let Some(event) = others.first() {
-            return Err(session.failure(LogSentence::Full, format!("on a full disk, it reports {event:?}")));
-        }
+        session.require(others.is_empty(), LogSentence::Full, format!("a full disk causes {others:?}"))?;
         let found = "writes wait, but the store does not report a full disk";
         session.require(session.queued.is_empty() || session.reports_full, LogSentence::Full, found)?;
     }
@@ -48,12 +49,7 @@ fn make_room<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.expect_contents()
 }
 
-fn start<H: LogHarness>(session: &mut Session<H>) -> Checked {
-    session.write(with_vote(1, 1, append([block(1, 1, 10)])))
-}
-
 fn writes_wait<H: LogHarness>(mut session: Session<H>) -> Checked {
-    start(&mut session)?;
     for _ in 0..2 {
         fill_up(&mut session)?;
         make_room(&mut session)?;
@@ -62,7 +58,6 @@ fn writes_wait<H: LogHarness>(mut session: Session<H>) -> Checked {
 }
 
 fn votes_do_not_wait<H: LogHarness>(mut session: Session<H>) -> Checked {
-    start(&mut session)?;
     session.harness.set_full(true);
     for term in 2..5 {
         session.submit(vote(term, 2));
@@ -75,7 +70,6 @@ fn votes_do_not_wait<H: LogHarness>(mut session: Session<H>) -> Checked {
 }
 
 fn open_and_go_on<H: LogHarness>(mut session: Session<H>, is_crash: bool) -> Checked {
-    start(&mut session)?;
     fill_up(&mut session)?;
     if is_crash {
         if session.crash(Crash::POWER_CUT)?.is_none() {

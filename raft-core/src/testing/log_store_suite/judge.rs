@@ -1,9 +1,8 @@
 //! Checks whether the contract allows the log that a store has recovered. If not, finds the sentence that the
 //! store breaks.
 
-use super::model::without;
 use super::session::Session;
-use super::{Checked, LogFailure, LogHarness, LogSentence};
+use super::{Checked, LogHarness, LogSentence, SuiteFailure};
 use crate::storage::Recovered;
 use crate::testing::sim_log::LogImage;
 
@@ -17,11 +16,7 @@ impl<H: LogHarness> Session<H> {
 
     /// Checks the log that a store has recovered after a crash, and returns this log.
     pub(super) fn judge(&self, recovered: &Recovered) -> Checked<LogImage> {
-        let mut allowed = vec![self.durable.clone()];
-        for write in &self.queued {
-            let log = allowed.last().expect("starts with one");
-            allowed.extend(log.stages(write));
-        }
+        let allowed: Vec<LogImage> = self.durable.crash_outcomes(&self.queued).collect();
         let log = allowed.iter().find_map(|log| self.matching(log, recovered));
         log.ok_or_else(|| self.convict(recovered, &allowed))
     }
@@ -38,12 +33,12 @@ impl<H: LogHarness> Session<H> {
     /// compact may be missing.
     fn equal(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
         let base = recovered.base.index;
-        let log = without(log, base).filter(|_| base <= self.may_drop.max(log.base().index))?;
+        let log = log.compacted(base).filter(|_| base <= self.may_drop.max(log.base().index))?;
         (log.recovered() == *recovered).then_some(log)
     }
 
     /// The violation of a store whose recovered log is none of the `allowed` ones.
-    fn convict(&self, recovered: &Recovered, allowed: &[LogImage]) -> LogFailure {
+    fn convict(&self, recovered: &Recovered, allowed: &[LogImage]) -> SuiteFailure<LogSentence> {
         let with_other_vote = |log: &LogImage| {
             let recovered = Recovered { hard_state: log.hard_state, ..recovered.clone() };
             self.matching(log, &recovered).is_some()

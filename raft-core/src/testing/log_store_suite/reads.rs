@@ -1,9 +1,9 @@
 //! Tests the answers to reads: ranges, size limits, and reads that race with writes.
 
-use super::model::entries_of;
 use super::script::{append, block, configuration_block, reset, truncate, two_term_block, with_vote};
 use super::session::Session;
 use super::{Checked, LogHarness, LogSentence};
+use crate::block::Block;
 use crate::types::{EntryId, LogIndex, Term};
 
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
@@ -37,14 +37,13 @@ fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
     let request = session.ask(1, 12, usize::MAX);
     session.submit(truncate(6, [block(2, 6, 9)]));
     let blocks = session.answer(&request)?.unwrap_or_default();
-    let found = entries_of(&blocks);
+    let found: Vec<_> = blocks.iter().flat_map(Block::entries).collect();
     let contiguous = found.iter().zip(1..).all(|(entry, index)| entry.id.index.0 == index);
-    let all = [&old, &session.submitted].map(|log| entries_of(log.blocks())).concat();
+    let all: Vec<_> = old.entries().chain(session.submitted.entries()).collect();
     let known = found.iter().all(|entry| all.contains(entry));
-    if found.len() < 5 || !contiguous || !known {
-        let ids: Vec<_> = found.iter().map(|entry| entry.id.to_string()).collect();
-        return Err(session.failure(LogSentence::Reads, format!("the answer holds entries {ids:?}")));
-    }
+    let ids: Vec<_> = found.iter().map(|entry| entry.id.to_string()).collect();
+    let holds = format!("the answer holds entries {ids:?}");
+    session.require(found.len() >= 5 && contiguous && known, LogSentence::Reads, holds)?;
     session.settle()?;
     session.expect_contents()?;
     session.expect_read(6, 9, usize::MAX)

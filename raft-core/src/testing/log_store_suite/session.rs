@@ -2,16 +2,13 @@
 
 use std::collections::VecDeque;
 
-use super::model::{entries_of, without};
-use super::{Checked, LogFailure, LogHarness, LogSentence};
+use super::{Checked, LogHarness, LogSentence, SuiteFailure};
 use crate::block::Block;
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{LogEvent, LogStore, ReadFailure, ReadRequest, Recovered, Write};
 use crate::testing::sim_log::LogImage;
 use crate::testing::suite::{Crash, snapshot};
 use crate::types::{EntryId, LogIndex, WriteId};
-
-pub(super) type Answer = Result<Vec<Block>, ReadFailure>;
 
 pub(super) struct Session<H: LogHarness> {
     name: String,
@@ -59,8 +56,12 @@ impl<H: LogHarness> Session<H> {
         Ok(session)
     }
 
-    pub(super) fn failure(&self, sentence: LogSentence, found: impl Into<String>) -> LogFailure {
-        LogFailure { sentence, check: self.name.clone(), found: found.into() }
+    pub(super) fn failure(
+        &self,
+        sentence: LogSentence,
+        found: impl Into<String>,
+    ) -> SuiteFailure<LogSentence> {
+        SuiteFailure { sentence, check: self.name.clone(), found: found.into() }
     }
 
     pub(super) fn require(&self, is_kept: bool, sentence: LogSentence, found: impl Into<String>) -> Checked {
@@ -158,7 +159,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     /// Runs the store, which must answer `request` and report nothing else.
-    pub(super) fn answer(&mut self, request: &ReadRequest) -> Checked<Answer> {
+    pub(super) fn answer(&mut self, request: &ReadRequest) -> Checked<Result<Vec<Block>, ReadFailure>> {
         let mut events = self.run()?;
         match (events.pop(), events.is_empty()) {
             (Some(LogEvent::Read { id, answer }), true) if id == request.id => Ok(answer),
@@ -177,9 +178,9 @@ impl<H: LogHarness> Session<H> {
             let found = format!("read {request:?} of durable entries is answered by {failure:?}");
             self.failure(LogSentence::Reads, found)
         })?;
-        let mut expected = entries_of(self.durable.blocks());
+        let mut expected: Vec<_> = self.durable.entries().collect();
         expected.retain(|entry| (request.from..=request.through).contains(&entry.id.index));
-        let found = entries_of(&blocks);
+        let found: Vec<_> = blocks.iter().flat_map(Block::entries).collect();
         if !expected.starts_with(&found) {
             let same = found.iter().zip(&expected).take_while(|(found, expected)| found == expected).count();
             let [found, expected] =
@@ -191,14 +192,10 @@ impl<H: LogHarness> Session<H> {
         }
         let bytes: usize = blocks.iter().map(Block::encoded_bytes).sum();
         let complete = found.len() == expected.len();
-        let describe = || format!("{} blocks, {bytes} bytes answer read {request:?}", blocks.len());
-        if bytes > max_bytes && blocks.len() > 1 || found.is_empty() && !expected.is_empty() {
-            return Err(self.failure(LogSentence::MaxBytes, describe()));
-        }
-        if !complete && max_bytes == usize::MAX {
-            return Err(self.failure(LogSentence::Reads, describe()));
-        }
-        Ok(())
+        let fits = bytes <= max_bytes || blocks.len() == 1;
+        let sizes = format!("{} blocks, {bytes} bytes answer read {request:?}", blocks.len());
+        self.require(fits && (complete || !found.is_empty()), LogSentence::MaxBytes, &sizes)?;
+        self.require(complete || max_bytes < usize::MAX, LogSentence::Reads, sizes)
     }
 
     /// Compares the whole log of the store with the durable log. Also checks that a read before the start of
@@ -225,7 +222,7 @@ impl<H: LogHarness> Session<H> {
         let request = self.ask(first.0, first.0, usize::MAX);
         if let Err(ReadFailure::Compacted { first: now }) = self.answer(&request)? {
             let shorter =
-                without(&self.durable, now.prev()).filter(|_| now > first && now.prev() <= self.may_drop);
+                self.durable.compacted(now.prev()).filter(|_| now > first && now.prev() <= self.may_drop);
             let found = format!(
                 "it says Compacted with first entry {now}, where only entries through {} may be gone",
                 self.may_drop
@@ -245,8 +242,9 @@ impl<H: LogHarness> Session<H> {
         self.require(is_compacted, LogSentence::Compacted, found)
     }
 
-    /// Closes the idle store and opens it again. The store must still have the same log.
+    /// Completes all writes, closes the store and opens it again. The store must still have the same log.
     pub(super) fn reopen(&mut self) -> Checked {
+        self.settle()?;
         self.close();
         let recovered = self.open_again(LogSentence::Recovered)?;
         self.expect_recovered(&recovered)?;

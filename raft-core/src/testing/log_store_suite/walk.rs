@@ -1,6 +1,5 @@
 //! Tests the store with long random sequences of valid writes, reads, restarts and crashes.
 
-use super::model::entries_of;
 use super::script::{append, block, configuration_block, fill, reset, truncate, vote, with_vote};
 use super::session::Session;
 use super::{Checked, LogHarness};
@@ -38,12 +37,12 @@ impl<H: LogHarness> Walk<H> {
                 11 => self.read()?,
                 12 => self.compact()?,
                 13 => self.reset()?,
-                14 => self.reopen()?,
+                14 => self.session.reopen()?,
                 15 => self.fill(),
                 _ => self.crash()?,
             }
         }
-        self.reopen()
+        self.session.reopen()
     }
 
     fn term(&self) -> u64 {
@@ -88,7 +87,7 @@ impl<H: LogHarness> Walk<H> {
 
     /// Submits a repair (`Write::fill`) for an undamaged entry. The log must not change.
     fn fill(&mut self) {
-        let entries = entries_of(self.session.submitted.blocks());
+        let entries: Vec<_> = self.session.submitted.entries().collect();
         if entries.is_empty() {
             return;
         }
@@ -117,7 +116,7 @@ impl<H: LogHarness> Walk<H> {
     /// snapshot covers.
     fn compact(&mut self) -> Checked {
         self.session.settle()?;
-        let entries = entries_of(self.session.durable.blocks());
+        let entries: Vec<_> = self.session.durable.entries().collect();
         let at = self.dice.place(entries.len() + 1);
         match entries.get(at).map(|entry| entry.id) {
             Some(through) if through.index > self.session.may_drop => {
@@ -136,11 +135,6 @@ impl<H: LogHarness> Walk<H> {
         let base = EntryId::new(Term(self.term()), LogIndex(self.last() + 1 + self.dice.below(30)));
         self.session.submit(reset(base, []));
         Ok(())
-    }
-
-    fn reopen(&mut self) -> Checked {
-        self.session.settle()?;
-        self.session.reopen()
     }
 
     fn crash(&mut self) -> Checked {

@@ -14,6 +14,7 @@ pub(in crate::testing) struct History {
 }
 
 impl History {
+    /// The last entry that any node has committed.
     pub(in crate::testing) const fn commit_index(&self) -> LogIndex {
         LogIndex(self.committed.len() as u64)
     }
@@ -44,8 +45,8 @@ impl History {
     fn check_complete(&self, leader: &Raft) -> Result<(), Violation> {
         let known = usize::try_from(leader.commit_index().0).unwrap_or(usize::MAX);
         let leads = leader.hard_state().current_term;
-        let earlier = self.committed.iter().skip(known).filter(|(_, term)| *term < leads);
-        earlier.into_iter().try_for_each(|(entry, _)| check_has(leader, *entry, "leads a later term"))
+        let mut earlier = self.committed.iter().skip(known).filter(|(_, term)| *term < leads);
+        earlier.try_for_each(|(entry, _)| check_has(leader, *entry, "leads a later term"))
     }
 
     /// Checks `node` after a change of its log or its commit index, and records new committed entries.
@@ -59,10 +60,8 @@ impl History {
         others: impl IntoIterator<Item = &'a Raft>,
     ) -> Result<bool, Violation> {
         let (after, term) = (node.commit_index(), node.hard_state().current_term);
-        if after < before {
-            let what = format!("the commit index of {} falls from {before} to {after}", name(node.id()));
-            return Err(Violation::new(Rule::CommitNeverFalls, what));
-        }
+        let what = || format!("the commit index of {} falls from {before} to {after}", name(node.id()));
+        Rule::CommitNeverFalls.require(after >= before, what)?;
         let known = self.commit_index();
         for index in (checked.next().0..=after.min(known).0).map(LogIndex) {
             let committed = self.committed_at(index);
@@ -79,8 +78,7 @@ impl History {
         if is_new {
             let leads_later =
                 |other: &&Raft| other.role() == RoleName::Leader && other.hard_state().current_term > term;
-            let later = others.into_iter().filter(leads_later);
-            later.into_iter().try_for_each(|leader| self.check_complete(leader))?;
+            others.into_iter().filter(leads_later).try_for_each(|leader| self.check_complete(leader))?;
         }
         Ok(is_new)
     }

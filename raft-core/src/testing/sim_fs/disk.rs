@@ -4,29 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use super::faults::{Fate, Faults, OperationKind};
+use super::faults::{Faults, OperationKind};
 use super::file_data::FileData;
 use super::names::{Entry, Names, Node, absolute};
 use super::power::PowerLoss;
 
 /// The disk that the handles of a [`SimFs`](super::SimFs) share.
+#[derive(Default)]
 pub(super) struct Disk {
     pub(super) seed: u64,
     pub(super) faults: Faults,
     pub(super) files: BTreeMap<Node, FileData>,
     pub(super) names: Names,
-    next_node: u64,
+    pub(super) next_node: u64,
     pub(super) locked: BTreeSet<Node>,
 }
 
 impl Disk {
-    pub(super) fn new(seed: u64) -> Self {
-        let (faults, names) = (Faults::default(), Names::new());
-        Self { seed, faults, files: BTreeMap::new(), names, next_node: 0, locked: BTreeSet::new() }
-    }
-
     pub(super) fn create_new(&mut self, path: &Path) -> io::Result<Node> {
-        self.faults.check_alive()?;
         let added = absolute(path)?;
         if self.names.find(&added)?.is_some() {
             return Err(ErrorKind::AlreadyExists.into());
@@ -39,11 +34,6 @@ impl Disk {
         Ok(node)
     }
 
-    pub(super) fn cached(&self, node: Node) -> io::Result<&[u8]> {
-        self.faults.check_alive()?;
-        Ok(self.files[&node].cached())
-    }
-
     /// The number of unsynced sectors, file lengths and name changes, each of which a power failure can undo.
     pub(super) fn unsynced(&self) -> usize {
         let of = |file: &FileData| usize::from(file.length_is_unsynced()) + file.dirty_sectors();
@@ -51,11 +41,8 @@ impl Disk {
     }
 
     pub(super) fn after_power_cut(&self, choice: PowerLoss) -> Self {
-        let mut number = 0;
-        let mut next = || {
-            number += 1;
-            number - 1
-        };
+        let mut effects = 0..;
+        let mut next = || effects.next().expect("the range has no end");
         let mut files = BTreeMap::new();
         for (node, file) in self.named_files() {
             let keep_length = file.length_is_unsynced() && choice.keeps(self.seed, next());
@@ -74,15 +61,13 @@ impl Disk {
     }
 
     fn for_next_process(&self, files: BTreeMap<Node, FileData>, names: Names) -> Self {
-        Self { files, names, faults: self.faults.for_next_process(), locked: BTreeSet::new(), ..*self }
+        let faults = Faults { capacity: self.faults.capacity, ..Faults::default() };
+        Self { files, names, faults, locked: BTreeSet::new(), ..*self }
     }
 
     /// Begins an operation that has no effect if it fails.
     pub(super) fn begin(&mut self, kind: OperationKind, path: &Path) -> io::Result<()> {
-        match self.faults.begin(kind, path.to_owned())? {
-            Fate::Whole => Ok(()),
-            Fate::Broken(error) => Err(error),
-        }
+        self.faults.begin(kind, path)?
     }
 
     pub(super) fn file(&mut self, node: Node) -> &mut FileData {

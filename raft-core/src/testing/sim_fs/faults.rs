@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::testing::draw::draw_below;
 
@@ -48,14 +48,6 @@ pub struct Crashed {
 /// The error code of a medium that fails.
 const EIO: i32 = 5;
 
-/// The result of an operation.
-pub(super) enum Fate {
-    /// The operation succeeds.
-    Whole,
-    /// The operation fails with this error. A write can first write some of its bytes.
-    Broken(io::Error),
-}
-
 /// The planned faults and the operations so far.
 #[derive(Default)]
 pub(super) struct Faults {
@@ -69,41 +61,38 @@ pub(super) struct Faults {
     pub(super) capacity: Option<usize>,
     pub(super) crashed: Option<Crashed>,
     pub(super) log: Vec<Operation>,
-    syncs: u64,
+    pub(super) syncs: u64,
 }
 
 impl Faults {
-    pub(super) fn for_next_process(&self) -> Self {
-        Self { capacity: self.capacity, ..Self::default() }
-    }
-
     /// Fails if the simulated process has ended.
     pub(super) fn check_alive(&self) -> io::Result<()> {
         self.crashed.map_or(Ok(()), |crashed| Err(io::Error::other(crashed)))
     }
 
-    /// Begins an operation. If this returns an error, the operation has no effect.
-    pub(super) fn begin(&mut self, kind: OperationKind, path: PathBuf) -> io::Result<Fate> {
+    /// Begins an operation. After an outer error, the operation has no effect at all. The inner result is
+    /// that of an operation that runs: a write that fails can still write some of its bytes.
+    pub(super) fn begin(&mut self, kind: OperationKind, path: &Path) -> io::Result<io::Result<()>> {
         self.check_alive()?;
         let operation = self.log.len() as u64;
         if self.crash_at == Some(operation) {
             self.crashed = Some(Crashed { operation });
             let error = io::Error::other(Crashed { operation });
             let cut = self.cuts_write && kind == OperationKind::Write;
-            return if cut { Ok(Fate::Broken(error)) } else { Err(error) };
+            return if cut { Ok(Err(error)) } else { Err(error) };
         }
         let mut fails = self.fail_at.contains(&operation);
         if matches!(kind, OperationKind::SyncData | OperationKind::SyncDir) {
             fails |= self.fail_sync_at.contains(&self.syncs);
             self.syncs += 1;
         }
-        self.log.push(Operation { kind, path });
+        self.log.push(Operation { kind, path: path.to_owned() });
         Ok(if self.full_at.contains(&operation) {
-            Fate::Broken(io::ErrorKind::StorageFull.into())
+            Err(io::ErrorKind::StorageFull.into())
         } else if fails {
-            Fate::Broken(io::Error::from_raw_os_error(EIO))
+            Err(io::Error::from_raw_os_error(EIO))
         } else {
-            Fate::Whole
+            Ok(())
         })
     }
 

@@ -122,7 +122,8 @@ fn copy_sector(sector: usize, from: &[u8], to: &mut [u8], bytes: usize) {
     }
 }
 
-fn flip_each(image: &mut [u8], pattern: &[u8]) -> usize {
+/// Flips a bit in every copy of `pattern`. Returns the number of copies.
+pub(in crate::testing) fn flip_each(image: &mut [u8], pattern: &[u8]) -> usize {
     let Some(first) = pattern.first() else { return 0 };
     let is_copy = |at: &usize| image[*at] == *first && image[*at..].starts_with(pattern);
     let found: Vec<_> = (0..image.len()).filter(is_copy).collect();

@@ -40,12 +40,14 @@ pub(super) struct Names {
     pending: Vec<Change>,
 }
 
-impl Names {
-    pub(super) fn new() -> Self {
+impl Default for Names {
+    fn default() -> Self {
         let root = Entries::from([(PathBuf::from("/"), Entry::Folder)]);
         Self { cached: root.clone(), durable: root, pending: Vec::new() }
     }
+}
 
+impl Names {
     pub(super) fn get(&self, path: &Path) -> Option<Entry> {
         self.cached.get(path).copied()
     }

@@ -1,5 +1,3 @@
-use std::path::Path;
-
 use super::*;
 
 fn disk() -> SimFs {
@@ -287,12 +285,8 @@ fn without_any_one_of_its_syncs_a_program_loses_data() {
         fs.suppress_sync(site);
         generic_program(&fs).unwrap();
         let after = fs.power_loss(PowerLoss::NothingUnsynced);
-        assert!(
-            after.contents("/d/a").is_ok_and(|bytes| bytes.is_empty()) || after.contents("/d/a").is_err()
-        );
-        let again = fs.power_loss(PowerLoss::NothingUnsynced);
-        again.suppress_sync(site);
-        assert_eq!(again.sync_sites(), fs.sync_sites(), "sites belong to the code");
+        assert!(read(&after, "/d/a").is_none_or(|bytes| bytes.is_empty()));
+        assert_eq!(after.sync_sites(), fs.sync_sites(), "sites belong to the code");
     }
 }
 

@@ -20,17 +20,10 @@ pub struct LogImage {
     blocks: VecDeque<Block>,
     /// The entries whose payloads are damaged.
     rotten: BTreeSet<LogIndex>,
-    lost: Option<LostTail>,
-}
-
-/// Durable entries that damage has removed from the end of the log. The log keeps this record until it is
-/// again at least as up-to-date as before the loss.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct LostTail {
-    /// The last lost entry, or `None` if the log cannot determine it.
-    floor: Option<EntryId>,
-    /// All lost entries. Only the checker uses this set. A real log would not know the lost entries.
-    entries: BTreeSet<EntryId>,
+    /// What the log knows about durable entries that damage has removed from its end.
+    floor: VoteFloor,
+    /// These lost entries. Only the checker uses this set. A real log would not know them.
+    lost: BTreeSet<EntryId>,
 }
 
 /// The part of a write that survives a crash.
@@ -62,6 +55,10 @@ impl LogImage {
     /// The blocks, first to last.
     pub fn blocks(&self) -> impl Iterator<Item = &Block> {
         self.blocks.iter()
+    }
+
+    pub(in crate::testing) fn entries(&self) -> impl Iterator<Item = EntryRef<'_>> {
+        self.blocks.iter().flat_map(Block::entries)
     }
 
     /// The term of the entry at `index`, if that entry is in the log or is the [`base`](Self::base).
@@ -113,8 +110,18 @@ impl LogImage {
         }
     }
 
+    /// All logs that a crash can leave while `writes` are pending, starting with this log.
+    pub(in crate::testing) fn crash_outcomes(&self, writes: &VecDeque<Write>) -> impl Iterator<Item = Self> {
+        let mut before = self.clone();
+        std::iter::once(self.clone()).chain(writes.iter().flat_map(move |write| {
+            let stages = before.stages(write);
+            before.apply(write);
+            stages
+        }))
+    }
+
     /// The log before `write`, and the log after each part of `write` that can survive a crash.
-    pub(in crate::testing) fn stages(&self, write: &Write) -> Vec<Self> {
+    fn stages(&self, write: &Write) -> Vec<Self> {
         let entries = write.append.iter().map(Block::entry_count).sum();
         let parts = [Part::Nothing, Part::HardState].into_iter().chain((0..=entries).map(Part::Entries));
         let with_fills =
@@ -129,13 +136,11 @@ impl LogImage {
     }
 
     /// If the log lacks `snapshot`, the last entry of the newest snapshot, empties the log so that it starts
-    /// after that entry. Every log store does this when it opens. Returns whether the log has changed.
-    pub fn start_after(&mut self, snapshot: EntryId) -> bool {
-        let lacks = self.base.index < snapshot.index && self.term_at(snapshot.index) != Some(snapshot.term);
-        if lacks {
+    /// after that entry. Every log store does this when it opens.
+    pub fn start_after(&mut self, snapshot: EntryId) {
+        if self.base.index < snapshot.index && self.term_at(snapshot.index) != Some(snapshot.term) {
             self.apply(&Write { reset: Some(snapshot), ..Write::default() });
         }
-        lacks
     }
 
     /// Whether `found` describes this log. The store that has reported `found` can still have entries that
@@ -159,10 +164,10 @@ impl LogImage {
             && found.floor == expected.floor
     }
 
-    /// Clears `lost` once the log is again at least as up-to-date as before the loss.
+    /// Forgets the lost entries once the log is again at least as up-to-date as before the loss.
     fn make_up_for_lost(&mut self) {
-        let last = self.last();
-        if self.lost.take_if(|lost| lost.floor.is_some_and(|floor| last >= floor)).is_some() {
+        if matches!(self.floor, VoteFloor::Entry(floor) if self.last() >= floor) {
+            (self.floor, self.lost) = (VoteFloor::LastEntry, BTreeSet::new());
             mark!(TailMadeGood);
         }
     }
@@ -175,32 +180,21 @@ impl LogImage {
         if from > last.index {
             return false;
         }
-        let before = self.lost.take();
-        let floor = match &before {
-            Some(lost) => lost.floor.map(|floor| floor.max(last)),
-            None => Some(last),
+        self.floor = match self.floor {
+            VoteFloor::LastEntry if known => VoteFloor::Entry(last),
+            VoteFloor::Entry(floor) if known => VoteFloor::Entry(floor.max(last)),
+            _ => VoteFloor::Unknown,
         };
-        let mut entries = before.map_or_else(BTreeSet::new, |lost| lost.entries);
         let all = self.blocks.iter().flat_map(Block::entries);
-        entries.extend(all.map(|entry| entry.id).filter(|id| id.index >= from));
+        self.lost.extend(all.map(|entry| entry.id).filter(|id| id.index >= from));
         self.truncate_from(from);
-        self.lost = Some(LostTail { floor: floor.filter(|_| known), entries });
         true
     }
 
     /// Whether damage has removed this entry, and the log has not caught up since. Until then, the node votes
     /// only for candidates that have this entry.
-    #[must_use]
-    pub fn has_lost(&self, entry: EntryId) -> bool {
-        self.lost.as_ref().is_some_and(|lost| lost.entries.contains(&entry))
-    }
-
-    fn floor(&self) -> VoteFloor {
-        match &self.lost {
-            None => VoteFloor::LastEntry,
-            Some(LostTail { floor: Some(floor), .. }) => VoteFloor::Entry(*floor),
-            Some(LostTail { floor: None, .. }) => VoteFloor::Unknown,
-        }
+    pub(in crate::testing) fn has_lost(&self, entry: EntryId) -> bool {
+        self.lost.contains(&entry)
     }
 
     fn truncate_from(&mut self, from: LogIndex) {
@@ -234,6 +228,13 @@ impl LogImage {
         }
         self.base = EntryId::new(term, through);
         self.rotten = self.rotten.split_off(&through.next());
+    }
+
+    /// A copy without the entries through `index`. `None` if the log does not have the entry at `index`.
+    pub(in crate::testing) fn compacted(&self, index: LogIndex) -> Option<Self> {
+        let mut log = self.clone();
+        log.compact(index);
+        (log.base.index == index).then_some(log)
     }
 
     /// Answers a read.
@@ -278,8 +279,7 @@ impl LogImage {
     pub fn recovered(&self) -> Recovered {
         let mut runs: Vec<TermRun> = self.blocks.iter().flat_map(Block::runs).copied().collect();
         runs.dedup_by_key(|run| run.term);
-        let entries = self.blocks.iter().flat_map(Block::entries);
-        let readable = entries.filter(|entry| !self.rotten.contains(&entry.id.index));
+        let readable = self.entries().filter(|entry| !self.rotten.contains(&entry.id.index));
         let configurations = readable.filter(|entry| entry.kind == EntryKind::Configuration).map(|entry| {
             let decoded = Configuration::decode(entry.payload);
             (entry.id.index, decoded.expect("it was encoded when it was appended"))
@@ -291,32 +291,29 @@ impl LogImage {
             configurations: configurations.collect(),
             runs,
             damaged: self.rotten.iter().copied().collect(),
-            floor: self.floor(),
+            floor: self.floor,
         }
     }
 
     /// Flips the first bit in the payload of the entry at `index`. Returns whether there was such a payload.
     pub fn damage(&mut self, index: LogIndex) -> bool {
-        if self.rotten.contains(&index) || !self.edit(index, |payload| payload[0] ^= 1) {
-            return false;
-        }
-        self.rotten.insert(index)
+        let is_intact = !self.rotten.contains(&index);
+        is_intact && self.edit(index, |payload| payload[0] ^= 1) && self.rotten.insert(index)
     }
 
     /// The payload of the entry at `index`, if it is intact and no other entry contains the same bytes.
     pub(in crate::testing) fn unique_payload(&self, index: LogIndex) -> Option<Vec<u8>> {
-        let entries = || self.blocks.iter().flat_map(Block::entries);
-        let payload = entries().find(|entry| entry.id.index == index)?.payload;
+        let payload = self.entries().find(|entry| entry.id.index == index)?.payload;
         let contains = |other: &[u8]| other.windows(payload.len()).any(|part| part == payload);
         let is_intact = !payload.is_empty() && !self.rotten.contains(&index);
-        let is_unique = || entries().filter(|entry| contains(entry.payload)).count() == 1;
+        let is_unique = || self.entries().filter(|entry| contains(entry.payload)).count() == 1;
         (is_intact && is_unique()).then(|| payload.to_vec())
     }
 
     /// The first index after `after` at which an entry is damaged or lost.
     #[must_use]
     pub fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
-        let lost = self.lost.as_ref().map(|_| self.last().index.max(after).next());
+        let lost = self.lost.first().map(|_| self.last().index.max(after).next());
         self.rotten.range(after.next()..).next().copied().or(lost)
     }
 

@@ -37,16 +37,8 @@ fn writes_are_durable_only_after_the_simulator_completes_them() {
     assert_eq!(log.with_durable(last_and_term), (3, 1));
     assert_eq!((log.complete_writes(9), log.complete_writes(1)), (Some(WriteId(2)), None));
     assert_eq!(log.with_durable(last_and_term), (6, 2));
-    let reported: Vec<_> = events
-        .lock()
-        .unwrap()
-        .iter()
-        .map(|event| match event {
-            LogEvent::Durable(id) => id.0,
-            other => panic!("{other:?}"),
-        })
-        .collect();
-    assert_eq!(reported, [1, 2]);
+    let events = events.lock().unwrap();
+    assert!(matches!(events[..], [LogEvent::Durable(WriteId(1)), LogEvent::Durable(WriteId(2))]));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotView};
+use crate::testing::sim_fs::flip_each;
 
 /// The size of a chunk, so small that even small snapshots have several chunks.
 const CHUNK_BYTES: u32 = 64;
@@ -32,10 +33,7 @@ impl SnapshotFile {
         Ok(Self { info, bytes: bytes.into() })
     }
 
-    /// The bytes, if they match the description.
-    ///
-    /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if they do not.
+    /// The bytes, or [`io::ErrorKind::InvalidData`] if they do not match the length and the digest in `info`.
     pub(super) fn verify(&self) -> io::Result<&Bytes> {
         if digest(&self.bytes) == self.info.digest && self.bytes.len() as u64 == self.info.length {
             return Ok(&self.bytes);
@@ -85,18 +83,12 @@ impl SnapshotImage {
         damaged.map(|file| file.info).collect()
     }
 
-    /// Flips a bit in every copy of `pattern` in every file. Returns the number of copies. An empty pattern
-    /// has no copies.
+    /// Flips a bit in every copy of `pattern` in every file. Returns the number of copies.
     pub fn damage(&mut self, pattern: &[u8]) -> usize {
         let mut copies = 0;
-        for file in self.files.iter_mut().filter(|_| !pattern.is_empty()) {
+        for file in &mut self.files {
             let mut bytes = file.bytes.to_vec();
-            for at in 0..bytes.len() {
-                if bytes[at..].starts_with(pattern) {
-                    bytes[at] ^= 1;
-                    copies += 1;
-                }
-            }
+            copies += flip_each(&mut bytes, pattern);
             file.bytes = bytes.into();
         }
         copies

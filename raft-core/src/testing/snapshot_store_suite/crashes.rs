@@ -2,20 +2,19 @@
 
 use super::session::{Session, Shipment, State, meta, state};
 use super::{Checked, SnapshotHarness, SnapshotSentence};
-use crate::snapshot::SnapshotInfo;
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::suite::{Crash, crash_everywhere};
 
 /// Returns the sentences of the contract that the harness cannot test.
-pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<SnapshotSentence>> {
-    let mut leader = Session::open("a leader that sends", fresh())?;
-    leader.create(30)?;
-    let shipment = leader.shipment()?;
+pub(super) fn check<H: SnapshotHarness>(
+    fresh: &mut impl FnMut() -> H,
+    shipment: &Shipment,
+) -> Checked<Vec<SnapshotSentence>> {
     for receives in [false, true] {
         let work = if receives { "receiving" } else { "creating" };
         let can_crash = crash_everywhere(|crash| {
             let session = Session::open(format!("{work}: {crash}"), fresh())?;
-            crash_and_go_on(session, crash, &shipment, receives)
+            crash_and_go_on(session, crash, shipment, receives)
         })?;
         if !can_crash {
             return Ok(vec![SnapshotSentence::DurableFirst, SnapshotSentence::Atomic]);
@@ -50,31 +49,20 @@ fn crash_and_go_on<H: SnapshotHarness>(
     let Some(events) = session.crash(crash, work)? else { return Ok(None) };
     let reported =
         events.iter().any(|event| matches!(event, SnapshotEvent::Created(_) | SnapshotEvent::Published(_)));
-    expect_old_or_new(&mut session, reported, &shipment.info)?;
+    let latest = session.store().latest();
+    let is_new = latest.as_ref() == Some(&shipment.info);
+    let found = format!("the new snapshot was reported, but after the crash the newest is {latest:?}");
+    session.require(is_new || !reported, SnapshotSentence::DurableFirst, found)?;
+    if is_new {
+        session.newest = latest;
+    }
+    session.expect_serves(SnapshotSentence::Atomic)?;
     // The store must still be able to receive the same snapshot, and to create a newer one.
-    if session.newest.as_ref().is_none_or(|(newest, _)| newest != &shipment.info) {
-        session.receive(shipment, 30)?;
+    if !is_new {
+        session.receive(shipment)?;
     }
     session.create(40)?;
     session.crash(Crash::POWER_CUT, |_| {})?;
     session.expect_serves(SnapshotSentence::DurableFirst)?;
     Ok(Some(reported))
-}
-
-fn expect_old_or_new<H: SnapshotHarness>(
-    session: &mut Session<H>,
-    reported: bool,
-    new: &SnapshotInfo,
-) -> Checked {
-    let latest = session.store().latest();
-    let is_new = latest.as_ref() == Some(new);
-    if reported && !is_new {
-        let last = latest.map(|info| info.meta.last.to_string());
-        let found = format!("{} was reported, and after the crash the newest is {last:?}", new.meta.last);
-        return Err(session.failure(SnapshotSentence::DurableFirst, found));
-    }
-    if is_new {
-        session.newest = Some((new.clone(), state(30)));
-    }
-    session.expect_serves(SnapshotSentence::Atomic)
 }

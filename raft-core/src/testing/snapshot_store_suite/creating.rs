@@ -41,9 +41,6 @@ fn the_same_everywhere<H: SnapshotHarness>(mut one: Session<H>, mut other: Sessi
     one.create(12)?;
     other.create(12)?;
     let (one, another) = (one.shipment()?, other.shipment()?);
-    if one.info == another.info && one.chunks == another.chunks {
-        return Ok(());
-    }
     let found = format!("two nodes make {:?} and {:?} of one state", one.info, another.info);
-    Err(other.failure(SnapshotSentence::Canonical, found))
+    other.require(one == another, SnapshotSentence::Canonical, found)
 }

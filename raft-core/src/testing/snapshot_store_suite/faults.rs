@@ -1,7 +1,8 @@
 //! Tests the store with failed syncs, damaged files, and state machines that fail to write their state.
 
-use super::session::{Published, Session, state};
+use super::session::Session;
 use super::{Checked, SnapshotHarness, SnapshotSentence};
+use crate::snapshot::SnapshotInfo;
 use crate::storage::{SnapshotEvent, SnapshotStore};
 
 /// Returns the sentences of the contract that the harness cannot test.
@@ -20,12 +21,9 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checke
     Ok(skipped)
 }
 
-/// Some bytes of the state at `index`. The harness uses them to find and damage the snapshot file.
-fn pattern(index: u64) -> Vec<u8> {
-    state(index)[1000..1016].to_vec()
-}
-
-fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64) -> Checked {
+/// Creates a snapshot that must fail. The state machine causes the failure if `bad_state` is set.
+fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_state: bool) -> Checked {
+    session.begin_create(index, bad_state);
     let event = session.event()?;
     let fails = matches!(event, SnapshotEvent::Failed { last, received: false, .. } if last.index.0 == index);
     let found = format!("a snapshot that cannot be made ends with {event:?}");
@@ -34,12 +32,10 @@ fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64) -> Ch
 }
 
 fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
-    session.begin_create(5, true);
-    expect_failed(&mut session, 5)?;
+    expect_failed(&mut session, 5, true)?;
     session.create(6)?;
-    session.begin_create(7, true);
-    expect_failed(&mut session, 7)?;
-    session.reopen_damaged(&[])?;
+    expect_failed(&mut session, 7, true)?;
+    session.reopen_damaged(None)?;
     session.expect_serves(SnapshotSentence::NothingLost)?;
     session.create(8)
 }
@@ -49,9 +45,8 @@ fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> Checked<bool> {
     if !session.fail_next_sync() {
         return Ok(false);
     }
-    session.begin_create(6, false);
-    expect_failed(&mut session, 6)?;
-    session.reopen_damaged(&[])?;
+    expect_failed(&mut session, 6, false)?;
+    session.reopen_damaged(None)?;
     session.expect_serves(SnapshotSentence::NothingLost)?;
     session.create(7)?;
     Ok(true)
@@ -61,7 +56,7 @@ fn rot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(5)?;
     let older = session.newest.clone();
     session.create(6)?;
-    expect_after_rot(&mut session, 6, older)?;
+    expect_after_rot(&mut session, older)?;
     session.create(7)?;
     session.reopen()
 }
@@ -73,13 +68,14 @@ fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(6)?;
     let second = session.newest.clone();
     session.create(7)?;
-    expect_after_rot(&mut session, 7, second)?;
-    expect_after_rot(&mut session, 6, None)
+    expect_after_rot(&mut session, second)?;
+    expect_after_rot(&mut session, None)
 }
 
-/// Damages the snapshot at `index`, which is the newest one. The store must then serve `next`.
-fn expect_after_rot<H: SnapshotHarness>(session: &mut Session<H>, index: u64, next: Published) -> Checked {
-    session.reopen_damaged(&[pattern(index)])?;
+/// Damages the newest snapshot. The store must then serve `next`.
+fn expect_after_rot<H: SnapshotHarness>(session: &mut Session<H>, next: Option<SnapshotInfo>) -> Checked {
+    let index = session.newest.as_ref().expect("the caller has created a snapshot").meta.last.index.0;
+    session.reopen_damaged(Some(index))?;
     session.newest = next;
     let is_rotten = session.store().latest().is_some_and(|info| info.meta.last.index.0 == index);
     session.expect_serves(if is_rotten { SnapshotSentence::SetAside } else { SnapshotSentence::Retention })

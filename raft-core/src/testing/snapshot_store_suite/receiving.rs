@@ -4,33 +4,23 @@ use std::io::{self, ErrorKind};
 
 use super::session::{Session, Shipment};
 use super::{Checked, SnapshotHarness, SnapshotSentence};
-use crate::snapshot::SnapshotInfo;
 use crate::storage::SnapshotStore;
 
-/// Returns the sentences of the contract that the suite has skipped.
-pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<SnapshotSentence>> {
-    let mut leader = Session::open("a leader that sends", fresh())?;
-    leader.create(30)?;
-    let shipment = leader.shipment()?;
-    whole(Session::open("receiving a snapshot", fresh())?, &shipment)?;
-    unfinished(Session::open("receiving half a snapshot", fresh())?, &shipment)?;
-    wrong_chunks(Session::open("receiving chunks that do not fit", fresh())?, &shipment)?;
-    wrong_bytes(Session::open("receiving a flipped bit", fresh())?, &shipment)?;
-    let harness = fresh();
-    let resumes = harness.resumes();
-    resume(Session::open("receiving a snapshot in two goes", harness)?, &shipment, resumes)?;
-    Ok(if resumes { Vec::new() } else { vec![SnapshotSentence::Resumed] })
+pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H, shipment: &Shipment) -> Checked {
+    whole(Session::open("receiving a snapshot", fresh())?, shipment)?;
+    unfinished(Session::open("receiving half a snapshot", fresh())?, shipment)?;
+    wrong_chunks(Session::open("receiving chunks that do not fit", fresh())?, shipment)?;
+    wrong_bytes(Session::open("receiving a flipped bit", fresh())?, shipment)?;
+    resume(Session::open("receiving a snapshot in two goes", fresh())?, shipment)
 }
 
 fn whole<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> Checked {
     session.create(20)?;
-    session.receive(shipment, 30)?;
+    session.receive(shipment)?;
     session.reopen()?;
     let sent_on = session.shipment()?;
-    if sent_on.info != shipment.info || sent_on.chunks != shipment.chunks {
-        let found = "a received snapshot is sent on with other bytes";
-        return Err(session.failure(SnapshotSentence::Canonical, found));
-    }
+    let found = "a received snapshot is sent on with other bytes";
+    session.require(sent_on == *shipment, SnapshotSentence::Canonical, found)?;
     session.create(31)
 }
 
@@ -44,7 +34,7 @@ fn unfinished<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) 
     // The sink finishes, but the store gets no call to publish the snapshot.
     session.send(shipment, None)?;
     session.expect_serves(SnapshotSentence::Ignored)?;
-    session.reopen_damaged(&[])?;
+    session.reopen_damaged(None)?;
     session.expect_serves(SnapshotSentence::Ignored)
 }
 
@@ -71,7 +61,7 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment
     session.require(refused(sink.finish()), SnapshotSentence::FinishRefused, found)?;
     drop(sink);
     session.expect_no_publish(&shipment.info)?;
-    session.receive(shipment, 30)
+    session.receive(shipment)
 }
 
 /// The store must refuse a file whose bytes do not match the digest. The next transfer must succeed.
@@ -79,30 +69,24 @@ fn wrong_bytes<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment)
     session.create(20)?;
     let mut damaged = shipment.clone();
     damaged.chunks[1][7] ^= 4;
-    let mut digest = shipment.info.digest;
-    digest[31] ^= 1;
-    let mislabelled = SnapshotInfo { digest, ..shipment.info.clone() };
-    let mislabelled = Shipment { info: mislabelled, chunks: shipment.chunks.clone() };
+    let mut mislabelled = shipment.clone();
+    mislabelled.info.digest[31] ^= 1;
     for wrong in [damaged, mislabelled] {
-        if !refused(wrong.send(session.store(), None)) {
-            let found = "finish takes a file that has not the offered digest";
-            return Err(session.failure(SnapshotSentence::FinishRefused, found));
-        }
+        let is_refused = refused(wrong.send(session.store(), None));
+        session.require(is_refused, SnapshotSentence::FinishRefused, "finish accepts a wrong digest")?;
         session.expect_no_publish(&wrong.info)?;
         session.reopen()?;
     }
-    session.receive(shipment, 30)
+    session.receive(shipment)
 }
 
-fn resume<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment, resumes: bool) -> Checked {
+fn resume<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> Checked {
     session.create(20)?;
     session.send(shipment, Some(2))?;
     let have = session.store().sink(&shipment.offer()).have();
-    if resumes && !have.is_ok_and(|have| have.contains(0) && have.contains(1)) {
-        let found = "the second sink does not have the chunks that were written before";
-        return Err(session.failure(SnapshotSentence::Resumed, found));
-    }
+    let has_both = have.is_ok_and(|have| have.contains(0) && have.contains(1));
+    session.require(has_both, SnapshotSentence::Resumed, "the second sink lacks the chunks of the first")?;
     session.send(shipment, Some(1))?;
-    session.receive(shipment, 30)?;
+    session.receive(shipment)?;
     session.reopen()
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 
-use super::{Checked, SnapshotFailure, SnapshotHarness, SnapshotSentence};
+use super::{Checked, SnapshotHarness, SnapshotSentence, SuiteFailure};
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::draw::draw;
@@ -36,7 +36,7 @@ pub(super) fn meta(index: u64) -> SnapshotMeta {
 }
 
 /// A snapshot file in chunks, as a leader sends it.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Shipment {
     pub(super) info: SnapshotInfo,
     pub(super) chunks: Vec<Vec<u8>>,
@@ -65,15 +65,12 @@ impl Shipment {
     }
 }
 
-/// A published snapshot and its state.
-pub(super) type Published = Option<(SnapshotInfo, Vec<u8>)>;
-
 pub(super) struct Session<H: SnapshotHarness> {
     name: String,
     harness: H,
     store: Option<H::Store>,
-    /// The snapshot that the store must serve, with its state.
-    pub(super) newest: Published,
+    /// The snapshot that the store must serve.
+    pub(super) newest: Option<SnapshotInfo>,
 }
 
 impl<H: SnapshotHarness> Session<H> {
@@ -85,8 +82,12 @@ impl<H: SnapshotHarness> Session<H> {
         Ok(session)
     }
 
-    pub(super) fn failure(&self, sentence: SnapshotSentence, found: impl Into<String>) -> SnapshotFailure {
-        SnapshotFailure { sentence, check: self.name.clone(), found: found.into() }
+    pub(super) fn failure(
+        &self,
+        sentence: SnapshotSentence,
+        found: String,
+    ) -> SuiteFailure<SnapshotSentence> {
+        SuiteFailure { sentence, check: self.name.clone(), found }
     }
 
     pub(super) fn require(
@@ -95,7 +96,7 @@ impl<H: SnapshotHarness> Session<H> {
         sentence: SnapshotSentence,
         found: impl Into<String>,
     ) -> Checked {
-        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
+        if is_kept { Ok(()) } else { Err(self.failure(sentence, found.into())) }
     }
 
     pub(super) fn store(&mut self) -> &mut H::Store {
@@ -143,7 +144,7 @@ impl<H: SnapshotHarness> Session<H> {
     pub(super) fn expect_created(&mut self, event: &SnapshotEvent, index: u64) -> Checked {
         match event {
             SnapshotEvent::Created(info) if info.meta == meta(index) => {
-                self.newest = Some((info.clone(), state(index)));
+                self.newest = Some(info.clone());
                 Ok(())
             }
             other => {
@@ -153,16 +154,15 @@ impl<H: SnapshotHarness> Session<H> {
         }
     }
 
-    /// Receives and publishes `shipment`, which contains the state at `index`. Checks that the store then
-    /// serves it.
-    pub(super) fn receive(&mut self, shipment: &Shipment, index: u64) -> Checked {
+    /// Receives and publishes `shipment`. Checks that the store then serves it.
+    pub(super) fn receive(&mut self, shipment: &Shipment) -> Checked {
         self.send(shipment, None)?;
         self.store().publish(shipment.info.clone());
         let event = self.event()?;
         let is_published = matches!(&event, SnapshotEvent::Published(info) if *info == shipment.info);
         let found = format!("publishing {:?} ends with {event:?}", shipment.info);
         self.require(is_published, SnapshotSentence::Reported, found)?;
-        self.newest = Some((shipment.info.clone(), state(index)));
+        self.newest = Some(shipment.info.clone());
         self.expect_serves(SnapshotSentence::Served)
     }
 
@@ -188,64 +188,47 @@ impl<H: SnapshotHarness> Session<H> {
 
     /// Checks that the store serves the newest published snapshot. If not, reports a violation of `sentence`.
     pub(super) fn expect_serves(&mut self, sentence: SnapshotSentence) -> Checked {
-        self.difference().map_or(Ok(()), |found| Err(self.failure(sentence, found)))
+        self.compare().map_err(|found| self.failure(sentence, found))
     }
 
-    fn difference(&mut self) -> Option<String> {
-        let expected = self.newest.clone();
-        let (found, store) = (self.store().latest(), self.store());
-        if found.as_ref() != expected.as_ref().map(|(info, _)| info) {
-            let last = |info: Option<&SnapshotInfo>| info.map(|info| info.meta.last.to_string());
-            let expected = expected.as_ref().map(|(info, _)| info);
-            return Some(format!("latest ends at {:?}, expected {:?}", last(found.as_ref()), last(expected)));
+    fn compare(&mut self) -> Result<(), String> {
+        let (expected, store) = (self.newest.clone(), self.store());
+        if store.latest() != expected {
+            return Err(format!("latest is {:?}, expected {expected:?}", store.latest()));
         }
-        let Some((info, state)) = expected else {
+        let Some(info) = expected else {
             let nothing = store.source().is_none() && store.reader().is_none();
-            return (!nothing).then(|| "an empty store has a source or a reader".to_owned());
+            return if nothing { Ok(()) } else { Err("an empty store has a source or a reader".into()) };
         };
-        let Some((meta, mut reader)) = store.reader() else { return Some("reader gives nothing".to_owned()) };
-        let mut bytes = Vec::new();
-        if let Err(error) = reader.read_to_end(&mut bytes) {
-            return Some(format!("the reader of a sound snapshot fails: {error}"));
+        let (meta, mut reader) = store.reader().ok_or("reader gives nothing")?;
+        let (mut bytes, last) = (Vec::new(), info.meta.last);
+        reader.read_to_end(&mut bytes).map_err(|error| format!("the reader fails: {error}"))?;
+        if meta != info.meta || bytes != state(last.index.0) {
+            return Err(format!("the reader gives {} bytes that are not the state at {last}", bytes.len()));
         }
-        if meta != info.meta || bytes != state {
-            return Some(format!(
-                "the reader gives {} bytes that are not the state at {}",
-                bytes.len(),
-                info.meta.last
-            ));
-        }
-        match ship(store) {
-            Ok(Some(shipment)) if shipment.info == info => None,
-            Ok(_) => Some("source offers another snapshot than latest".to_owned()),
-            Err(error) => Some(format!("the source of a sound snapshot fails: {error}")),
-        }
+        if ship(store)?.info == info { Ok(()) } else { Err("source and latest differ".into()) }
     }
 
     /// The newest snapshot, read in chunks through [`SnapshotStore::source`].
     pub(super) fn shipment(&mut self) -> Checked<Shipment> {
-        let shipment = ship(self.store()).ok().flatten();
-        let shipment =
-            shipment.ok_or_else(|| self.failure(SnapshotSentence::Served, "the source gives nothing"))?;
+        let shipment = ship(self.store()).map_err(|found| self.failure(SnapshotSentence::Served, found))?;
         assert!(shipment.chunks.len() > 3, "the suite needs a store with chunks of at most 2 KiB");
         Ok(shipment)
     }
 
     /// Closes the store and opens it again. The store must serve the same snapshot as before.
     pub(super) fn reopen(&mut self) -> Checked {
-        self.reopen_damaged(&[])?;
+        self.reopen_damaged(None)?;
         self.expect_serves(SnapshotSentence::Served)
     }
 
-    /// Closes the store, damages every copy of the patterns on the medium, and opens the store again.
-    pub(super) fn reopen_damaged(&mut self, patterns: &[Vec<u8>]) -> Checked {
+    /// Closes the store, damages the snapshot at `index` if one is given, and opens the store again.
+    pub(super) fn reopen_damaged(&mut self, index: Option<u64>) -> Checked {
         let store = self.store.take().expect("a store is open between two calls of the session");
         self.harness.close(store);
-        for pattern in patterns {
-            if self.harness.damage(pattern).is_none_or(|copies| copies == 0) {
-                let found = "the medium does not hold the state of a published snapshot";
-                return Err(self.failure(SnapshotSentence::Retention, found));
-            }
+        if let Some(index) = index {
+            let copies = self.harness.damage(&state(index)[1000..1016]).unwrap_or(0);
+            self.require(copies > 0, SnapshotSentence::Retention, "the medium lacks a published snapshot")?;
         }
         self.open_again()
     }
@@ -266,15 +249,15 @@ impl<H: SnapshotHarness> Session<H> {
 
 /// All chunks of the newest snapshot. Fails if a chunk does not have the length that the snapshot's
 /// description specifies.
-fn ship(store: &impl SnapshotStore) -> io::Result<Option<Shipment>> {
-    let Some((info, mut source)) = store.source() else { return Ok(None) };
+fn ship(store: &impl SnapshotStore) -> Result<Shipment, String> {
+    let (info, mut source) = store.source().ok_or("source gives nothing")?;
     let mut chunks = Vec::new();
     for number in 0..info.chunk_count() {
-        let bytes = source.read_chunk(number)?;
+        let bytes = source.read_chunk(number).map_err(|error| format!("the source fails: {error}"))?;
         if info.chunk_range(number).is_none_or(|(_, length)| length != bytes.len()) {
-            return Err(io::Error::other(format!("chunk {number} is {} bytes long", bytes.len())));
+            return Err(format!("chunk {number} is {} bytes long", bytes.len()));
         }
         chunks.push(bytes.to_vec());
     }
-    Ok(Some(Shipment { info, chunks }))
+    Ok(Shipment { info, chunks })
 }

@@ -18,8 +18,12 @@ const FLOOD: (u64, usize) = (20_000, 500);
 
 pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
     arrive(Session::cluster("every kind of message between all nodes", fresh(), 3))?;
-    strangers(Session::new("two clusters that know each other's addresses", fresh()))?;
-    greeting(Session::new("a node that belongs to no cluster yet", fresh()))?;
+    strangers(Session::in_clusters(
+        "two clusters on one network",
+        fresh(),
+        &[CLUSTER, CLUSTER, OTHER_CLUSTER],
+    ))?;
+    greeting(Session { name: "a node that belongs to no cluster yet", harness: fresh() })?;
     unknown(Session::cluster("peers that no configuration lists", fresh(), 3))?;
     flood(Session::cluster("more messages than fit", fresh(), 2))?;
     lost(Session::cluster("a connection that breaks", fresh(), 2))
@@ -62,26 +66,14 @@ fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
         let got = messages(&session.harness.events(receiver));
         for (from, message) in &got {
             let link = links.into_iter().find(|&(from, to)| sent(from, to).contains(message));
-            match link {
-                None => {
-                    let found = format!("node {receiver} received {message:?}, which no node sent");
-                    return Err(session.failure(Sentence::Unaltered, found));
-                }
-                Some((sender, to)) if (sender, to) != (*from, receiver) => {
-                    let found = format!(
-                        "node {receiver} received from node {from} what node {sender} sent to node {to}: {message:?}"
-                    );
-                    return Err(session.failure(Sentence::Sender, found));
-                }
-                Some(_) => {}
-            }
+            let found = format!("node {receiver} got {message:?} from node {from}, sent on link {link:?}");
+            session.require(link.is_some(), Sentence::Unaltered, &found)?;
+            session.require(link == Some((*from, receiver)), Sentence::Sender, found)?;
         }
         for (from, to) in links.into_iter().filter(|(_, to)| *to == receiver) {
             let missing = sent(from, to).into_iter().find(|message| !got.contains(&(from, message.clone())));
-            if let Some(message) = missing {
-                let found = format!("node {to} never got from node {from}: {message:?}");
-                return Err(session.failure(Sentence::Arrives, found));
-            }
+            let found = format!("node {to} never got from node {from}: {missing:?}");
+            session.require(missing.is_none(), Sentence::Arrives, found)?;
         }
     }
     Ok(())
@@ -90,13 +82,6 @@ fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
 /// Nodes 1 and 2 belong to one cluster, and node 3 belongs to another. All configurations list all three
 /// nodes. The transport must not deliver messages between the clusters.
 fn strangers<H: TransportHarness>(mut session: Session<H>) -> Checked {
-    for (number, cluster) in [(1, CLUSTER), (2, CLUSTER), (3, OTHER_CLUSTER)] {
-        session.harness.start(number, Some(cluster));
-    }
-    for number in 1..=3 {
-        session.configure(number, 1..=3);
-    }
-    session.quiet();
     for (from, to) in [(1, 3), (2, 3), (3, 1), (3, 2)] {
         for message in [heartbeat(from), append(from, 10)] {
             // The transport may refuse the message, but must not deliver it.
@@ -105,10 +90,8 @@ fn strangers<H: TransportHarness>(mut session: Session<H>) -> Checked {
     }
     session.harness.run();
     for number in 1..=3 {
-        if let Some((from, message)) = messages(&session.harness.events(number)).first() {
-            let found = format!("node {number} got from node {from}, of another cluster: {message:?}");
-            return Err(session.failure(Sentence::OtherCluster, found));
-        }
+        let got = messages(&session.harness.events(number));
+        session.require(got.is_empty(), Sentence::OtherCluster, format!("node {number} got {got:?}"))?;
     }
     session.talks(1, 2, 1)
 }
@@ -167,10 +150,8 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let found = format!("a full queue is told as {refused:?}");
     let is_unavailable = matches!(refused, SendError::Unavailable { to } if to == id(2));
     session.require(is_unavailable, Sentence::Told, found)?;
-    if let Err(error) = session.send(1, 2, heartbeat(1)) {
-        let found = format!("behind a full queue of entries a heartbeat is refused: {error}");
-        return Err(session.failure(Sentence::Lanes, found));
-    }
+    let sent = session.send(1, 2, heartbeat(1));
+    session.require(sent.is_ok(), Sentence::Lanes, format!("a heartbeat after the entries gets {sent:?}"))?;
     let got = messages(&session.told(2));
     let heartbeat_at = got.iter().position(|(_, message)| *message == heartbeat(1));
     let found = format!("of a full queue {} messages arrive, the heartbeat at {heartbeat_at:?}", got.len());
@@ -190,10 +171,8 @@ fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
         .events(1)
         .into_iter()
         .any(|event| matches!(event, TransportEvent::Unreachable { peer } if peer == id(2)));
-    if let Some((_, message)) = messages(&session.harness.events(2)).first() {
-        let found = format!("the link is cut, but node 2 received {message:?}");
-        return Err(session.failure(Sentence::Told, found));
-    }
+    let got = messages(&session.harness.events(2));
+    session.require(got.is_empty(), Sentence::Told, format!("the link is cut, but node 2 got {got:?}"))?;
     let found = "twenty messages to an unreachable peer are lost without a report";
     session.require(!told.is_empty() || unreachable, Sentence::Told, found)?;
     session.harness.set_link(1, 2, true);

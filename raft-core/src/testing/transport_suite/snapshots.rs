@@ -48,14 +48,13 @@ impl<H: TransportHarness> Session<H> {
     }
 
     /// Checks that both nodes learn the result exactly once. `look` is `None` if the receiver has not
-    /// accepted the offer; then only the sender must learn the result. Returns whether the transfer was
-    /// complete.
+    /// accepted the offer; then only the sender must learn the result, which must be a failure. Returns
+    /// whether the transfer was complete.
     fn ends(&mut self, offer: &SnapshotOffer, look: Option<&Look>) -> Checked<bool> {
         let (sent, received) = (ends(&self.told(1), 2, offer), ends(&self.told(2), 1, offer));
-        if sent.len() != 1 || received.len() != usize::from(look.is_some()) {
-            let found = format!("the sender was told of ends {sent:?}, the receiver of {received:?}");
-            return Err(self.failure(Sentence::EndsOnce, found));
-        }
+        let found = format!("the sender was told of ends {sent:?}, the receiver of {received:?}");
+        let is_once = sent.len() == 1 && received.len() == usize::from(look.is_some());
+        self.require(is_once, Sentence::EndsOnce, found)?;
         let finished = look.is_some_and(|look| lock(look).finished);
         let claims_complete = received.contains(&true) || sent[0];
         let found = format!("complete is {sent:?} and {received:?}, but the sink has not finished");
@@ -90,14 +89,10 @@ fn expect_whole<H: TransportHarness>(
     let (sink, look) = Sink::new(&offer.info, have, None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.ends(offer, Some(&look))?;
-    let received = lock(&look).clone();
-    let found = format!(
-        "of {} bytes, {} chunks arrive: complete {complete}",
-        offer.info.length,
-        received.written.len()
-    );
-    session.require(complete && received.finished, Sentence::FileArrives, found)?;
-    Ok(received.written)
+    let written = lock(&look).written.clone();
+    let found = format!("the transfer of {} bytes fails after the chunks {written:?}", offer.info.length);
+    session.require(complete, Sentence::FileArrives, found)?;
+    Ok(written)
 }
 
 fn whole<H: TransportHarness>(mut session: Session<H>, length: u64) -> Checked {
@@ -120,8 +115,7 @@ fn refused<H: TransportHarness>(mut session: Session<H>) -> Checked {
     for _ in 0..2 {
         let transfer = session.begin(&offer, None)?;
         session.harness.transport(2).refuse_snapshot(transfer);
-        let complete = session.ends(&offer, None)?;
-        session.require(!complete, Sentence::TruthfulEnd, "a refused transfer is reported as complete")?;
+        session.ends(&offer, None)?;
     }
     expect_whole(&mut session, &offer, &[]).map(drop)
 }
@@ -162,10 +156,8 @@ fn second<H: TransportHarness>(mut session: Session<H>) -> Checked {
 fn unknown_peer<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offer = offer(20, 9_000);
     session.offer(9, &offer, None);
-    match ends(&session.told(1), 9, &offer)[..] {
-        [false] => Ok(()),
-        ref ends => Err(session.failure(Sentence::EndsOnce, format!("its ends are {ends:?}"))),
-    }
+    let ends = ends(&session.told(1), 9, &offer);
+    session.require(ends == [false], Sentence::EndsOnce, format!("its ends are {ends:?}"))
 }
 
 /// The link breaks twice: first before the offer arrives, and then before the receiver accepts an offer.
@@ -174,9 +166,7 @@ fn cut<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.harness.set_link(1, 2, false);
     session.quiet();
     session.offer(2, &offer, None);
-    let complete = session.ends(&offer, None)?;
-    let found = "a transfer on a broken link is reported as complete";
-    session.require(!complete, Sentence::TruthfulEnd, found)?;
+    session.ends(&offer, None)?;
     session.harness.set_link(1, 2, true);
     session.quiet();
     let transfer = session.begin(&offer, None)?;

@@ -61,9 +61,8 @@ pub(super) struct FaultPlan {
 impl World {
     /// Injects a fault of the plan, and schedules the next one of the same kind.
     pub(super) fn strike(&mut self, number: usize) -> Result<(), Violation> {
-        let Some(plan) = self.plan.faults.get(number) else { return Ok(()) };
-        let (fault, every) = (plan.fault, plan.every);
-        let wait = self.dice.between(every.min, every.max);
+        let Some(&FaultPlan { fault, every }) = self.plan.faults.get(number) else { return Ok(()) };
+        let wait = every.draw(&mut self.dice);
         self.schedule_in(wait, Event::Fault { fault: number });
         if self.now < self.calm_until {
             return Ok(());

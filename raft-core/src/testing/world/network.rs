@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::plan::NetworkPlan;
+use super::queue::{Event, Queue};
+use crate::testing::cluster::Sent;
 use crate::testing::draw::Dice;
 use crate::time::Time;
 
@@ -24,13 +26,6 @@ pub(super) struct Network {
     links: Vec<Link>,
 }
 
-/// The result of sending a message. A duplicate arrives at the time `again`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
-    Lost { reported: bool },
-    Arrives { at: Time, again: Option<Time> },
-}
-
 impl Network {
     pub(super) fn new(seed: u64) -> Self {
         let links = (0..MAX_NODES * MAX_NODES).map(|link| Link {
@@ -46,21 +41,26 @@ impl Network {
         &mut self.links[from * MAX_NODES + to]
     }
 
-    /// Determines the result of sending a message at `now`.
-    pub(super) fn fate(&mut self, plan: &NetworkPlan, now: Time, from: usize, to: usize) -> Fate {
+    /// Loses a message that is sent at `now`, or schedules its arrival, possibly twice.
+    pub(super) fn send(&mut self, plan: &NetworkPlan, now: Time, sent: Sent, queue: &mut Queue) {
+        let Sent { from, to, .. } = sent;
         let link = self.link(from, to);
         if link.cut || (plan.loss_permille > 0 && link.dice.chance(plan.loss_permille)) {
-            let reported = plan.reported_permille > 0 && link.dice.chance(plan.reported_permille);
-            return Fate::Lost { reported };
+            if plan.reported_permille > 0 && link.dice.chance(plan.reported_permille) {
+                queue.push(now + plan.delay.max, Event::Unreachable { node: from, peer: to });
+            }
+            return;
         }
         let mut at = now.max(link.clogged_until) + link.delay(plan);
         if plan.ordered {
             at = at.max(link.last);
             link.last = at;
         }
-        let again = plan.duplicate_permille > 0 && link.dice.chance(plan.duplicate_permille);
-        let again = again.then(|| now.max(link.clogged_until) + link.second_delay(plan));
-        Fate::Arrives { at, again }
+        if plan.duplicate_permille > 0 && link.dice.chance(plan.duplicate_permille) {
+            let again = now.max(link.clogged_until) + link.second_delay(plan);
+            queue.push(again, Event::Deliver(Box::new(sent.clone())));
+        }
+        queue.push(at, Event::Deliver(Box::new(sent)));
     }
 
     pub(super) fn is_cut(&self, from: usize, to: usize) -> bool {
@@ -139,7 +139,7 @@ impl Link {
         if plan.late_permille > 0 && self.dice.chance(plan.late_permille) {
             return self.dice.span(plan.late.min, plan.late.max);
         }
-        self.dice.between(plan.delay.min, plan.delay.max)
+        plan.delay.draw(&mut self.dice)
     }
 
     /// The delay of a duplicate. If the plan has late messages, at least half of the duplicates are late.

@@ -41,15 +41,16 @@ impl World {
     pub(super) fn run_faults(&mut self) -> Result<(), Violation> {
         let end = Time::ZERO + self.plan.election_timeout() * LONGEST;
         while self.cluster.tally().events < self.plan.events && self.now < end {
-            self.run_next()?;
+            self.run_next(Time::MAX)?;
         }
         Ok(())
     }
 
-    fn run_next(&mut self) -> Result<(), Violation> {
-        let Some((at, event)) = self.queue.pop() else { return Ok(()) };
+    /// Processes the next event. Returns `false` if there is none through the time `end`.
+    fn run_next(&mut self, end: Time) -> Result<bool, Violation> {
+        let Some((at, event)) = self.queue.pop_through(end) else { return Ok(false) };
         self.now = at;
-        self.process_event(at, event)
+        self.process_event(event).map(|()| true)
     }
 
     /// Runs until `is_done` returns `true`, or until the time `end`. Returns the last result of `is_done`.
@@ -70,9 +71,7 @@ impl World {
     /// Runs for exactly the given time.
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
         let end = self.now + time;
-        while self.queue.next_at().is_some_and(|at| at <= end) {
-            self.run_next()?;
-        }
+        while self.run_next(end)? {}
         self.now = end;
         Ok(())
     }

@@ -18,6 +18,12 @@ pub(super) struct Range {
     pub(super) max: Duration,
 }
 
+impl Range {
+    pub(super) fn draw(self, dice: &mut Dice) -> Duration {
+        dice.between(self.min, self.max)
+    }
+}
+
 /// The parameters of the network. Fields that end with `permille` are probabilities in thousandths.
 #[derive(Clone, Debug)]
 pub(super) struct NetworkPlan {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::raft::input::Ticket;
 use crate::testing::cluster::{Action, Sent};
 use crate::time::Time;
 
@@ -15,8 +16,8 @@ pub(super) enum Event {
     Unreachable { node: usize, peer: usize },
     Gone { node: usize, peer: usize },
     Initialize,
-    Client { client: u16 },
-    ClientTimeout { client: u16, attempt: u32 },
+    Client { client: usize },
+    ClientTimeout(Ticket),
     Fault { fault: usize },
     Restart { node: usize, incarnation: u64 },
     EndFault { node: usize, incarnation: u64, action: Action },
@@ -47,12 +48,10 @@ impl Queue {
         self.events.insert((at, self.scheduled), event);
     }
 
-    pub(super) fn pop(&mut self) -> Option<(Time, Event)> {
-        self.events.pop_first().map(|((at, _), event)| (at, event))
-    }
-
-    pub(super) fn next_at(&self) -> Option<Time> {
-        self.events.first_key_value().map(|((at, _), _)| *at)
+    /// Removes the next event, unless it occurs after `end`.
+    pub(super) fn pop_through(&mut self, end: Time) -> Option<(Time, Event)> {
+        let next = self.events.first_entry().filter(|next| next.key().0 <= end)?;
+        Some((next.key().0, next.remove()))
     }
 
     pub(super) fn retain(&mut self, keep: impl Fn(&Event) -> bool) {

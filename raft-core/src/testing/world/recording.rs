@@ -74,17 +74,19 @@ pub fn record_seed(seed: u64, plan: &Plan) -> Recorded {
 }
 
 /// The same as [`record_seed`], but the run ends after the phase of faults.
-#[must_use]
-pub fn record_faults(seed: u64, plan: &Plan) -> Recorded {
+pub(in crate::testing) fn record_faults(seed: u64, plan: &Plan) -> Recorded {
     record(seed, plan, |world| world.run_faults().map(|()| world.report(None)))
 }
 
 fn record(seed: u64, plan: &Plan, run: impl FnOnce(&mut World) -> Result<Report, Violation>) -> Recorded {
     match guarded(|| World::new(seed, plan.clone())) {
         Ok(mut world) => {
-            world.record();
+            world.recording = Some(Recording::default());
             let outcome = guarded(|| run(&mut world));
-            Recorded { outcome, recording: world.take_recording() }
+            let mut recording = world.recording.unwrap_or_default();
+            // A violation interrupts the last action, so this action has no trace hash yet.
+            recording.traces.resize(recording.steps.len(), world.cluster.tally().trace_hash);
+            Recorded { outcome, recording }
         }
         Err(violation) => Recorded { outcome: Err(violation), recording: Recording::default() },
     }

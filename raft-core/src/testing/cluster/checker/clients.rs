@@ -9,7 +9,7 @@ use crate::types::{LogIndex, NodeId};
 
 impl Checker {
     pub(in crate::testing::cluster) fn read_begun(&mut self, ticket: Ticket) {
-        self.reads.insert(ticket, self.commit_index());
+        self.reads.insert(ticket, self.history.commit_index());
     }
 
     /// Checks the answer to a read. `applied` is the last entry that the node has applied.
@@ -21,7 +21,7 @@ impl Checker {
         applied: LogIndex,
     ) -> Result<(), Violation> {
         let Some(floor) = self.reads.remove(&ticket) else {
-            return Err(untrue(node, ticket, "the read", "it was answered before"));
+            return Err(untrue(node, ticket, "the read", "no such read has begun"));
         };
         let Ok(index) = result else { return Ok(()) };
         if index > applied {
@@ -40,29 +40,18 @@ impl Checker {
     ) -> Result<(), Violation> {
         let mut history = self.apply_history();
         let proposal = history.proposal(ticket);
-        let (was_answered, outcome) = (proposal.is_answered, proposal.applied);
-        proposal.is_answered = true;
-        let truth = match result {
-            _ if was_answered => "it was answered before".to_owned(),
-            Ok(Applied { id, reply }) if outcome == Some((id, reply)) => {
+        match (&result, proposal.applied) {
+            (&Ok(Applied { id, reply }), applied) if applied == Some((id, reply)) => {
                 drop(history);
                 self.acknowledged_through = self.acknowledged_through.max(id.index);
-                return Ok(());
             }
-            Err(ProposeError::Unknown) => return Ok(()),
-            Err(_) if outcome.is_none() => {
-                proposal.is_refused = true;
-                return Ok(());
+            (Err(ProposeError::Unknown), _) => {}
+            (Err(_), None) => proposal.is_refused = true,
+            (_, applied) => {
+                let truth = format!("its applied entry and its reply are {applied:?}");
+                return Err(untrue(node, ticket, &format!("{result:?}"), &truth));
             }
-            Ok(_) | Err(_) => match outcome {
-                Some((id, reply)) => format!("it was applied at {id} with reply {reply}"),
-                None => "it was not applied".to_owned(),
-            },
-        };
-        let answer = match result {
-            Ok(Applied { id, reply }) => format!("applied at {id} with reply {reply}"),
-            Err(error) => error.to_string(),
-        };
-        Err(untrue(node, ticket, &answer, &truth))
+        }
+        Ok(())
     }
 }

@@ -75,7 +75,7 @@ impl Checker {
         committed: LogIndex,
         next: &Configuration,
     ) -> Option<(usize, &Configuration)> {
-        let index = committed.max(self.commit_index());
+        let index = committed.max(self.history.commit_index());
         let term = self.views[place].log.term_at(index)?;
         if self.history.committed_at(index).is_some_and(|committed| committed.term != term) {
             return None;
@@ -85,15 +85,6 @@ impl Checker {
         let mut in_force =
             electable.filter_map(|(other, view)| Some((other, &*view.configurations.last()?.1)));
         in_force.find(|(_, members)| !overlap(members.quorum(), next.quorum()))
-    }
-
-    /// The previous configuration of the leader at `place`, if the leader has appended a new configuration
-    /// after the entry at `index` in this step. The leader may have committed that entry with a quorum of the
-    /// previous configuration.
-    pub(super) fn replaced(&self, place: usize, index: LogIndex) -> Option<Arc<Configuration>> {
-        let view = &self.views[place];
-        let is_later = view.configurations.last().is_some_and(|(set_at, _)| *set_at > index);
-        view.replaced.clone().filter(|_| is_later)
     }
 
     /// Updates the newest committed configuration, after the node at `place` has committed the entries
@@ -130,7 +121,7 @@ impl Checker {
     /// The newest committed configuration, and all later configurations in any log, which can still be
     /// committed.
     pub(in crate::testing::cluster) fn in_play(&self) -> impl Iterator<Item = &Arc<Configuration>> {
-        let committed = self.commit_index();
+        let committed = self.history.commit_index();
         let all = self.views.iter().flat_map(|view| &view.configurations);
         let later = all.filter(move |(index, _)| *index > committed).map(|(_, members)| members);
         self.agreed().into_iter().chain(later)

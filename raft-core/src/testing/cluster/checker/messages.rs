@@ -42,24 +42,16 @@ impl Checker {
     /// `TimeoutNow`. Voters grant forced votes even if they have heard from a leader recently, so any other
     /// forced request could break a lease. `[Ongaro §3.10, §6.4.1]`
     fn check_forced_vote(&self, node: NodeId, request: &RequestVote) -> Result<(), Violation> {
-        if !request.forced || self.orders.contains(&(node, Term(request.term.0 - 1))) {
-            return Ok(());
-        }
-        let what = format!(
-            "{} asks for forced votes in term {}, but the leader of the term before did not tell it to campaign",
-            name(node),
-            request.term
-        );
-        Err(Violation::new(Rule::ForcedVote, what))
+        let RequestVote { term, forced, .. } = *request;
+        let what = || format!("{} asks for forced votes in term {term} without a TimeoutNow", name(node));
+        Rule::ForcedVote.require(!forced || self.orders.contains(&(node, Term(term.0 - 1))), what)
     }
 
     fn check_one_vote(&mut self, node: NodeId, term: Term, candidate: NodeId) -> Result<(), Violation> {
         let first = *self.votes.entry((node, term)).or_insert(candidate);
-        if first == candidate {
-            return Ok(());
-        }
-        let what = format!("{} votes for {} and {} in term {term}", name(node), name(first), name(candidate));
-        Err(Violation::new(Rule::OneVotePerTerm, what))
+        let what =
+            || format!("{} votes for {} and {} in term {term}", name(node), name(first), name(candidate));
+        Rule::OneVotePerTerm.require(first == candidate, what)
     }
 }
 

@@ -1,6 +1,5 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
-use std::num::NonZeroU64;
 
 use super::*;
 use crate::rng::Rng;
@@ -39,8 +38,8 @@ fn wander(model: &mut Model, walks: u64, steps: u64) {
         let mut state = model.initial().unwrap();
         for _ in 0..steps {
             let successors = successors(model, &state);
-            let Some(count) = NonZeroU64::new(successors.len() as u64) else { break };
-            state = successors[usize::try_from(rng.below(count.get())).unwrap()];
+            let Some(next) = successors.get(rng.below(successors.len() as u64) as usize) else { break };
+            state = *next;
         }
     }
 }
