@@ -3,8 +3,8 @@
 use raft_core::{Options, RoleName};
 
 use crate::support::{
-    Disk, ELECTION_TIMEOUT, Network, Peer, append, entry, heartbeat, matched, options, pre_vote,
-    pre_vote_answer, request_vote, vote, voters,
+    ELECTION_TIMEOUT, Network, Peer, append, entry, heartbeat, matched, options, pre_vote, pre_vote_answer,
+    request_vote, vote,
 };
 
 /// `[Raft §5.4.1]` A voter refuses a candidate whose last entry is earlier than its own. The voter compares
@@ -74,10 +74,9 @@ fn only_a_node_with_all_committed_entries_is_elected() {
 /// leads term 4. The entry of term 2 is on S1, S2 and S3. The entry of term 4 is only on S1. S5 has led
 /// term 3.
 fn figure_8_c() -> Network {
-    let configuration = voters(1..=5);
-    let disks = [&[1, 2][..], &[1, 2], &[1], &[1], &[1, 3]].map(|log| Disk::with_log(&configuration, log));
+    let logs = [&[1, 2][..], &[1, 2], &[1], &[1], &[1, 3]];
     // Each message holds one entry, so that a test can deliver the entries one by one.
-    let mut net = Network::with_disks(&Options { max_message_bytes: 1, ..options() }, disks);
+    let mut net = Network::with_options(&Options { max_message_bytes: 1, ..options() }, &logs);
     for voter in [3, 4] {
         net.node(voter).receives(5, heartbeat(3, 0));
     }

@@ -4,6 +4,9 @@
 //! Nodes are numbered from 1. A log is written as the terms of its entries: `&[1, 1, 2]` has two entries of
 //! term 1 and one of term 2. The first entry of each log sets the configuration. Clocks advance, timers fire
 //! and messages arrive only when a test calls the method for it.
+//!
+//! [`Network`] connects bare `Raft` values: a test sees every effect, and can clone the whole cluster.
+//! [`cluster::Cluster`] connects drivers with their stores, for tests of what the driver adds to `Raft`.
 
 pub(crate) mod cluster;
 mod disk;

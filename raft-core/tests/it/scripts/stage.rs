@@ -5,7 +5,7 @@ use raft_core::{Effect, Message, Options, RoleName};
 use super::command::{Command, Deed, Route};
 use super::picture::{Flight, Look, Picture};
 use super::show;
-use crate::support::{Disk, ELECTION_TIMEOUT, HEARTBEAT, Network, options, voters};
+use crate::support::{ELECTION_TIMEOUT, HEARTBEAT, Network, options};
 
 /// The maximum number of heartbeats that `Command::Settle` waits for the nodes to stop changing.
 const MOST_HEARTBEATS: usize = 50;
@@ -43,12 +43,7 @@ fn links(from: &[u64], to: &[u64]) -> impl Iterator<Item = (u64, u64)> {
 
 impl Stage {
     fn new(logs: &[Vec<u64>], spare: u64) -> Self {
-        let configuration = voters(1..=logs.len() as u64);
-        let members = logs.iter().map(|log| Disk::with_log(&configuration, log));
-        let mut net = Network::with_disks(&options(), members.chain((0..spare).map(|_| Disk::blank())));
-        for number in net.numbers().skip(logs.len()) {
-            net.node(number).step(raft_core::Input::Greeted(configuration.cluster_id()));
-        }
+        let net = Network::with_spares(&options(), logs, spare);
         let shown = net.numbers().map(|_| Default::default()).collect();
         let (lines, flights) = (Vec::new(), Vec::new());
         Self { net, remembered: None, shown, lines, quiet: false, picture: None, flights }

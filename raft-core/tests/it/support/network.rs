@@ -35,9 +35,19 @@ impl Network {
 
     /// Creates a cluster with one voter for each log. All voters have these options.
     pub(crate) fn with_options(options: &Options, logs: &[&[u64]]) -> Self {
+        Self::with_spares(options, logs, 0)
+    }
+
+    /// Like [`with_options`](Self::with_options), with `spares` more nodes that have empty logs. These nodes
+    /// know the id of the cluster, so that a leader can add them.
+    pub(crate) fn with_spares(options: &Options, logs: &[impl AsRef<[u64]>], spares: u64) -> Self {
         let configuration = voters(1..=logs.len() as u64);
-        let disks = logs.iter().map(|terms| Disk::with_log(&configuration, terms));
-        Self::with_disks(options, disks)
+        let members = logs.iter().map(|terms| Disk::with_log(&configuration, terms.as_ref()));
+        let mut net = Self::with_disks(options, members.chain((0..spares).map(|_| Disk::blank())));
+        for spare in &mut net.peers[logs.len()..] {
+            spare.step(Input::Greeted(configuration.cluster_id()));
+        }
+        net
     }
 
     /// Creates a network with one node for each disk.
@@ -49,18 +59,10 @@ impl Network {
         network
     }
 
-    /// Creates a cluster of nodes `1..=founders`, which node 1 leads. The other nodes, up to `count`, have
-    /// empty logs. These other nodes know the id of the cluster, so that the leader can add them.
+    /// Creates a cluster of nodes `1..=founders`, which node 1 leads. The other nodes, up to `count`, are
+    /// [spares](Self::with_spares).
     pub(crate) fn founded(founders: u64, count: u64) -> Self {
-        let configuration = voters(1..=founders);
-        let disks = (1..=count).map(|number| match number <= founders {
-            true => Disk::with_log(&configuration, &[1]),
-            false => Disk::blank(),
-        });
-        let mut net = Self::with_disks(&options(), disks);
-        for number in founders + 1..=count {
-            net.node(number).step(Input::Greeted(configuration.cluster_id()));
-        }
+        let mut net = Self::with_spares(&options(), &vec![[1]; founders as usize], count - founders);
         net.elect(1);
         net
     }

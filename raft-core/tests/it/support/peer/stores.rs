@@ -72,13 +72,7 @@ impl Peer {
     /// Simulates a power failure, and restarts the node. The node loses writes that were not durable, and
     /// messages that were not delivered.
     pub(crate) fn restarts(&mut self) {
-        let floor = self.disk.snapshot.last;
-        // Mimics the recovery of a log store: if the log lacks the last entry of the snapshot, an empty log
-        // replaces it. The new log starts after that entry.
-        if self.disk.log.base().index < floor.index && self.disk.log.term_at(floor.index) != Some(floor.term)
-        {
-            self.disk.log.apply(&Write { reset: Some(floor), ..Write::default() });
-        }
+        self.disk.log.start_after(self.disk.snapshot.last);
         let (now, seed) = (self.now, self.seed + 1);
         let disk = self.disk.clone();
         *self = Self::start(self.number, self.options.clone(), disk);
