@@ -52,7 +52,7 @@ use transport::NodeTransport;
 
 type SimDriver = Driver<SimLog, NodeTransport, NodeSnapshots, SimMachine>;
 
-/// The first ticket for requests of operators. Requests of clients have smaller tickets.
+/// The bit that is set in the tickets of operators' requests, and clear in those of clients.
 const OPERATOR: Ticket = Ticket(1 << 63);
 
 /// The parameters of a cluster.
@@ -93,8 +93,7 @@ pub(super) struct Sent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Done,
-    /// The client must send the request to another node. Contains the id of the leader, if the node knows the
-    /// leader.
+    /// The client must ask another node. Contains the leader, if the answering node knows it.
     NotLeader(Option<NodeId>),
     /// The client can retry later.
     Refused,
@@ -137,6 +136,7 @@ pub(super) struct Output {
 /// The nodes, the network and the checker of a simulated cluster.
 pub(super) struct Cluster {
     setup: Setup,
+    /// The first configuration of the cluster.
     founder: Configuration,
     /// The true time: the global time of the simulation. The clocks of the nodes can deviate from it.
     now: Time,
@@ -313,8 +313,8 @@ pub(super) fn member(place: usize, role: MemberRole) -> Member {
     }
 }
 
-/// The disk of a node. `terms` contains the term of each log entry. The first entry sets `configuration`, and
-/// all other entries are no-ops.
+/// Creates the log of a node. `terms` contains the term of each log entry. The first entry sets
+/// `configuration`, and all other entries are no-ops.
 pub(super) fn disk(hard_state: HardState, configuration: &Configuration, terms: &[u64]) -> LogImage {
     let mut append = Vec::new();
     for (index, &term) in (1..).zip(terms) {

@@ -39,7 +39,7 @@ use seen::Seen;
 use state::State;
 use trail::Edge;
 
-/// The number of states that the search looks up in [`Seen`] at the same time.
+/// The number of states that the search collects before it looks them up in [`Seen`] together.
 const BATCH: usize = 64;
 
 /// The progress of an exploration.
@@ -95,7 +95,7 @@ struct Search {
     report: Report,
 }
 
-/// A state that the search has not looked up yet.
+/// A state that the search has not yet looked up in [`Seen`].
 struct Reached {
     state: State,
     print: u64,

@@ -1,5 +1,4 @@
-//! Simulates a power failure between two effects of a node. An effect is a request to a store or the
-//! transport.
+//! Simulates a power failure between two effects of a node (requests to a store or the transport).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

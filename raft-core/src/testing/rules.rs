@@ -48,8 +48,8 @@ impl Rule {
         if is_kept { Ok(()) } else { Err(Violation::new(self, what())) }
     }
 
-    /// Whether a replay cannot find violations of this rule. Such a rule applies only after the faults have
-    /// ended, and the recorded actions do not show that moment.
+    /// Whether only a full run, and no replay, checks this rule. Such a rule applies only after the faults
+    /// have ended, and the recorded actions do not show that moment.
     #[must_use]
     pub const fn needs_world(self) -> bool {
         matches!(self, Self::StableLeadership | Self::Recovery)

@@ -232,7 +232,7 @@ impl SimFs {
         }
     }
 
-    /// The bytes of each file below a folder. The keys are the paths relative to the folder.
+    /// The bytes of each file in a folder and its subfolders. The keys are the paths relative to the folder.
     ///
     /// # Errors
     /// There is no such folder.

@@ -31,7 +31,7 @@ struct State {
     reads: VecDeque<ReadRequest>,
     /// Whether the disk has failed. No write becomes durable after that, and the store ignores new writes.
     poisoned: bool,
-    /// Whether the disk is full. In this case, only writes that consist of a hard state become durable.
+    /// Whether the disk is full. In this case, only writes with nothing but a hard state become durable.
     full: bool,
     sink: Sink<LogEvent>,
     fuse: Fuse,

@@ -136,7 +136,7 @@ impl SimSnapshots {
     pub fn crash(&self, completes: bool) -> SnapshotImage {
         let mut state = lock(&self.state);
         if let Some(job) = state.jobs.pop_front().filter(|_| completes) {
-            // The event is not necessary, because the image already contains the result of the job.
+            // The job changes the image, but the crashed node never gets its event.
             drop(job.carry_out(&mut state));
         }
         // From now on, chunk sinks fail and the store ignores new jobs.

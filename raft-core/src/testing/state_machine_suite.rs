@@ -215,7 +215,7 @@ impl io::Read for Trickle<'_> {
     }
 }
 
-/// The payloads of the log.
+/// The payload of each entry, starting at index 1.
 fn log(mut command: impl FnMut(u64) -> Vec<u8>) -> Vec<Vec<u8>> {
     (1..=ENTRIES)
         .map(|index| match kind(index) {

@@ -7,7 +7,7 @@
 //! 2. A random quorum is repaired, and each other node gets a lasting fault. The quorum must serve requests
 //!    within a bounded time.
 //! 3. All nodes are repaired, and must reach the same state. Then the leader must keep its term during
-//!    harmless events.
+//!    harmless events, such as the isolation of one follower.
 
 mod clients;
 mod focus;

@@ -55,7 +55,7 @@ fn a_damaged_entry_is_repaired_when_it_arrives_again() {
 }
 
 /// A node with a damaged entry cannot lead, so it neither campaigns nor accepts leadership. Such a node still
-/// votes, and compares candidates with its whole log.
+/// votes, and includes the damaged and later entries when it compares logs with a candidate.
 #[test]
 fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
     let mut node = damaged_at(&[1, 1, 1, 1], 2);
@@ -95,7 +95,7 @@ fn a_node_with_a_lost_tail_votes_only_for_candidates_that_have_it() {
     assert_eq!(node.role(), RoleName::PreCandidate);
 }
 
-/// A node that does not know which entries it has acknowledged grants no votes. With its vote, a candidate
+/// A node that has lost an unknown number of acknowledged entries grants no votes. With its vote, a candidate
 /// without those entries could win.
 #[test]
 fn a_node_that_does_not_know_what_it_acknowledged_does_not_vote() {
@@ -323,7 +323,8 @@ fn leader_with_a_small_cache() -> Peer {
     Peer::with_log(&[1; 20]).with_options(options).elected()
 }
 
-/// When a leader counts copies for a commit, it ignores its own copies from its first damaged entry on.
+/// When a leader counts copies for a commit, it does not count its own copy of a damaged entry or of any
+/// later entry.
 #[test]
 fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
     let mut node = leader_with_a_small_cache();

@@ -133,7 +133,7 @@ fn an_overwritten_proposal_ends_as_not_applied() {
 }
 
 /// A proposal ends as not applied as soon as an entry of a later term is committed before the proposal's
-/// index. Entries of earlier terms can never follow that entry.
+/// index. Terms never decrease within a log, so the proposal can no longer be committed.
 #[test]
 fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
     let mut cluster = Cluster::of(3);
@@ -403,7 +403,7 @@ fn messages_lost_with_a_connection_are_sent_again() {
     assert_eq!(cluster.node(1).outcome(ticket), Some(Ok(1)));
 }
 
-// The following tests check long replays after a restart, and leaders that cannot continue.
+// The following tests check nodes that apply a long log after a restart, and leaders that cannot continue.
 
 /// After a restart the driver applies old entries in steps of a few MiB, so that heartbeats are not delayed.
 /// The driver continues with the next step without waiting for an event.

@@ -18,8 +18,8 @@ fn snapshots_every(every_bytes: usize, alignment: u64) -> Settings {
     Settings { policy: SnapshotPolicy { every_bytes, alignment }, ..Settings::default() }
 }
 
-/// All nodes take snapshots at multiples of the alignment, even if they apply the entries in different
-/// batches. Their snapshot files are therefore identical.
+/// All nodes take snapshots at indexes that are multiples of `SnapshotPolicy::alignment`, even if they apply
+/// the entries in different batches. Their snapshot files are therefore identical.
 #[test]
 fn snapshots_are_taken_at_aligned_indexes_and_are_the_same_everywhere() {
     let mut cluster = Cluster::with_settings(3, snapshots_every(200, 8));

@@ -194,7 +194,7 @@ fn a_candidate_whose_disk_is_slow_does_not_campaign_again() {
     assert_eq!(node.role(), RoleName::PreCandidate, "the disk works again, so the node campaigns again");
 }
 
-/// If a node enters a later term before its vote is durable, it does not send the vote. The old term is over.
+/// If a node enters a later term before its vote is durable, it never sends that outdated vote.
 #[test]
 fn a_waiting_message_is_dropped_when_the_term_changes() {
     let mut node = Peer::with_log(&[1]);
@@ -504,8 +504,9 @@ fn entries_that_are_not_durable_stay_in_memory() {
 
 // The following tests check the order of effects.
 
-/// Invariant (safe-when-emitted): no message that a node has sent becomes untrue if the power fails between
-/// two effects of a batch. A message that precedes a write in the batch must not depend on that write.
+/// Invariant (safe-when-emitted): every vote and acknowledgement that a node has sent still holds if the
+/// power fails between two effects of a batch. A message that precedes a write in the batch must not depend
+/// on that write.
 #[test]
 fn effects_of_a_batch_leave_in_a_safe_order() {
     let mut node = Peer::with_log(&[1, 1]).elected();

@@ -1,4 +1,4 @@
-//! Tests reads with a lease, and reads of followers. A leader with a lease needs no quorum round
+//! Tests reads with a lease, and reads that followers serve. A leader with a lease needs no quorum round
 //! `[Ongaro §6.4.1]`. A follower asks its leader for a read index, and then serves the read itself.
 
 use std::time::Duration;
@@ -168,8 +168,8 @@ fn a_forwarded_read_ends_in_any_case() {
     assert_eq!(node.outcome(without_leader), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// A follower uses a read index only for the reads that it requested this index for. The index must come from
-/// the current leader. The follower never reuses a request number, even after a restart.
+/// A follower uses a read index only for the reads that were waiting when it requested that index. The index
+/// must come from the current leader. The follower never reuses a request number, even after a restart.
 #[test]
 fn an_answer_serves_only_the_reads_of_its_request() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

@@ -245,7 +245,7 @@ fn followers_replace_an_ended_leader_in_whichever_order_they_detect_it() {
 }
 
 /// A voter has granted a pre-vote, and then reads the last heartbeat of the leader whose process has ended.
-/// The voter therefore refuses its vote. When the voter detects the end of the leader's process again, the
+/// The voter therefore refuses its vote. When the transport reports the ended process to the voter again, the
 /// candidate repeats its request and wins.
 #[test]
 fn a_late_heartbeat_between_pre_vote_and_vote_causes_no_timeout() {

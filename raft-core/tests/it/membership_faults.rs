@@ -349,7 +349,7 @@ fn a_removed_node_that_was_partitioned_does_not_disturb_the_cluster() {
     assert_eq!(net.node(1).raft.status().peers.len(), 2, "the leader sends it no more entries");
 }
 
-/// If one of two voters has failed, the other one can still remove it, and then leads alone.
+/// If one of two voters has failed, the leader can still remove the failed voter, and then leads alone.
 #[test]
 fn a_leader_can_remove_the_failed_one_of_two_voters() {
     let mut net = cluster(2, 2);

@@ -440,7 +440,7 @@ async fn three_nodes_continue_after_their_leader_has_stopped() {
     }
 }
 
-/// A ledger that loads a snapshot only when the test allows it.
+/// A [`Ledger`] that loads a snapshot only when the test allows it.
 struct SlowToLoad {
     ledger: Ledger,
     go: Mutex<blocking::Receiver<()>>,
@@ -511,7 +511,7 @@ async fn a_read_during_the_loading_of_a_snapshot_gets_the_loaded_state() {
     soon(node.handle.wait_applied(LogIndex(4))).await.unwrap();
 }
 
-/// A ledger that records how many bytes the node applies before it lets another task run.
+/// A [`Ledger`] that records how many bytes the node applies before it lets another task run.
 struct PauseCounter {
     ledger: Ledger,
     /// The number of times that another task has run.

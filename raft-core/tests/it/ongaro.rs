@@ -466,7 +466,7 @@ fn a_lost_round_is_repeated_by_the_next_heartbeats() {
     assert_eq!(net.node(1).outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// Only answers of voters confirm a read. Answers of learners and of other nodes do not count.
+/// Only answers of voters confirm a read. Answers of learners and of non-members do not count.
 #[test]
 fn only_voters_confirm_a_read() {
     let configuration = members(&[(1, Voter), (2, Voter), (3, Voter), (4, Learner)]);

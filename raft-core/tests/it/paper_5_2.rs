@@ -74,7 +74,7 @@ fn a_candidate_wins_with_exactly_a_majority() {
     }
 }
 
-/// Repeated votes of the same voter count once. Votes of learners and of other nodes do not count.
+/// Repeated votes of the same voter count once. Votes of learners and of non-members do not count.
 #[test]
 fn a_candidate_counts_each_voter_once_and_only_voters() {
     let learner = (6, MemberRole::Learner);

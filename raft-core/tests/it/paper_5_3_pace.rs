@@ -89,7 +89,8 @@ fn late_answers_do_not_lower_the_match_index() {
     for stale in [matched(2, 2), matched(2, 4), conflict(2, 1, entry(0, 0)), conflict(2, 5, entry(1, 1))] {
         node.receives(2, stale.clone());
         let progress = node.progress(2);
-        // An acknowledgement below the match index may mean a restart, so the leader probes the follower.
+        // An acknowledgement below the match index may mean that the follower has restarted. The leader
+        // therefore probes the follower.
         assert_eq!((progress.match_index, progress.next_index), (LogIndex(5), LogIndex(6)), "{stale:?}");
     }
     // The follower refuses entries in flight. The leader sends them again, starting after the match index.
@@ -193,7 +194,7 @@ fn a_follower_that_has_lost_acknowledged_entries_is_probed_slowly() {
     assert!(!node.progress(2).lost_acknowledged, "the follower has the entries again");
 }
 
-// The following tests check the window of unanswered messages.
+// The following tests check the window: the limit on unanswered AppendEntries to one follower.
 
 /// A leader sends several messages without waiting for answers. The window limits the number of messages
 /// without an answer.

@@ -7,8 +7,8 @@ use crate::support::{
     request_vote, vote,
 };
 
-/// `[Raft §5.4.1]` A voter refuses a candidate whose last entry is earlier than its own. The voter compares
-/// the terms first, and the indexes only if the terms are equal. Pre-votes follow the same rule.
+/// `[Raft §5.4.1]` A voter refuses a candidate whose log is less up-to-date than the voter's. The voter
+/// compares the terms first, and the indexes only if the terms are equal. Pre-votes follow the same rule.
 #[test]
 fn a_vote_needs_a_log_that_is_at_least_as_up_to_date() {
     for (last, granted) in [

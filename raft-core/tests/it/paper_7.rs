@@ -254,7 +254,7 @@ fn a_leader_that_compacts_its_log_sends_complete_followers_no_snapshot() {
 
 /// While a follower receives a snapshot, the leader keeps all log entries after that snapshot. The follower
 /// can then continue with these entries, and needs no second snapshot. The option `max_lag_bytes` limits the
-/// kept entries, but entries that the snapshot covers do not count.
+/// kept entries, but entries that the snapshot covers do not count towards this limit.
 #[test]
 fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };

@@ -105,8 +105,8 @@ fn a_deposed_leader_serves_no_read() {
 }
 
 /// The heartbeat rounds that confirm reads are numbered anew in each term. If a follower gets a delayed
-/// heartbeat of an earlier term, its answer must not contain the old round number. The answer belongs to the
-/// current term, and would confirm reads of that term.
+/// heartbeat of an earlier term, its answer must not contain the old round number. The answer carries the
+/// current term, so the old number would wrongly confirm a current round.
 #[test]
 fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
     let old = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 1, sent_at: Time::MAX };
@@ -141,8 +141,8 @@ fn a_read_sees_all_earlier_writes() {
     }
 }
 
-/// Regression test for tikv#9239: the index of a read is the commit index when the read arrives. Later writes
-/// do not delay the read.
+/// Regression test for tikv#9239: the read index is the commit index at the moment when the read arrives.
+/// Later writes do not delay the read.
 #[test]
 fn later_writes_do_not_delay_a_read() {
     let mut net = Network::of(3);

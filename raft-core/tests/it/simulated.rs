@@ -52,8 +52,8 @@ fn a_follower_that_restarts_within_a_term_learns_the_commit_index_from_heartbeat
     assert_eq!(net.commits(), [commit; 3]);
 }
 
-/// `[Ongaro §4.2.2]` A node campaigns until its removal is committed. If only the removed node has the entry
-/// that removes it, no other node can win an election.
+/// `[Ongaro §4.2.2]` A voter that is being removed may campaign until its removal is committed. If only this
+/// voter has the new configuration entry, it may be the only electable node.
 #[test]
 fn a_voter_campaigns_until_its_removal_is_committed() {
     let removal = configuration_block(entry(2, 2), &voters([2, 3]));

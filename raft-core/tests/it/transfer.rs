@@ -35,8 +35,8 @@ fn a_successor_that_lacks_entries_is_not_ordered_yet() {
     assert!(node.sent_to(2).iter().any(is_order));
 }
 
-/// During a transfer the leader refuses proposals, so that the successor gets all entries. If the successor
-/// does not win within an election timeout, the leader accepts proposals again.
+/// During a transfer the leader refuses proposals, so that the successor can catch up. If the successor does
+/// not win within an election timeout, the leader accepts proposals again.
 #[test]
 fn a_transfer_that_fails_is_given_up_after_an_election_timeout() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -192,9 +192,9 @@ fn a_transfer_to_a_node_that_crashes_is_given_up() {
     assert_eq!((net.node(3).role(), net.node(3).log()), (RoleName::Follower, vec![1, 2, 2, 3]));
 }
 
-/// Regression test for dragonboat#223: an order to campaign contains the time at which it expires, by the
-/// successor's clock. If the order arrives after the leader has given up the transfer, the successor ignores
-/// the order.
+/// Regression test for dragonboat#223: an order to campaign (TimeoutNow) contains the time at which it
+/// expires, by the successor's clock. If the order arrives after the leader has given up the transfer, the
+/// successor ignores the order.
 #[test]
 fn a_late_order_to_campaign_is_ignored() {
     let mut net = Network::of(3);

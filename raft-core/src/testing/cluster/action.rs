@@ -31,7 +31,7 @@ pub enum Action {
     CompleteSnapshot,
     /// The oldest job of the snapshot store fails.
     FailSnapshot,
-    /// The state machine finishes loading a snapshot.
+    /// The state machine completes its background job: loading a snapshot, or applying expensive entries.
     Restore,
     /// The node receives the next step of a snapshot transfer. The number is the place of the sender.
     Transfer(usize, TransferStep),
@@ -86,7 +86,7 @@ pub enum Action {
     ClockJump(Duration),
 }
 
-/// A message that arrives.
+/// Identifies the message that [`Action::Deliver`] delivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
     /// The place of the sender.
@@ -113,7 +113,7 @@ pub enum TransferStep {
 /// The pending work that survives a power failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// The surviving writes of the log.
+    /// The pending writes of the log that survive.
     pub log: Survivors,
     /// Whether the oldest job of the snapshot store takes effect before the power fails.
     pub snapshot: bool,

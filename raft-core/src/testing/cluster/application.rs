@@ -24,9 +24,9 @@ pub struct Started {
     /// The state machine, which has not applied any entries. The snapshots of the node include its
     /// state. Nodes that have applied the same entries must write the same snapshot.
     ///
-    /// Each reply identifies the effect of a command. If a command takes effect twice, the two
-    /// replies must differ. If a repeated command has no second effect, its reply must be the first
-    /// reply or [`REFUSED`].
+    /// The checker uses the replies to detect commands that take effect twice. If a command takes effect
+    /// twice, the two replies must differ. If a repeated command has no second effect, its reply must be the
+    /// first reply or [`REFUSED`].
     pub machine: Box<dyn StateMachine<Reply = u64>>,
     /// The part that sends requests to the node.
     pub service: Box<dyn Service>,
@@ -39,9 +39,9 @@ pub trait Service: Send {
     /// command to open a session.
     fn encode(&mut self, view: View, command: Command, first: Option<LogIndex>) -> Vec<u8>;
 
-    /// Runs after each step of the node. `ended` contains the number of each completed request of the
-    /// service, and whether it succeeded. The service adds new requests to `requests`, which the node
-    /// receives at its next step.
+    /// Runs after each step of the node. `ended` contains the id of each completed request of the service,
+    /// and whether it succeeded. The service adds new requests to `requests`, which the node receives at its
+    /// next step.
     ///
     /// # Errors
     /// Describes a broken rule of the application. The run ends.

@@ -87,7 +87,7 @@ impl Checker {
         self.apply_history().last_applied()
     }
 
-    /// Reads the disk of a node that has just started.
+    /// Checks the disk of a node that has just started, and rebuilds the node's [`View`] from the disk.
     pub(super) fn started(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
         let Some(running) = &node.running else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
@@ -111,8 +111,7 @@ impl Checker {
             let id = EntryId::new(log.term_at(index).unwrap_or_default(), index);
             self.configurations.entry(id).or_insert_with(|| Arc::new(members));
         }
-        // The log does not recover configurations whose entries are damaged. The checker knows these
-        // configurations from earlier writes.
+        // Recovery omits configurations in damaged entries, so take them from the writes observed earlier.
         let written = self.configurations.iter().filter(|(id, _)| log.contains(**id));
         let written = written.map(|(id, members)| (id.index, Arc::clone(members)));
         let configurations = members::recovered(running.driver.raft().snapshot(), written);
@@ -266,8 +265,7 @@ impl Checker {
     /// previous configuration, if the leader has appended a new one in the same step.
     fn check_election_quorum(&self, place: usize, leader: &Raft) -> Result<(), Violation> {
         let (id, term) = (leader.id(), leader.hard_state().current_term);
-        // A candidate always votes for itself. A sole voter sends no vote requests, so `votes` lacks its
-        // vote.
+        // `votes` is filled from messages, so it lacks the own vote of a sole voter, which sends none.
         let votes_for_it = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
         let mut in_force = leader.configuration().into_iter().chain(&self.views[place].replaced);
         let what = || format!("{} leads term {term} without the votes of a quorum", name(id));
@@ -332,8 +330,8 @@ impl Checker {
             nodes.get(place_of(id)).is_some_and(|node| node.counts_for(entry))
                 && !(is_damaged && id == raft.id() && raft.role() == RoleName::Leader)
         };
-        // If the leader has appended a configuration after `entry` in this step, it may have committed `entry`
-        // with a quorum of the previous configuration.
+        // If the leader has appended a configuration after `entry` in this step, it may have committed
+        // `entry` with a quorum of the previous configuration.
         let View { configurations, replaced, .. } = &self.views[place];
         let is_later = configurations.last().is_some_and(|(set_at, _)| *set_at > entry.index);
         let before = replaced.as_deref().filter(|_| is_later);

@@ -18,7 +18,6 @@ use crate::testing::hash::TraceHash;
 use crate::testing::lock;
 use crate::types::LogIndex;
 
-/// The state of the machine after its last applied entry.
 pub(super) struct SimMachine {
     pub(super) applied: LogIndex,
     state: u64,

@@ -58,7 +58,7 @@ pub(super) struct Running {
     pub(super) events: Events,
 }
 
-/// An input for a node.
+/// An input for a node, which waits in `Running::paused` while the process is paused.
 pub(super) enum Waiting {
     Event(Event<SimMachine>),
     Request(Ticket, Call),
@@ -193,7 +193,7 @@ impl SimNode {
         (running.log.pending_writes(), running.log.pending_reads())
     }
 
-    /// The number of jobs of the snapshot store, and whether the state machine is loading a snapshot.
+    /// The number of jobs of the snapshot store, and whether the state machine has a background job.
     pub(in crate::testing) fn snapshot_queue(&self) -> (usize, bool) {
         let Some(running) = &self.running else { return (0, false) };
         (running.snapshots.queue.pending(), running.restoring.is_some())
@@ -207,7 +207,7 @@ impl SimNode {
         })
     }
 
-    /// The last applied entry. `None` if the node is down or is loading a snapshot.
+    /// The last applied entry. `None` if the node is down, or its state machine has a background job.
     pub(in crate::testing) fn applied(&self) -> Option<LogIndex> {
         Some(self.running.as_ref()?.driver.state()?.applied)
     }
@@ -329,7 +329,7 @@ impl Running {
         self.planned_crash = Some(loss);
     }
 
-    /// The data that survives the planned crash, if this crash has interrupted the last flush.
+    /// The data that survives the planned crash, if that crash has occurred during the last flush.
     pub(super) fn interrupted(&self) -> Option<Loss> {
         self.planned_crash.filter(|_| self.transport.fuse.is_burnt())
     }

@@ -1,4 +1,4 @@
-//! Performs actions. Each action becomes an input of one or more nodes.
+//! Performs actions. Each action becomes an input of a node, or changes its disks or its clock.
 
 use std::sync::Arc;
 
@@ -115,7 +115,7 @@ impl Cluster {
         self.input(node, Waiting::Event(Event::Transport(event)))
     }
 
-    /// Processes one input and all its consequences.
+    /// Passes one input to a node and flushes the node. Returns `false` if the node is down.
     fn input(&mut self, node: usize, input: Waiting) -> Result<bool, Violation> {
         self.enter(node, input);
         self.settle(node)

@@ -110,7 +110,6 @@ impl RealStores {
         Err(Arc::new(io::Error::other(lost)))
     }
 
-    /// The last entry of the newest snapshot.
     pub(super) fn newest_snapshot(&self) -> EntryId {
         lock(&self.0).newest_snapshot()
     }
@@ -273,7 +272,7 @@ impl State {
     fn restart(&mut self, leaves: Leaves) {
         self.crash_disks(leaves);
         (self.stores, self.events) = opened(self.open, self.id, &self.disks);
-        // The size limits end only now, to test that the stores can open on a full disk.
+        // Frees space only now, to test that the stores can open on a full disk.
         self.disks.log.set_capacity(None);
         self.disks.snapshots.set_capacity(None);
         (self.submitted, self.is_troubled) = (WriteId(0), false);

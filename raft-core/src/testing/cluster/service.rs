@@ -14,7 +14,7 @@ pub(super) struct Serving {
     service: Box<dyn Service>,
     /// The requests that the node has not received.
     new: Vec<Request>,
-    /// For each unanswered request: its ticket, and the number that the service has given it.
+    /// For each unanswered request: its ticket, and the id that the service has given it.
     waiting: BTreeMap<Ticket, u64>,
     /// The answered requests, and whether they were successful.
     ended: Vec<(u64, bool)>,
@@ -37,8 +37,7 @@ impl Cluster {
         Some(self.serving(node)?.service.encode(view, command, first))
     }
 
-    /// Passes an answer to the service of a node. Returns `false` if the request came from a
-    /// client.
+    /// Passes an answer to the service of a node. Returns `false` if the request came from a client.
     pub(super) fn answer_service(&mut self, node: usize, ticket: Ticket, successful: bool) -> bool {
         let Some(serving) = self.serving(node) else { return false };
         let number = serving.waiting.remove(&ticket);

@@ -10,7 +10,7 @@ use crate::testing::lock;
 use crate::transport::{SendError, TransferId, Transport};
 use crate::types::{ClusterId, NodeId};
 
-/// An effect of a node on the network.
+/// A call of a node to its [`Transport`].
 pub(super) enum Outgoing {
     Message { to: NodeId, message: Message },
     Snapshot { to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource> },
@@ -18,7 +18,7 @@ pub(super) enum Outgoing {
     Refuse { transfer: TransferId },
 }
 
-/// Collects what a node sends. The cluster takes these effects after it has flushed the node's driver.
+/// Collects what a node sends. The cluster takes these calls after it has flushed the node's driver.
 #[derive(Clone, Default)]
 pub(super) struct NodeTransport {
     outgoing: Arc<Mutex<Vec<Outgoing>>>,
@@ -32,7 +32,6 @@ impl NodeTransport {
         }
     }
 
-    /// The effects of the node since the last call.
     pub(super) fn take(&self) -> Vec<Outgoing> {
         std::mem::take(&mut lock(&self.outgoing))
     }

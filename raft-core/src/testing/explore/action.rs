@@ -14,7 +14,6 @@ pub(super) enum Action {
     Node { slot: u8, event: Event },
 }
 
-/// An event on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Event {
     /// A message arrives. The number is its index in `Model::messages`.
@@ -34,7 +33,7 @@ pub(super) enum Event {
     Restart,
     /// A client proposes a command.
     Propose,
-    /// A client reads. The entry at this index was committed before the read began.
+    /// A client reads. The index is the highest commit index so far, which the read must see.
     Read(LogIndex),
     /// An operator requests a membership change. The number is its index in `Model::changes`.
     ChangeMembers(u8),

@@ -18,8 +18,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Checks a node after an event. `members` is either `before` or `after`. Its configuration determines
-    /// the quorum for newly committed entries.
+    /// Checks a node after an event. `members` is the state, `before` or `after`, whose configuration the
+    /// node has used to commit entries in this event.
     pub(super) fn observe<'a>(
         &mut self,
         [before, after]: [&Node; 2],

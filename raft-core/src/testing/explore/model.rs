@@ -85,8 +85,8 @@ impl Model {
         Ok(State::new(&nodes, history))
     }
 
-    /// All possible actions except the loss of a message. A message that is never delivered counts as
-    /// lost. The search needs losses only to make room for other messages.
+    /// All possible actions except the loss of a message. Never delivering a message has the same effect as
+    /// losing it, so the search needs losses only to make room for other messages.
     pub(super) fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         actions.clear();
         let history = self.histories.get(state.history);

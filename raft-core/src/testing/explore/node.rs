@@ -80,10 +80,6 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Starts a node on `disk`.
-    ///
-    /// # Errors
-    /// The node does not start.
     pub(super) fn start(id: NodeId, disk: LogImage, syncs_at_once: bool) -> Result<Self, Violation> {
         let mut node = Self {
             id,
@@ -117,7 +113,7 @@ impl Node {
             Event::Deliver(message) => node.deliver(messages.get(message), &mut sent)?,
             Event::Timeout => {
                 // If the timer is already overdue, it fires without a further delay, so that a pending write
-                // does not count as hanging. Without a pending write, the delay makes no difference.
+                // does not count as hanging. Without a pending write, the clock can safely advance.
                 if node.queue.is_empty() || !node.is_overdue() {
                     node.clock = node.clock + ELECTION_TIMEOUT * 2;
                 }
@@ -257,8 +253,7 @@ impl Node {
             Effect::Halt(halt) => {
                 return Err(Violation::new(Rule::Halted, format!("{} halts: {halt}", name(node))));
             }
-            // Other effects are answers to callers, or belong to features that the exploration does not
-            // cover.
+            // Other effects answer callers, or belong to features that the exploration omits.
             _ => {}
         }
         Ok(())

@@ -18,7 +18,7 @@ pub(super) struct Renaming {
     /// The new id of each node, by its old id. The first element is unused, because no node has id 0.
     ids: Vec<u64>,
     /// For each start of each node: the node's start count, and the id of its first read request. Request ids
-    /// depend on the node, so a renaming replaces each by the start count and the offset from that first id.
+    /// differ between nodes, so fingerprints use only the start count and the distance from this first id.
     first_requests: Vec<(u64, u64)>,
 }
 

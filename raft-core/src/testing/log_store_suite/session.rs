@@ -149,7 +149,7 @@ impl<H: LogHarness> Session<H> {
         self.harness.fail_next_sync(store)
     }
 
-    /// Queues a read.
+    /// Submits a read, without running the store.
     pub(super) fn ask(&mut self, from: u64, through: u64, max_bytes: usize) -> ReadRequest {
         self.last_read += 1;
         let (from, through) = (LogIndex(from), LogIndex(through));
@@ -212,8 +212,8 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// Asks the store for the entry with which the model starts. If the store has already compacted this
-    /// entry, compacts the model to the same index.
+    /// Reads the model's first entry from the store, which may compact at any time. If the store has removed
+    /// this entry, compacts the model to the same index.
     fn learn_base(&mut self) -> Checked {
         let first = self.durable.base().index.next();
         if first > self.may_drop {

@@ -48,7 +48,6 @@ pub struct Crashed {
 /// The error code of a medium that fails.
 const EIO: i32 = 5;
 
-/// The planned faults and the operations so far.
 #[derive(Default)]
 pub(super) struct Faults {
     pub(super) crash_at: Option<u64>,

@@ -18,7 +18,6 @@ pub(super) struct FileData {
 }
 
 impl FileData {
-    /// A file whose `bytes` are durable.
     pub(super) fn durable(bytes: Vec<u8>) -> Self {
         let durable = Arc::new(bytes);
         Self { cached: Arc::clone(&durable), durable, dirty: BTreeSet::new() }

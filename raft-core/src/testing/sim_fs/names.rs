@@ -1,4 +1,4 @@
-//! The names of files and folders on a simulated disk, and the names that survive a power failure.
+//! The directory entries ("names") of a simulated disk, and those that survive a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};

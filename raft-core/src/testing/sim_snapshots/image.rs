@@ -1,5 +1,4 @@
-//! The published snapshots of a simulated store, which survive crashes. A file contains only the state of the
-//! state machine.
+//! The published snapshots of a simulated store, which survive crashes. The files have no header.
 
 use std::io;
 

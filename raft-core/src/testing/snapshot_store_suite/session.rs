@@ -1,4 +1,4 @@
-//! A store under test, with the snapshot that the store must serve.
+//! A store under test, and a record of the snapshot that the store must serve.
 
 use std::io::{self, Read, Write};
 

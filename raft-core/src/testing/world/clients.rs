@@ -11,7 +11,6 @@ use crate::testing::draw::Dice;
 
 const STREAM: u64 = 2 << 32;
 
-/// A client that has at most one request in flight.
 pub(super) struct Client {
     dice: Dice,
     /// The number of the client, starting at 1.

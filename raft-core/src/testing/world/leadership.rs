@@ -195,7 +195,7 @@ impl World {
         members.all(follows).then_some(Leadership { leader, term })
     }
 
-    /// The undamaged members other than the leader that a quorum of undamaged nodes does not depend on.
+    /// The undamaged followers that can fail, one at a time, and still leave an undamaged quorum.
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {

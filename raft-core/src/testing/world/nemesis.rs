@@ -50,7 +50,7 @@ faults! {
     20 Calm: "No fault strikes for a while.",
 }
 
-/// The frequency of a kind of fault.
+/// How often a kind of fault occurs.
 #[derive(Clone, Debug)]
 pub(super) struct FaultPlan {
     pub(super) fault: Fault,
@@ -116,9 +116,8 @@ impl World {
         Ok(())
     }
 
-    /// Changes the rates of clocks. With leases, the rates differ at most by the drift that the options
-    /// allow. In half of these cases the difference is as large as possible: one clock is slow, and all
-    /// others are fast.
+    /// Changes the rates of clocks. With leases, the rates differ by at most the allowed drift. Half of the
+    /// calls then use the whole drift: the clock of `node` is slow, and all others are fast.
     fn set_clocks(&mut self, node: usize) -> Result<(), Violation> {
         if self.plan.setup.options.lease.is_none() {
             let permille = self.dice.pick(&[500, 800, 950, 1000, 1000, 1050, 1250, 2000]);

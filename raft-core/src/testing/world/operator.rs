@@ -46,8 +46,7 @@ impl World {
     /// Requests up to three membership changes at once. Does nothing unless the undamaged nodes form a quorum
     /// both during and after the change.
     fn change_members_at(&mut self, node: usize) -> Result<(), Violation> {
-        // A paused node would handle the request later, when the undamaged nodes may not form a quorum any
-        // more.
+        // A paused node would handle the request later, when more disks may be damaged.
         let leader = self.cluster.node(node);
         let raft = leader.raft().filter(|_| leader.is_awake());
         let Some(members) = raft.and_then(|raft| raft.configuration()).cloned() else { return Ok(()) };

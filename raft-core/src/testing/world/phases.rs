@@ -122,7 +122,7 @@ impl World {
         nodes
     }
 
-    /// Whether `nodes` can serve requests without the other nodes.
+    /// Whether `nodes` form a core: a group that can serve requests without the other nodes.
     ///
     /// In rare cases, even all undamaged nodes together cannot serve requests. For example, the disk of a
     /// voter is damaged, and only a learner has another copy of an entry. An uncommitted change makes the
@@ -195,8 +195,7 @@ impl World {
         Ok(u64::try_from(thousandths).unwrap_or(u64::MAX))
     }
 
-    /// The time limit for recovery. The limit includes time to send every missing entry in a separate
-    /// message.
+    /// The time limit for recovery, including time to send each missing entry in its own message.
     pub(super) fn bound(&self) -> Duration {
         let nodes = (0..self.cluster.node_count()).map(|place| self.cluster.node(place));
         let last = nodes.clone().map(|node| node.with_disk(LogImage::last).index).max().unwrap_or_default();

@@ -7,7 +7,7 @@ use super::picture::{Flight, Look, Picture};
 use super::show;
 use crate::support::{ELECTION_TIMEOUT, HEARTBEAT, Network, options};
 
-/// The maximum number of heartbeats that `Command::Settle` waits for the nodes to stop changing.
+/// `Command::Settle` sends at most this many heartbeats while it waits for the nodes to stop changing.
 const MOST_HEARTBEATS: usize = 50;
 
 pub(super) struct Stage {

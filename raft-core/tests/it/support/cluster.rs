@@ -110,7 +110,7 @@ impl Machine {
         ticket
     }
 
-    /// Creates a cluster.
+    /// Asks this node to create a cluster with `configuration`, as an operator does.
     pub(crate) fn founds(&mut self, configuration: Configuration) -> Ticket {
         let ticket = self.ticket();
         self.driver.initialize(self.now, ticket, configuration);

@@ -31,7 +31,7 @@ impl Checker {
         check_read(node, index, floor)
     }
 
-    /// Checks the answer to a proposal.
+    /// Checks the answer to a proposal against the entries that the nodes have applied.
     pub(in crate::testing::cluster) fn proposal_ended(
         &mut self,
         node: NodeId,

@@ -98,7 +98,7 @@ impl Peer {
         self.step(Input::SnapshotCreated(meta));
     }
 
-    /// The offer with which this node sends its newest snapshot.
+    /// The offer that announces this node's newest snapshot to a follower.
     pub(crate) fn offers(&self) -> SnapshotOffer {
         offer(self.term(), self.disk.snapshot.clone())
     }
