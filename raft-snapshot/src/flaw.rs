@@ -131,7 +131,7 @@ impl Flaw {
     /// Whether the file is damaged. A file does not count as damaged if the disk cannot read it now, or if
     /// only a newer program can read it.
     pub(crate) const fn is_damage(&self) -> bool {
-        !matches!(self, Self::Read { .. } | Self::Unsupported { .. })
+        !matches!(self, Self::Read { .. } | Self::Unsupported { .. } | Self::Configuration { .. })
     }
 
     pub(crate) fn of(self, path: impl Into<PathBuf>) -> FileError {

@@ -27,6 +27,7 @@ use crate::options::{MAX_CHUNK_BYTES, Options};
 use crate::page::Pages;
 use crate::scan::Verified;
 use crate::shared::Shared;
+use crate::writer::PIECE_BYTES;
 
 /// The maximum number of chunks in an accepted snapshot. With this limit, the bitmap of a `ChunkSet` needs at
 /// most 2 MiB.
@@ -85,6 +86,22 @@ impl<F: Fs> FileSink<F> {
         Ok(())
     }
 
+    /// If the disk has too little space for the offered file, removes all snapshots except the newest one.
+    fn make_room(&self) -> Result<(), FsError> {
+        let (folder, newest) = (&self.shared.folder, self.shared.last());
+        if folder.available()? >= self.info.length {
+            return Ok(());
+        }
+        for name in folder.names()? {
+            if matches!(name, Name::Snapshot(last) if last < newest) {
+                folder.remove(&folder.path_of(name))?;
+                // File systems with a journal reuse the space only after the removal is durable.
+                folder.sync()?;
+            }
+        }
+        Ok(())
+    }
+
     /// Opens the partial file, sets its length, and finds the chunks that it already has.
     fn open_part(&self, part: &Path) -> io::Result<(F::File, ChunkSet)> {
         let file = self.shared.folder.open_or_create(part)?;
@@ -123,6 +140,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             return Ok(all_chunks(&self.info));
         }
         self.remove_other_parts(inbox.finished.as_ref().map(|received| &*received.part))?;
+        self.make_room()?;
         let (file, held) = self.open_part(&self.part()).inspect_err(|_| self.abandon())?;
         self.stage = Stage::Receiving { file, held: held.clone() };
         Ok(held)
@@ -141,7 +159,11 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             let (found, expected, chunks) = (bytes.len() as u64, expected as u64, self.info.chunk_count());
             return Err(TransferError::Chunk { number, found, expected, chunks }.into());
         }
-        let written = file.write_all_at(bytes, offset);
+        let mut written = file.write_all_at(bytes, offset);
+        // One sync of the whole file would delay the log, which syncs to the same disk.
+        if offset % PIECE_BYTES + bytes.len() as u64 >= PIECE_BYTES {
+            written = written.and_then(|()| file.sync_data());
+        }
         held.insert(number);
         let written = written.map_err(failed("write to the file", &self.part()));
         Ok(written.inspect_err(|_| self.abandon())?)

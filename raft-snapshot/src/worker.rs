@@ -25,7 +25,7 @@ use raft_core::types::EntryId;
 
 use crate::error::JobError;
 use crate::flaw::Flaw;
-use crate::folder::sync_file;
+use crate::folder::{drop_cache, sync_file};
 use crate::format::encode_header;
 use crate::inbox::Received;
 use crate::name::Name;
@@ -131,6 +131,7 @@ impl<F: Fs> Worker<F> {
         if found != expected {
             return Err(Flaw::Digest { found, expected }.of(part).into());
         }
+        drop_cache(&*snapshot.file, &part)?;
         self.enter(&part, snapshot)
     }
 

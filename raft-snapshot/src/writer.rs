@@ -20,7 +20,7 @@ use crate::format::Trailer;
 use crate::page;
 
 /// Bytes that the writer writes between two syncs.
-const PIECE_BYTES: u64 = 4 << 20;
+pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 
 /// The longest pause after a piece.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);

@@ -267,3 +267,16 @@ fn a_relative_path_starts_at_the_current_folder() {
     let after = fs.power_loss(fs.power_losses()[0]);
     assert_eq!(Store::open_in("snapshots", after).latest_index(), 10);
 }
+
+#[test]
+fn an_intact_header_with_an_unknown_configuration_is_not_damage() {
+    let (fs, newest) = (disk_with(&[10, 20]), path(&file_name(20)));
+    let mut file = fs.contents(&newest).unwrap();
+    // The configuration starts at byte 56. The checksum of the first page starts at byte 124.
+    file[56..124].fill(0xff);
+    let salt = [20, meta_at(20).last.term.0, 0].map(u64::to_le_bytes).concat();
+    let checksum = crc32fast::hash(&[&salt, &file[..124]].concat());
+    file[124..128].copy_from_slice(&checksum.to_le_bytes());
+    fs.set_contents(&newest, file).unwrap();
+    assert!(refused(&fs, SMALL).to_string().contains("cannot decode the configuration"));
+}

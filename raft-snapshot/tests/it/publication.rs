@@ -340,3 +340,32 @@ fn a_large_state_is_read_back_with_default_options() {
     assert_eq!(info.chunk_count(), 12);
     assert_eq!(store.read().unwrap(), state);
 }
+
+#[test]
+fn the_older_snapshot_is_removed_if_a_received_one_needs_its_room() {
+    let fs = disk();
+    let mut store = Store::open(&fs);
+    store.create(10);
+    store.create(20);
+    let (info, mut source) = from_another_node(30);
+    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
+    fs.set_capacity(Some(used + info.length as usize / 2));
+    transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
+    assert_eq!(snapshots(&fs)[0], file_name(20));
+    store.publish(&info);
+    assert_eq!(store.read().unwrap(), state_at(30));
+}
+
+#[test]
+fn large_snapshots_are_written_and_received_with_a_sync_after_every_4_mib() {
+    let disks = [disk(), disk()];
+    let [mut sender, mut receiver] =
+        disks.clone().map(|fs| Store::try_open(DIR, fs, Options::default()).unwrap());
+    sender.files.create(meta_at(10), Box::new(State(vec![7; 9 << 20])));
+    sender.run();
+    let (info, mut source) = sender.files.source().unwrap();
+    transfer(&info, &mut *source, &mut *receiver.sink(&info)).unwrap();
+    for fs in disks {
+        assert_eq!(fs.operation_log().iter().filter(|done| done.kind == OperationKind::SyncData).count(), 3);
+    }
+}
