@@ -39,8 +39,9 @@ use proposals::Proposals;
 use turns::Turns;
 use unreadable::Unreadable;
 
-/// Determines when a node takes snapshots. All members should have the same policy, so that they take their
-/// snapshots at the same log indexes.
+/// Determines when a node takes snapshots. Members with the same policy take their snapshots at the same log
+/// indexes, so a new leader can continue a transfer. After a snapshot for a local reason (a request, a
+/// repair, or the second rule below), a member's later snapshots can be at other indexes.
 ///
 /// A snapshot is due when the size of the entries applied since the newest snapshot reaches a limit. The
 /// limit is `every_bytes`, or half the size of the newest snapshot if that is larger. So the snapshot I/O

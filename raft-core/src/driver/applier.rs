@@ -31,8 +31,7 @@ pub(super) struct Applier<M: StateMachine> {
     policy: SnapshotPolicy,
     /// The size of the newest snapshot in bytes.
     snapshot_bytes: u64,
-    /// The bytes of the entries applied since the last snapshot was taken. The count is the same on all
-    /// nodes.
+    /// The bytes of the entries applied since the last snapshot was taken.
     applied_bytes: u64,
     /// The bytes that `applied_bytes` had counted for snapshots that are taken but not on the disk. The store
     /// has not written these snapshots yet, or has failed to write them.

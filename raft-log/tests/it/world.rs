@@ -276,10 +276,7 @@ impl World {
                 Err(ReadFailure::Damaged { index, .. }) if self.is_damaged => index,
                 Err(failure) => return Err(format!("{failure:?}")),
             };
-            let mut same = known.iter().filter(|entry| entry.id.index == index);
-            // The log refuses a fill whose term differs from that of the damaged entry, so try every known
-            // entry with this index.
-            let is_mended = same.any(|entry| {
+            let is_mended = known.iter().find(|entry| entry.id.index == index).is_some_and(|entry| {
                 opening.log.submit(Write { fill: vec![block_of(entry)].into(), ..Write::default() });
                 matches!(opening.run()[..], [LogEvent::Durable(_)])
             });

@@ -62,7 +62,7 @@ pub(super) fn crashed(running: &Running, survivors: Survivors) {
         }
     }
     let votes = |write: &Write| write.hard_state.is_some_and(|hard_state| hard_state.voted_for.is_some());
-    if running.log.with_writes_after(WriteId(0), |all| all.skip(survivors.writes + 1).any(votes)) {
+    if running.log.with_writes_after(WriteId(0), |all| all.skip(survivors.writes).skip(1).any(votes)) {
         mark!(CrashLosesVote);
     }
 }

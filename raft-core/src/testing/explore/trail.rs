@@ -40,7 +40,7 @@ impl Counterexample {
         let mut state = model.initial().expect("exploration began there");
         for (_, action) in path.into_iter().rev() {
             // The last action fails, so it has no next state.
-            let next = model.apply(&state, action).ok().flatten().unwrap_or(state);
+            let next = model.apply(&state, action).map_or(state, |next| next.expect("it was possible"));
             steps.push(describe(model, &state, action) + &changes(model, &state, &next));
             state = next;
         }
