@@ -44,7 +44,7 @@ use raft_log::{LogOptions, LogStats, Reserve};
 use raft_net::connector::{Connector, Listener};
 use raft_net::{Local, NetTransport, Statistics};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
 
 pub use application::{Application, Simple};
 pub use error::StartError;
@@ -53,6 +53,7 @@ use crate::bootstrap::join_cluster;
 use crate::config::Address;
 use crate::data_folder::{DataFolder, Opened, Started};
 use crate::network::Network;
+use crate::room;
 
 /// The options of a [`Replica`].
 #[derive(Clone, Debug)]
@@ -98,7 +99,8 @@ impl Options {
 pub struct Replica<M: StateMachine> {
     node: NodeHandle<M>,
     task: NodeTask,
-    joining: JoinHandle<()>,
+    /// The tasks that join the cluster and check the disk. They end when this field is dropped.
+    _duties: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     _folder: DataFolder,
 }
@@ -120,8 +122,12 @@ impl<A: Application> Replica<Simple<A>> {
     /// [`ProposeError::NotLeader`] contains the id of the leader, if this replica knows the leader.
     /// The documentation of [`ProposeError`] explains whether a failed command may still be
     /// applied.
+    ///
+    /// # Panics
+    /// If postcard does not support the command, see [`Application`]. The command is then not proposed.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
-        let bytes = postcard::to_stdvec(command).expect("plain data written to memory cannot fail");
+        let bytes =
+            application::encode(command).expect("postcard must be able to encode and decode the command");
         let applied = self.node.propose(bytes::Bytes::from(bytes)).await?;
         Ok(applied.reply.expect("each command has a reply"))
     }
@@ -171,17 +177,14 @@ impl<M: StateMachine> Replica<M> {
         let (connector, local_copy) = (network.connector(), local.clone());
         let connected =
             Connected { opened, local: local_copy, connector, listener, channels, raft, snapshots };
-        let Wired { node, task, .. } = connected.start(state_machine)?;
-        let joining = {
-            let node = node.clone();
-            tokio::spawn(async move {
-                if local.cluster_id.is_none() {
-                    let (note, _) = watch::channel(None);
-                    join_cluster(local, network.connector(), node, &note).await;
-                }
-            })
-        };
-        Ok(Self { node, task, joining, _folder: folder })
+        let Wired { node, task, log_reserve, .. } = connected.start(state_machine)?;
+        let mut duties = JoinSet::new();
+        duties.spawn(room::keep(dir, node.clone(), log_reserve));
+        if local.cluster_id.is_none() {
+            let (node, (note, _)) = (node.clone(), watch::channel(None));
+            duties.spawn(async move { join_cluster(local, network.connector(), node, &note).await });
+        }
+        Ok(Self { node, task, _duties: duties, _folder: folder })
     }
 
     /// Returns the handle of the node, which offers more operations than this type.
@@ -202,7 +205,6 @@ impl<M: StateMachine> Replica<M> {
 
 impl<M: StateMachine> Drop for Replica<M> {
     fn drop(&mut self) {
-        self.joining.abort();
         self.task.abort();
     }
 }

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::NodeHandle;
+use raft_core::state_machine::StateMachine;
 use raft_log::Reserve;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::data_folder::SNAPSHOTS;
-use crate::store::Store;
 
 /// The time between two measurements.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Measures the free space, and tells the node whether it is low on room. Returns when the node has stopped.
-pub(crate) async fn keep(dir: PathBuf, node: NodeHandle<Store>, log: Reserve) {
+pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut room = Room::default();
     let mut next_snapshot_at = Instant::now();
     while let Some(status) = node.status().await {

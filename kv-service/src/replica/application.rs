@@ -12,8 +12,13 @@ use serde::de::DeserializeOwned;
 /// deterministic: replies and changes depend only on the state and the command, and not on clocks or random
 /// numbers.
 ///
-/// The replica clones the state for each snapshot, and applies no commands during the clone. An
-/// application with a large state should implement [`StateMachine`] with a persistent data structure.
+/// Commands and snapshots are encoded with [`postcard`], which stores no field names or types. So it does
+/// not support `serde_json::Value`, or serde's attributes `flatten`, `tag`, `untagged` and
+/// `skip_serializing_if`.
+///
+/// The replica clones the state for each snapshot, and applies no commands during the clone. Writing or
+/// loading a snapshot needs several times the memory of the state. An application with a large state
+/// should implement [`StateMachine`] with a persistent data structure.
 pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// The type of the commands that change the state.
     type Command: Serialize + DeserializeOwned;
@@ -55,11 +60,19 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 }
 
+/// Encodes a value, and checks that the bytes can be decoded. Bytes that cannot be decoded would stop all
+/// replicas permanently, once they are in the log or in a snapshot.
+pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Result<Vec<u8>> {
+    let bytes = postcard::to_stdvec(value)?;
+    postcard::from_bytes::<T>(&bytes)?;
+    Ok(bytes)
+}
+
 struct Frozen<A>(A);
 
 impl<A: Application> SnapshotView for Frozen<A> {
     fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&postcard::to_stdvec(&self.0).map_err(io::Error::other)?)
+        out.write_all(&encode(&self.0).map_err(io::Error::other)?)
     }
 }
 
@@ -81,6 +94,11 @@ mod tests {
             self.0.push(number);
             self.0.iter().sum()
         }
+    }
+
+    #[test]
+    fn a_value_that_cannot_be_decoded_is_not_encoded() {
+        assert_eq!(encode(&serde_json::json!({ "a": 1 })), Err(postcard::Error::WontImplement));
     }
 
     #[test]

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, number};
+use kv_service::replica::{Application, Options, Replica};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{Cluster, eventually, number};
 
 const FLAGS: [&str; 2] = ["--snapshot-bytes", "8MiB"];
 const VALUE_BYTES: usize = 60_000;
@@ -89,25 +92,20 @@ async fn larger_disks_fill_up_and_recover() {
     fill_and_recover(number("FULL_DISK_MIB", 220)).await;
 }
 
-/// Only the node that led first gets a small disk. When this disk is full, a node with enough space
+/// Only the leader has a small disk. When this disk is full, a node with enough space
 /// must lead, and all writes must succeed.
 #[tokio::test]
 async fn a_node_with_room_takes_over() {
-    let mut cluster = Cluster::plan(3, &FLAGS);
-    cluster.nodes.iter_mut().for_each(|node| node.start());
-    let leader = cluster.leader().await;
-    for node in &mut cluster.nodes {
-        assert!(node.terminate().await.success());
-    }
-    let node = &cluster.nodes[leader];
-    let moved = node.dir.with_extension("moved");
-    fs::rename(&node.dir, &moved).expect("a folder of the test");
-    let Some(_disk) = SmallDisk::mount(&node.dir, 60) else {
+    let (mut cluster, leader) = (Cluster::plan(3, &FLAGS), 0);
+    let Some(_disk) = SmallDisk::mount(&cluster.nodes[leader].dir, 60) else {
         return eprintln!("SKIPPED: mounting a small file system needs root");
     };
-    let copied = Command::new("cp").arg("-a").arg(moved.join(".")).arg(&node.dir).status();
-    assert!(copied.is_ok_and(|status| status.success()), "a small folder is copied");
     cluster.nodes.iter_mut().for_each(|node| node.start());
+    eventually("the node with the small disk to lead", async || {
+        cluster.kvctl(&["leader", "move", &cluster.nodes[leader].name]).await;
+        (cluster.leader().await == leader).then_some(())
+    })
+    .await;
     let client = cluster.client();
     for number in 0..4_000 {
         let put = client.put(format!("key-{number}").as_bytes(), &vec![1; VALUE_BYTES]).await;
@@ -117,4 +115,46 @@ async fn a_node_with_room_takes_over() {
     for node in &mut cluster.nodes {
         assert!(node.terminate().await.success(), "{} had ended", node.name);
     }
+}
+
+/// With the default options, the log fills this disk before a regular snapshot is due.
+#[tokio::test]
+async fn a_replica_of_another_application_shortens_its_log_on_a_small_disk() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Bytes(usize);
+    impl Application for Bytes {
+        type Command = String;
+        type Reply = ();
+
+        fn apply(&mut self, text: String) {
+            self.0 += text.len();
+        }
+    }
+    let cluster = Cluster::plan(1, &[]);
+    let node = &cluster.nodes[0];
+    let Some(_disk) = SmallDisk::mount(&node.dir, 220) else {
+        return eprintln!("SKIPPED: mounting a small file system needs root");
+    };
+    let options = Options::new(&node.dir, node.peer.parse().unwrap(), [&node.peer]);
+    let (replica, text) = (Replica::start(options, Bytes(0)).await.unwrap(), "x".repeat(1 << 20));
+    eventually("a leader", async || replica.execute(&text).await.ok()).await;
+    for _ in 0..240 {
+        tokio::time::timeout(RECOVERY, replica.execute(&text)).await.expect("the log gets room").unwrap();
+    }
+    replica.stop().await.unwrap();
+}
+
+/// The entries together are far shorter than `--snapshot-bytes`, but each of them takes a page of the log.
+#[tokio::test]
+async fn single_small_writes_cause_a_snapshot_by_the_room_that_they_take() {
+    let cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);
+    let client = cluster.client();
+    for _ in 0..600 {
+        client.put("key", "value").await.unwrap();
+    }
+    eventually("a snapshot", async || {
+        let mut files = fs::read_dir(cluster.nodes[0].dir.join("snap")).unwrap().flatten();
+        files.find(|file| file.path().extension().is_some_and(|kind| kind == "snap"))
+    })
+    .await;
 }
