@@ -416,8 +416,12 @@ fn page<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a Versioned)>, query: &Rang
         found.sort_by_key(property);
     }
     if !is_sorted && !query.after.is_empty() {
-        let last = found.iter().position(|(key, _)| *key == &query.after[..]);
-        found.drain(..last.map_or(found.len(), |last| last + 1));
+        if query.order.by == SortBy::Key {
+            found.retain(|(key, _)| *key < &query.after[..]);
+        } else {
+            let last = found.iter().position(|(key, _)| *key == &query.after[..]);
+            found.drain(..last.map_or(found.len(), |last| last + 1));
+        }
     }
     let limit = if query.limit == 0 { MAX_PAGE_KEYS } else { query.limit.min(MAX_PAGE_KEYS) };
     let mut page = Page { records: Vec::new(), count: 0, more: false, total };

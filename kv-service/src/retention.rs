@@ -1,8 +1,8 @@
 //! Keeps the history (old versions of keys), the sessions and the size of the store within their limits.
 //!
-//! The leader removes old history with a command, so that all nodes remove the same revisions. While the
-//! disks are full, the leader keeps at most 2 MiB of history, because snapshots contain the history. If even
-//! the changes of the last second exceed the size limit, the leader removes all history.
+//! The leader removes old history with a command, so that all nodes remove the same revisions.
+//! While the disks are full, the leader keeps at most 2 MiB of history, because snapshots
+//! contain the history.
 //!
 //! If the keys and their history still need too much memory, the leader refuses writes that can
 //! make the store larger. The leader still accepts deletes, and removes the history of the deleted
@@ -92,7 +92,7 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
         };
         let now = Instant::now();
         history.measured(now, &stats);
-        let is_reached = live_bytes(&stats) + history.bytes_after(stats.oldest_revision) >= limits.quota;
+        let is_reached = live_bytes(&stats) + stats.history_bytes >= limits.quota;
         if quota.0.swap(is_reached, Ordering::Relaxed) != is_reached {
             report(is_reached, limits.quota);
         }
@@ -101,11 +101,22 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
         let limits = if lacks_room { limits.on_full_disks(&stats) } else { limits };
-        if leads && let Some(revision) = history.excess(&limits, now, &stats) {
-            match clock.propose(&node, term, &Command::Compact { revision }).await {
-                Ok(_) => tracing::debug!(revision, "removed the history before this revision"),
-                // The loop tries again after the next measurement.
-                Err(error) => tracing::debug!(revision, %error, "cannot remove old history yet; retrying"),
+        if leads {
+            let by_size = match history.shrinks_to(&limits, &stats) {
+                Some(bytes) => {
+                    let find = move |store: &Store| store.oldest_revision_within(bytes);
+                    node.read(Consistency::Serializable, find).await.ok()
+                }
+                None => None,
+            };
+            // The store frees compacted revisions only while it applies entries. Repeating the last
+            // compaction supplies these entries in an idle cluster.
+            let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
+            let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
+            if let Some(revision) = by_size.max(by_age).max(repeated)
+                && let Err(error) = clock.propose(&node, term, &Command::Compact { revision }).await
+            {
+                tracing::debug!(revision, %error, "cannot remove old history yet; retrying");
             }
         }
         if leads && checked_at.elapsed() >= CHECK_SESSIONS_EVERY {
@@ -149,8 +160,6 @@ fn report(is_reached: bool, quota: u64) {
 struct History {
     /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
-    /// The total number of bytes that had been added to the history at the last measurement.
-    written: u64,
     /// The [`live_bytes`] of the measurements during the last [`DELETED_STAY`].
     live: VecDeque<(Instant, u64)>,
 }
@@ -159,18 +168,11 @@ struct History {
 struct Mark {
     at: Instant,
     revision: u64,
-    /// The number of bytes that were added to the history up to this revision.
-    written: u64,
 }
 
 impl History {
     fn measured(&mut self, now: Instant, stats: &Stats) {
-        let Stats { revision, oldest_revision, history_written: written, .. } = *stats;
-        if written < self.written {
-            // The store was restored from a snapshot, so it counts the bytes from 0 again.
-            self.marks.clear();
-        }
-        self.written = written;
+        let Stats { revision, oldest_revision, .. } = *stats;
         while self.live.pop_front_if(|(at, _)| *at + DELETED_STAY < now).is_some() {}
         self.live.push_back((now, live_bytes(stats)));
         while self.marks.get(1).is_some_and(|mark| mark.revision <= oldest_revision) {
@@ -178,115 +180,76 @@ impl History {
         }
         let is_due = |last: &Mark| revision > last.revision && now >= last.at + MARK_EVERY;
         if self.marks.back().is_none_or(is_due) {
-            self.marks.push_back(Mark { at: now, revision, written });
+            self.marks.push_back(Mark { at: now, revision });
         }
     }
 
-    /// Returns an upper bound for the size of the history after `revision`, in bytes.
-    fn bytes_after(&self, revision: u64) -> u64 {
-        let after = self.marks.partition_point(|mark| mark.revision <= revision);
-        self.written - after.checked_sub(1).map_or(0, |at| self.marks[at].written)
-    }
-
-    /// Returns the revision up to which the history must be compacted, or `None` if the history is
-    /// within its limits. A compaction removes more history than necessary, so that compactions are
-    /// rare.
-    fn excess(&self, limits: &Limits, now: Instant, stats: &Stats) -> Option<u64> {
+    /// If the history is too large, returns the size to which it must shrink, in bytes. This size is
+    /// below the limit, so that compactions are rare.
+    fn shrinks_to(&self, limits: &Limits, stats: &Stats) -> Option<u64> {
         let room = limits.quota.saturating_sub(live_bytes(stats));
         let most_live = self.live.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         // A deleted key needs up to a third more memory in the history than before its deletion.
         let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
         let allowed = limits.history_bytes.saturating_add(deleted).min(room - room / 8);
-        let oldest = stats.oldest_revision;
-        let by_size = (self.bytes_after(oldest) > allowed).then(|| {
-            let fits =
-                |mark: &&Mark| self.written - mark.written <= allowed - allowed.min(limits.history_bytes) / 4;
-            self.marks.iter().find(fits).map_or(stats.revision, |mark| mark.revision)
-        });
+        (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
+    }
+
+    /// Returns the last revision that is older than `age`. Returns `None` until the oldest revision
+    /// exceeds this age by an eighth, so that compactions are rare.
+    fn expired(&self, age: Duration, now: Instant) -> Option<u64> {
         let is_older = |age: Duration| move |mark: &&Mark| now.saturating_duration_since(mark.at) >= age;
-        let age = limits.history_age;
-        let is_due = self.marks.front().filter(is_older(age + age / 8)).is_some();
-        let by_age = self.marks.iter().rev().find(is_older(age)).filter(|_| is_due).map(|mark| mark.revision);
-        by_size.max(by_age).filter(|revision| *revision > oldest)
+        self.marks.front().filter(is_older(age.saturating_add(age / 8)))?;
+        self.marks.iter().rev().find(is_older(age)).map(|mark| mark.revision)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use raft_core::types::LogIndex;
-
     use super::*;
 
     const LIMITS: Limits = Limits { history_age: Duration::from_secs(80), history_bytes: 1000, quota: 8000 };
 
-    /// The statistics of a store in which each revision adds 10 bytes to the history.
-    fn stats(revision: u64, oldest_revision: u64, bytes: u64) -> Stats {
-        Stats {
-            applied_index: LogIndex(revision),
-            revision,
-            oldest_revision,
-            keys: 1,
-            bytes,
-            history_bytes: (revision - oldest_revision) * 10,
-            history_written: revision * 10,
-            leases: 0,
-            sessions: 0,
-            cluster_time_micros: 0,
-        }
+    fn stats(bytes: u64, history_bytes: u64) -> Stats {
+        Stats { bytes, history_bytes, ..Store::new().stats() }
     }
 
-    /// Measures the store once a second. Returns the second of the first compaction, and its
-    /// revision.
-    fn first_excess(growth: u64, bytes: u64) -> Option<(u64, u64)> {
+    #[test]
+    fn history_is_removed_when_it_is_too_old() {
         let (mut history, start) = (History::default(), Instant::now());
-        (0..200).find_map(|second| {
-            let (now, stats) = (start + MARK_EVERY * second as u32, stats(1 + second * growth, 1, bytes));
-            history.measured(now, &stats);
-            history.excess(&LIMITS, now, &stats).map(|revision| (second, revision))
-        })
+        let first = (0..200).find_map(|second| {
+            let now = start + MARK_EVERY * second;
+            history.measured(now, &Stats { revision: 1 + u64::from(second), ..stats(0, 0) });
+            assert_eq!(history.expired(Duration::MAX, now), None);
+            history.expired(LIMITS.history_age, now).map(|revision| (second, revision))
+        });
+        assert_eq!(first, Some((90, 11)), "the history of the last 80 seconds stays");
     }
 
     #[test]
-    fn history_is_removed_when_it_is_too_old_or_too_large() {
-        assert_eq!(first_excess(1, 0), Some((90, 11)), "the history of the last 80 seconds stays");
-        let (second, revision) = first_excess(10, 0).unwrap();
-        assert!((10..=11).contains(&second) && (second * 10 - revision) * 10 <= 750, "{second} {revision}");
-        assert_eq!(first_excess(0, 0), None, "no history");
-    }
-
-    #[test]
-    fn all_history_is_removed_when_the_keys_need_the_whole_quota() {
-        assert_eq!(first_excess(10, 8000), Some((1, 11)));
+    fn history_shrinks_when_it_is_too_large_or_the_keys_need_the_quota() {
+        for (bytes, history, expected) in [(0, 1000, None), (0, 1001, Some(750)), (8000, 1, Some(0))] {
+            assert_eq!(History::default().shrinks_to(&LIMITS, &stats(bytes, history)), expected);
+        }
     }
 
     #[test]
     fn the_newest_history_stays_on_full_disks() {
-        let (mut history, start) = (History::default(), Instant::now());
-        let at =
-            |revision| Stats { history_written: revision * KEPT_ON_FULL_DISKS / 4, ..stats(revision, 1, 0) };
-        (1..=9).for_each(|second| history.measured(start + MARK_EVERY * second, &at(second.into())));
-        let limits = Limits { history_age: Duration::from_hours(1), history_bytes: 1 << 30, quota: 1 << 30 };
-        assert_eq!(history.excess(&limits.on_full_disks(&at(9)), start, &at(9)), Some(7));
+        let (limits, stats) =
+            (Limits { history_bytes: 1 << 30, quota: 1 << 30, ..LIMITS }, stats(0, 1 << 25));
+        let kept = History::default().shrinks_to(&limits.on_full_disks(&stats), &stats).unwrap();
+        assert!((KEPT_ON_FULL_DISKS / 2..KEPT_ON_FULL_DISKS).contains(&kept), "{kept}");
     }
 
     #[test]
     fn a_large_deletion_stays_in_the_history_for_some_time() {
         let (mut history, start) = (History::default(), Instant::now());
-        history.measured(start, &stats(5, 1, 5000));
-        let deleted = Stats { history_written: 5050, ..stats(6, 1, 0) };
-        for (after, expected) in [(MARK_EVERY, None), (DELETED_STAY, None), (DELETED_STAY + PAUSE, Some(6))] {
+        history.measured(start, &stats(5000, 0));
+        let deleted = stats(0, 5050);
+        for (after, expected) in [(MARK_EVERY, None), (DELETED_STAY, None), (DELETED_STAY + PAUSE, Some(750))]
+        {
             history.measured(start + after, &deleted);
-            assert_eq!(history.excess(&LIMITS, start + after, &deleted), expected, "{after:?}");
+            assert_eq!(history.shrinks_to(&LIMITS, &deleted), expected, "{after:?}");
         }
-    }
-
-    #[test]
-    fn a_restored_store_counts_from_the_start() {
-        let mut history = History::default();
-        let now = Instant::now();
-        history.measured(now, &stats(500, 400, 0));
-        history.measured(now, &Stats { history_written: 70, ..stats(900, 800, 0) });
-        assert_eq!(history.bytes_after(900), 0);
-        assert_eq!(history.bytes_after(800), 70);
     }
 }

@@ -101,11 +101,11 @@ pub struct Stats {
     pub keys: u64,
     /// The size of all keys and values in bytes.
     pub bytes: u64,
-    /// The estimated memory that the history uses, in bytes.
+    /// The estimated memory that the readable history uses, in bytes.
     pub history_bytes: u64,
-    /// The number of bytes that were added to the history since the start of the node or the last
-    /// restored snapshot. Compactions do not decrease this number.
-    pub history_written: u64,
+    /// The estimated memory that compacted revisions still use, in bytes. The store frees a part of
+    /// this memory after each batch of entries.
+    pub compacted_bytes: u64,
     /// The number of leases.
     pub leases: u64,
     /// The number of open sessions.
@@ -171,6 +171,13 @@ impl Store {
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.state.stats()
+    }
+
+    /// Returns the lowest revision at which a compaction leaves at most `history_bytes` bytes of
+    /// history. Takes O(log n) for a history of n revisions.
+    #[must_use]
+    pub fn oldest_revision_within(&self, history_bytes: u64) -> u64 {
+        self.state.keys.oldest_revision_within(history_bytes)
     }
 
     /// The current state hash, in constant time.

@@ -12,7 +12,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
-use kv_client::command::Outcome;
+use kv_client::command::{KEPT_RESULT_BYTES, Outcome};
 use kv_client::protocol::{Answer, Refusal, Reply, encode_head};
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
@@ -141,7 +141,8 @@ impl State {
 
     fn push(&mut self, id: u64, answered: Answered) {
         let Answered { revision, term, index, mut result, mut data } = answered;
-        if !data.is_empty() && self.is_full() {
+        // Short data always passes, because the number of requests in flight is limited.
+        if data.len() > KEPT_RESULT_BYTES && self.is_full() {
             data = Bytes::new();
             match &mut result {
                 // The write was applied, so `Busy` would be wrong. Only its results are dropped.
@@ -207,6 +208,15 @@ mod tests {
         assert_eq!(outbox.demand(calls[2]), Demand::Full);
         assert!(taken(&outbox) > FULL);
         assert_eq!(outbox.demand(calls[2]), Demand::Wanted);
+    }
+
+    #[test]
+    fn short_results_are_sent_after_long_values() {
+        let outbox = Outbox::new();
+        for length in [FULL / 2, FULL / 2, KEPT_RESULT_BYTES] {
+            outbox.answer_now(1, answered(length));
+        }
+        assert!(taken(&outbox) > FULL + KEPT_RESULT_BYTES);
     }
 
     #[test]

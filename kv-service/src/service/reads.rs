@@ -134,7 +134,11 @@ impl Service {
             read.reply.send(answered(found));
         } else if read.permit.is_some() {
             let store = store.clone();
-            tokio::task::spawn_blocking(move || read.reply.send(answered(read.subject.look_through(&store))));
+            tokio::task::spawn_blocking(move || {
+                read.reply.send(answered(read.subject.look_through(&store)));
+                // Without this use, the closure would not capture the permit and the memory share.
+                drop(read);
+            });
         } else {
             self.read_with_permit(read);
         }

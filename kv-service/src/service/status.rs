@@ -266,7 +266,7 @@ fn store_status(store: &Store) -> StoreStatus {
         oldest_revision: stats.oldest_revision,
         keys: stats.keys,
         bytes: stats.bytes,
-        history_bytes: stats.history_bytes,
+        history_bytes: stats.history_bytes + stats.compacted_bytes,
         leases: stats.leases,
         sessions: stats.sessions,
         quota_used: live_bytes(&stats),

@@ -1,9 +1,11 @@
 //! Estimates how long a command takes, see [`StateMachine::cost`](raft_core::StateMachine::cost).
 //!
-//! Each key that a command visits costs 1. The values that it copies or returns cost extra. The
+//! Each key that a command visits costs 1. The values that it copies or compares cost extra. The
 //! estimate itself is fast, because it stops when it has reached [`LONG_COST`].
 
-use kv_client::command::{Command, Delete, KeyRange, Keys as Selection, Operation, Put, Query, Transaction};
+use kv_client::command::{
+    Command, Delete, KeyRange, Keys as Selection, Operation, Put, Query, SortBy, Target, Transaction,
+};
 use raft_core::state_machine::LONG_COST;
 
 use super::state::State;
@@ -36,7 +38,9 @@ struct Estimate<'a> {
 impl Estimate<'_> {
     /// Adds the cost of both branches, because earlier entries of the batch can change which of them runs.
     fn transaction(&mut self, transaction: &Transaction<'_>) {
-        transaction.compare.iter().for_each(|comparison| self.keys(comparison.keys, None));
+        for comparison in &transaction.compare {
+            self.keys(comparison.keys, matches!(comparison.target, Target::Value(_)).then_some(0));
+        }
         for operation in transaction.then.iter().chain(&transaction.or_else) {
             match operation {
                 Operation::Put(Put { key, value, lease, previous }) => {
@@ -54,22 +58,23 @@ impl Estimate<'_> {
                 }
                 Operation::Read(Query::Range(query)) => {
                     let range = KeyRange { start: &query.start, end: &query.end };
-                    self.keys(Selection::Range(range), (!query.keys_only).then_some(query.revision));
+                    let reads_values = !query.keys_only || query.order.by == SortBy::Value;
+                    self.keys(Selection::Range(range), reads_values.then_some(query.revision));
                 }
                 Operation::Transaction(nested) => self.transaction(nested),
             }
         }
     }
 
-    /// Adds the cost of visiting the selected keys. If the command copies their values, `copied_at`
+    /// Adds the cost of visiting the selected keys. If the command reads their values, `read_at`
     /// is the revision of these values, or 0 for the newest one.
-    fn keys(&mut self, selection: Selection<'_>, copied_at: Option<u64>) {
+    fn keys(&mut self, selection: Selection<'_>, read_at: Option<u64>) {
         let keys = &self.state.keys;
         self.cost += match selection {
             Selection::One(_) => 1,
             Selection::Range(range) => keys.count_with_deleted(range) as u64,
         };
-        let Some(revision) = copied_at.filter(|_| self.cost < LONG_COST) else { return };
+        let Some(revision) = read_at.filter(|_| self.cost < LONG_COST) else { return };
         let bytes = match selection {
             Selection::One(key) => keys.get_at(key, revision).map_or(0, |found| found.value().len()),
             Selection::Range(range) => {

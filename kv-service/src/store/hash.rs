@@ -18,8 +18,11 @@ impl HashSum {
         Self(xxh3_128(record))
     }
 
-    pub(super) fn add(&mut self, record: &[u8]) {
-        self.add_hash(xxh3_128(record));
+    /// Adds a record, and returns its hash.
+    pub(super) fn add(&mut self, record: &[u8]) -> u128 {
+        let hash = xxh3_128(record);
+        self.add_hash(hash);
+        hash
     }
 
     /// Removes a record that is in the set.

@@ -288,15 +288,18 @@ impl Keys {
         self.bytes
     }
 
-    /// The estimated memory that the history uses, in bytes.
-    pub(super) const fn history_bytes(&self) -> u64 {
-        self.changes.bytes()
+    /// The estimated memory that the readable history uses, in bytes.
+    pub(super) fn history_bytes(&self) -> u64 {
+        self.changes.bytes_after(self.oldest_revision())
     }
 
-    /// The number of bytes that were added to the history since the start of the node or the last
-    /// restored snapshot.
-    pub(super) const fn history_written(&self) -> u64 {
-        self.changes.written()
+    /// The estimated memory that [`release`](Self::release) still has to free, in bytes.
+    pub(super) fn compacted_bytes(&self) -> u64 {
+        self.changes.compacted_bytes()
+    }
+
+    pub(super) fn oldest_revision_within(&self, history_bytes: u64) -> u64 {
+        self.changes.oldest_within(history_bytes)
     }
 
     /// The hash of all current versions.

@@ -73,10 +73,13 @@ impl Store {
     }
 
     /// Like [`range`](Self::range), but returns `None` if the query must visit a thousand keys or
-    /// more. The caller then reads a clone of the store on another thread, so that writes can
-    /// continue during the read.
+    /// more, or compare values. The caller then reads a clone of the store on another thread, so that
+    /// writes can continue during the read.
     #[must_use]
     pub fn quick_range(&self, query: &RangeQuery) -> Option<Page> {
+        if query.order.by == SortBy::Value {
+            return None;
+        }
         self.state.keys.page_within(query, QUICK_KEYS)
     }
 }
@@ -103,8 +106,11 @@ impl Keys {
         } else {
             let mut all: Vec<_> = matching.collect();
             sort(&mut all, query.order);
-            let last = all.iter().position(|version| version.key() == query.after);
-            let first = if query.after.is_empty() { 0 } else { last.map_or(all.len(), |last| last + 1) };
+            let first = match (&query.after[..], query.order.by) {
+                ([], _) => 0,
+                (after, SortBy::Key) => all.partition_point(|version| version.key() >= after),
+                (after, _) => all.iter().take_while(|version| version.key() != after).count() + 1,
+            };
             fill(&mut all.into_iter().skip(first), query)
         };
         (left.get() > 0).then_some(Page { total, ..page })

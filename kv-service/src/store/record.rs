@@ -51,16 +51,17 @@ fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
     [kind, VERSION, a, b, c, d]
 }
 
-/// Creates a short record. The function is inlined, because each write in a session creates four records. The
+/// Creates a short record. The function is inlined, because each write in a session creates two records. The
 /// lengths of the parts are then constants, so each record takes only a few instructions.
 #[inline(always)]
 fn small<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
     let length = HEAD_BYTES + body.iter().map(|part| part.len()).sum::<usize>();
     let mut record = SmallRecord::from_elem(0, length);
-    record[..HEAD_BYTES].copy_from_slice(&head(kind, length - HEAD_BYTES));
+    let bytes = &mut record[..];
+    bytes[..HEAD_BYTES].copy_from_slice(&head(kind, length - HEAD_BYTES));
     let mut at = HEAD_BYTES;
     for part in body {
-        record[at..at + part.len()].copy_from_slice(part);
+        bytes[at..at + part.len()].copy_from_slice(part);
         at += part.len();
     }
     record

@@ -33,7 +33,7 @@ use super::hash::HashSum;
 use super::record;
 
 /// The maximum number of open sessions. With 10,000 sessions that all have the maximum number of
-/// stored replies, the store uses about 1.3 GB for them.
+/// stored replies, the store uses about 1.5 GB for them.
 pub const MAX_SESSIONS: u64 = 10_000;
 
 #[derive(Clone, Debug)]
@@ -45,9 +45,20 @@ pub(super) struct Session {
     /// The cluster time at which the session was last used or opened, in microseconds.
     pub(super) last_active: u64,
     /// The stored replies from `lowest` on, in ascending order of their sequence numbers.
-    pub(super) replies: VecDeque<(u64, Applied)>,
+    pub(super) replies: VecDeque<Reply>,
     /// The total length of all stored results, in bytes.
     result_bytes: usize,
+    /// The hash of the session's record.
+    hash: u128,
+}
+
+/// A stored reply.
+#[derive(Clone, Debug)]
+pub(super) struct Reply {
+    pub(super) sequence: u64,
+    pub(super) applied: Applied,
+    /// The hash of the reply's record.
+    hash: u128,
 }
 
 impl Session {
@@ -58,8 +69,8 @@ impl Session {
     /// Returns the position of a reply, or `Err` with the position at which to insert it.
     fn search(&self, sequence: u64) -> Result<usize, usize> {
         match self.replies.back() {
-            Some((last, _)) if *last < sequence => Err(self.replies.len()),
-            _ => self.replies.binary_search_by_key(&sequence, |(sequence, _)| *sequence),
+            Some(last) if last.sequence < sequence => Err(self.replies.len()),
+            _ => self.replies.binary_search_by_key(&sequence, |reply| reply.sequence),
         }
     }
 
@@ -121,9 +132,9 @@ impl Sessions {
 
     fn remove(&mut self, id: u64) {
         let Some(session) = self.map.remove(&id) else { return };
-        self.sum.remove(&session.record(id));
-        for (sequence, applied) in &session.replies {
-            self.sum.remove(&record::reply(id, *sequence, applied));
+        self.sum.remove_hash(session.hash);
+        for reply in &session.replies {
+            self.sum.remove_hash(reply.hash);
         }
     }
 
@@ -154,19 +165,17 @@ impl Sessions {
         if tag.sequence < session.lowest {
             return Admission::Refused(Outcome::SequenceStale { lowest: session.lowest });
         }
-        self.sum.remove(&session.record(id));
         session.lowest = session.lowest.max(tag.lowest_unacknowledged);
         session.last_active = now;
-        self.sum.add(&session.record(id));
-        while let Some((sequence, applied)) =
-            session.replies.pop_front_if(|(sequence, _)| *sequence < session.lowest)
-        {
-            self.sum.remove(&record::reply(id, sequence, &applied));
-            session.result_bytes -= applied.results.len();
+        self.sum.remove_hash(session.hash);
+        session.hash = self.sum.add(&session.record(id));
+        while let Some(reply) = session.replies.pop_front_if(|reply| reply.sequence < session.lowest) {
+            self.sum.remove_hash(reply.hash);
+            session.result_bytes -= reply.applied.results.len();
         }
         session
             .search(tag.sequence)
-            .map_or(Admission::New, |at| Admission::Applied(session.replies[at].1.clone()))
+            .map_or(Admission::New, |at| Admission::Applied(session.replies[at].applied.clone()))
     }
 
     /// Stores the reply to a new request, unless the request has closed its own session.
@@ -180,9 +189,9 @@ impl Sessions {
                 (*dropped, applied.results) = (true, Bytes::new());
             }
             session.result_bytes += applied.results.len();
-            self.sum.add(&record::reply(tag.session, tag.sequence, &applied));
+            let hash = self.sum.add(&record::reply(tag.session, tag.sequence, &applied));
             let at = session.search(tag.sequence).expect_err("the request is new");
-            session.replies.insert(at, (tag.sequence, applied));
+            session.replies.insert(at, Reply { sequence: tag.sequence, applied, hash });
         }
     }
 
@@ -202,18 +211,18 @@ impl Sessions {
     pub(super) fn push_reply(&mut self, id: u64, sequence: u64, applied: Applied) -> Option<()> {
         let last = self.map.get_max()?.0;
         let session = self.map.get_mut(&id).map(Arc::make_mut).filter(|_| last == id)?;
-        if session.replies.back().is_some_and(|&(last, _)| last >= sequence) {
+        if session.replies.back().is_some_and(|last| last.sequence >= sequence) {
             return None;
         }
-        self.sum.add(&record::reply(id, sequence, &applied));
+        let hash = self.sum.add(&record::reply(id, sequence, &applied));
         session.result_bytes += applied.results.len();
-        session.replies.push_back((sequence, applied));
+        session.replies.push_back(Reply { sequence, applied, hash });
         Some(())
     }
 
     fn insert(&mut self, id: u64, user: UserId, lowest: u64, last_active: u64) {
-        let session = Session { user, lowest, last_active, replies: VecDeque::new(), result_bytes: 0 };
-        self.sum.add(&session.record(id));
+        let hash = self.sum.add(&record::session(id, user, lowest, last_active));
+        let session = Session { user, lowest, last_active, replies: VecDeque::new(), result_bytes: 0, hash };
         self.map.insert(id, Arc::new(session));
     }
 

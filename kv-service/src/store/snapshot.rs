@@ -56,8 +56,8 @@ impl SnapshotView for View {
         let mut replies = 0;
         for (id, session) in state.sessions.iter() {
             out.write_all(&session.record(id))?;
-            for (sequence, applied) in &session.replies {
-                out.write_all(&record::reply(id, *sequence, applied))?;
+            for reply in &session.replies {
+                out.write_all(&record::reply(id, reply.sequence, &reply.applied))?;
             }
             replies += session.replies.len() as u64;
         }

@@ -188,7 +188,7 @@ impl State {
             keys: self.keys.len(),
             bytes: self.keys.bytes(),
             history_bytes: self.keys.history_bytes(),
-            history_written: self.keys.history_written(),
+            compacted_bytes: self.keys.compacted_bytes(),
             leases: self.keys.leases.len(),
             sessions: self.sessions.len(),
             cluster_time_micros: self.cluster_time,

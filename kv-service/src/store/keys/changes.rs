@@ -1,5 +1,6 @@
 //! The history: the changes of each revision since the last compaction.
 
+use std::hint::black_box;
 use std::ops::Range;
 
 use smallvec::SmallVec;
@@ -13,25 +14,35 @@ const CHANGE_BYTES: u64 = 128;
 /// A position before all changes.
 const NOWHERE: u64 = 0;
 
+/// The number of new changes whose `earlier` links are computed together.
+const LINKED_AT_ONCE: u64 = 32;
+
 /// The changes of all revisions after the oldest readable revision, sorted by revision and key.
 ///
 /// Each change links to the previous change of the same key, and to a still earlier one. With these
 /// two links, a search finds the version of a key at any revision in O(log n) steps, if the key has
 /// n changes.
 ///
-/// Invariant (ends): `ends` contains every readable revision. Its item for a revision is the position
-/// in `changes` after the last change of this revision.
+/// Invariant (ends): `ends` has an item for every readable revision.
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Changes {
     changes: Queue<Option<Change>>,
-    ends: Queue<u64>,
+    ends: Queue<End>,
     /// The oldest revision that can be read.
     oldest: u64,
-    /// The estimated memory that the history uses, in bytes.
-    bytes: u64,
-    /// The number of bytes that were added to the history since the start of the node or the last
-    /// restored snapshot.
-    written: u64,
+    /// The estimated memory of all changes that were ever added, in bytes.
+    added: u64,
+    /// The part of `added` that is free again.
+    released: u64,
+}
+
+/// The end of a revision in the history.
+#[derive(Clone, Copy, Debug, Default)]
+struct End {
+    /// The position after the last change of the revision.
+    position: u64,
+    /// The value of [`Changes::added`] after the revision.
+    added: u64,
 }
 
 /// The change of one key.
@@ -60,8 +71,8 @@ impl Changes {
     /// Creates an empty history that starts at `revision`.
     pub(super) fn new(revision: u64) -> Self {
         let (changes, mut ends) = (Queue::new(NOWHERE + 1), Queue::new(revision));
-        ends.push(changes.end());
-        Self { changes, ends, oldest: revision, bytes: 0, written: 0 }
+        ends.push(End { position: changes.end(), added: 0 });
+        Self { changes, ends, oldest: revision, added: 0, released: 0 }
     }
 
     pub(super) const fn newest(&self) -> u64 {
@@ -72,12 +83,18 @@ impl Changes {
         self.oldest
     }
 
-    pub(super) const fn bytes(&self) -> u64 {
-        self.bytes
+    /// Returns the estimated memory of the changes after a readable revision, in bytes.
+    pub(super) fn bytes_after(&self, revision: u64) -> u64 {
+        self.ends.get(revision).map_or(0, |end| self.added - end.added)
     }
 
-    pub(super) const fn written(&self) -> u64 {
-        self.written
+    pub(super) fn compacted_bytes(&self) -> u64 {
+        self.added - self.released - self.bytes_after(self.oldest)
+    }
+
+    /// Returns the oldest readable revision after which the changes need at most `bytes` bytes.
+    pub(super) fn oldest_within(&self, bytes: u64) -> u64 {
+        partition_point(self.oldest..self.newest(), |revision| self.bytes_after(revision) > bytes)
     }
 
     /// Returns the number of changes after `revision`.
@@ -94,17 +111,7 @@ impl Changes {
     /// change, or 0 if there is none.
     pub(super) fn add(&self, draft: &mut Draft, old: Option<Version>, new: Version, changed_at: u64) {
         let previous = self.position(changed_at, new.key());
-        // If the last two links skip the same number of changes, the new link skips the changes of
-        // both. So the lengths of the links are the digits of a skew binary number.
-        let (earlier, skipped) = if let Some(last) = self.get(previous)
-            && let Some(middle) = self.get(last.earlier)
-            && last.skipped == middle.skipped
-        {
-            (middle.earlier, 1 + last.skipped + middle.skipped)
-        } else {
-            (previous, 1)
-        };
-        draft.changes.push(Change { new, old, previous, earlier, skipped });
+        draft.changes.push(Change { new, old, previous, earlier: previous, skipped: 1 });
     }
 
     /// Adds the changes of the draft to the history as one revision. A draft without changes
@@ -116,11 +123,39 @@ impl Changes {
         }
         draft.changes.sort_unstable_by(|left, right| left.new.key().cmp(right.new.key()));
         for change in draft.changes {
-            let bytes = change.bytes();
-            (self.bytes, self.written) = (self.bytes + bytes, self.written + bytes);
+            self.added += change.bytes();
             self.changes.push(Some(change));
+            let end = self.changes.end();
+            if end.is_multiple_of(LINKED_AT_ONCE) {
+                self.link(end - LINKED_AT_ONCE..end);
+            }
         }
-        self.ends.push(self.changes.end());
+        self.ends.push(End { position: self.changes.end(), added: self.added });
+    }
+
+    /// Computes the `earlier` links of new changes. Until then, such a link equals `previous`, so
+    /// searches are correct but skip nothing.
+    fn link(&mut self, positions: Range<u64>) {
+        // Older changes are rarely in the processor's cache. Reading them in a separate pass lets
+        // the processor overlap the cache misses.
+        black_box(positions.clone().filter_map(|position| self.last_two_links(position)).count());
+        for position in positions {
+            // If the last two links skip the same number of changes, the new link skips the changes of
+            // both. So the lengths of the links are the digits of a skew binary number.
+            if let Some((last, &Change { earlier, skipped, .. })) = self.last_two_links(position)
+                && last.skipped == skipped
+                && let Some(Some(change)) = self.changes.get_mut(position)
+            {
+                (change.earlier, change.skipped) = (earlier, 1 + 2 * skipped);
+            }
+        }
+    }
+
+    /// Returns the previous change of the key that changed at `position`, and the `earlier` change of
+    /// that previous change.
+    fn last_two_links(&self, position: u64) -> Option<(&Change, &Change)> {
+        let last = self.get(self.get(position)?.previous)?;
+        Some((last, self.get(last.earlier)?))
     }
 
     /// Returns the version of a key at a readable revision, or `None` if the key did not exist.
@@ -159,7 +194,7 @@ impl Changes {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(most);
         // The versions are rarely in the processor's cache. Summing their sizes in a separate pass
         // lets the processor overlap the cache misses.
-        self.bytes -=
+        self.released +=
             positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum::<u64>();
         for change in positions.filter_map(|_| self.changes.pop()) {
             if self.ends.start() < change.new.revision() {
@@ -175,7 +210,7 @@ impl Changes {
 
     /// Returns the position of the first readable change after `revision`.
     fn end_of(&self, revision: u64) -> u64 {
-        self.ends.get(revision.max(self.oldest)).copied().unwrap_or(self.changes.end())
+        self.ends.get(revision.max(self.oldest)).map_or(self.changes.end(), |end| end.position)
     }
 
     /// Returns the positions of the changes of a revision. The range is empty if they are compacted.
@@ -191,16 +226,21 @@ impl Changes {
     }
 
     /// Returns the first position in the range whose key is after `key`. The range is within one revision.
-    fn first_after(&self, Range { mut start, mut end }: Range<u64>, key: &[u8]) -> u64 {
-        while start < end {
-            let middle = start.midpoint(end);
-            match self.get(middle).is_some_and(|change| change.new.key() <= key) {
-                true => start = middle + 1,
-                false => end = middle,
-            }
-        }
-        start
+    fn first_after(&self, positions: Range<u64>, key: &[u8]) -> u64 {
+        partition_point(positions, |at| self.get(at).is_some_and(|change| change.new.key() <= key))
     }
+}
+
+/// Like [`slice::partition_point`], for a range of numbers.
+fn partition_point(Range { mut start, mut end }: Range<u64>, is_before: impl Fn(u64) -> bool) -> u64 {
+    while start < end {
+        let middle = start.midpoint(end);
+        match is_before(middle) {
+            true => start = middle + 1,
+            false => end = middle,
+        }
+    }
+    start
 }
 
 impl Change {
@@ -223,5 +263,27 @@ impl Draft {
 
     pub(in crate::store) fn is_empty(&self) -> bool {
         self.changes.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::successors;
+
+    use crate::store::keys::Keys;
+
+    #[test]
+    fn few_links_lead_through_a_long_history_and_each_version_is_found() {
+        let mut keys = Keys::default();
+        for revision in 2..10_000_u64 {
+            let mut draft = keys.draft();
+            keys.put(&mut draft, &[(revision % 3) as u8], Some(b""), None);
+            keys.commit(draft);
+        }
+        for revision in 3..10_000 {
+            assert_eq!(keys.get_at(&[0], revision).unwrap().revision(), revision / 3 * 3);
+        }
+        let links = successors(keys.history().last(), |change| keys.changes.get(change.earlier));
+        assert!(links.count() < 30);
     }
 }

@@ -44,6 +44,13 @@ impl<T: Clone + Default> Queue<T> {
         })
     }
 
+    pub(super) fn get_mut(&mut self, position: u64) -> Option<&mut T> {
+        (self.start..self.end).contains(&position).then(|| {
+            let (chunk, slot) = self.locate(position);
+            &mut Arc::make_mut(&mut Arc::make_mut(&mut self.chunks)[chunk])[slot]
+        })
+    }
+
     pub(super) fn push(&mut self, item: T) {
         let (chunk, slot) = self.locate(self.end);
         let chunks = Arc::make_mut(&mut self.chunks);

@@ -170,7 +170,7 @@ fn compaction_ends_reads_of_the_past_and_frees_the_history() {
     assert_eq!(apply(&mut store, &past), Outcome::Compacted { oldest: 110 });
     // Each entry removes a part of the history from memory.
     apply_all(&mut store, &vec![Entry::no_op(); 10]);
-    assert!(store.stats().history_bytes < 400, "{:?}", store.stats());
+    assert!(store.stats().history_bytes + store.stats().compacted_bytes < 400, "{:?}", store.stats());
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn a_deletion_of_many_keys_takes_long_and_is_one_revision() {
     let deleted = OperationResult::Deleted { count: 3000, previous: Vec::new() };
     assert_eq!(run_one(&mut store, delete(b"", b"")), deleted);
     assert_eq!((revision(&store), store.stats().keys), (before + 1, 0));
-    let history = |store: &Store| store.stats().history_bytes;
+    let history = |store: &Store| store.stats().history_bytes + store.stats().compacted_bytes;
     let full = history(&store);
     let compact = Command::Compact { revision: before + 1 };
     assert_eq!(apply(&mut store, &compact), Outcome::Done);

@@ -231,7 +231,7 @@ fn reply(applied: &Applied) -> model::Reply {
 /// All properties in which two stores could differ, except for the memory of the history. Applying
 /// entries releases this memory in steps, and a restore releases it at once.
 fn all_of(store: &Store) -> (super::super::Checkpoint, super::super::Stats, Vec<u8>) {
-    let stats = super::super::Stats { history_bytes: 0, history_written: 0, ..store.stats() };
+    let stats = super::super::Stats { compacted_bytes: 0, ..store.stats() };
     (store.checkpoint(), stats, snapshot(store))
 }
 
@@ -249,7 +249,7 @@ proptest! {
         prop_assert_eq!((stats.revision, stats.cluster_time_micros), (model.revision, model.time));
         prop_assert_eq!((stats.keys, stats.bytes), (model.pairs(model.revision).count() as u64, bytes as u64));
         let sessions: BTreeMap<_, _> = store.state.sessions.iter().map(|(id, session)| {
-            let replies = session.replies.iter().map(|(sequence, applied)| (*sequence, reply(applied))).collect();
+            let replies = session.replies.iter().map(|kept| (kept.sequence, reply(&kept.applied))).collect();
             (id, model::Session { lowest: session.lowest, last_active: session.last_active, replies })
         }).collect();
         prop_assert_eq!(&sessions, &model.sessions);

@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
 use kv_client::command::{
-    KeyRange, KeyValues, MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_VALUE_BYTES, RangeQuery, prefix_end,
+    KeyRange, KeyValues, MAX_KEY_BYTES, MAX_PAGE_BYTES, MAX_VALUE_BYTES, Order, Query, RangeQuery, SortBy,
+    prefix_end,
 };
 use proptest::prelude::*;
 
@@ -112,4 +113,30 @@ proptest! {
         prop_assert_eq!(more, count < expected.len());
         prop_assert!(found.iter().eq(expected[..count].iter().copied().copied()));
     }
+}
+
+#[test]
+fn a_descending_page_continues_after_a_key_that_does_not_exist() {
+    let order = Order { by: SortBy::Key, descending: true };
+    let query = RangeQuery { after: b"c".to_vec(), order, ..RangeQuery::default() };
+    assert_eq!(page(&filled(&[b"a", b"b", b"d"]), &query).0, [b"b", b"a"]);
+}
+
+#[test]
+fn sorting_long_values_is_not_a_quick_read() {
+    let mut store = Store::new();
+    for key in [b"a", b"b"] {
+        apply(&mut store, &put(key, &vec![0; MAX_VALUE_BYTES]));
+    }
+    let order = Order { by: SortBy::Value, descending: false };
+    let query = RangeQuery { keys_only: true, order, ..RangeQuery::default() };
+    assert_eq!(store.quick_range(&query), None);
+    assert_eq!(store.quick_read(&Transaction::of(Operation::Read(Query::Range(query)))), None);
+}
+
+#[test]
+fn a_restored_store_knows_the_size_of_each_part_of_its_history() {
+    let store = restored(&snapshot(&filled(&[b"a", b"b", b"c", b"d"])));
+    let all = store.stats().history_bytes;
+    assert_eq!([all, all - 1, all / 2, 0].map(|bytes| store.oldest_revision_within(bytes)), [1, 2, 3, 5]);
 }

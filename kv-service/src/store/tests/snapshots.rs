@@ -188,3 +188,18 @@ fn an_error_of_the_writer_is_returned() {
     }
     assert_eq!(sample().freeze().write_to(&mut Full).unwrap_err().kind(), io::ErrorKind::StorageFull);
 }
+
+#[test]
+fn the_old_state_is_freed_before_a_snapshot_is_read() {
+    /// An empty reader that has a weak reference to a part of the old state.
+    struct Probe(std::sync::Weak<Access>);
+    impl io::Read for Probe {
+        fn read(&mut self, _buffer: &mut [u8]) -> io::Result<usize> {
+            assert_eq!(self.0.strong_count(), 0);
+            Ok(0)
+        }
+    }
+    let mut store = sample();
+    let (bytes, probe) = (snapshot(&store), Probe(std::sync::Arc::downgrade(&store.state.access)));
+    store.restore(&mut io::Read::chain(probe, &bytes[..])).unwrap();
+}
