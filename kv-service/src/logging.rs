@@ -3,7 +3,7 @@
 use std::io::{IsTerminal, stderr};
 
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::filter::{LevelFilter, ParseError};
 
 use crate::config::LogFormat;
 
@@ -19,4 +19,12 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
         LogFormat::Json => builder.json().flatten_event(true).init(),
     }
     Ok(())
+}
+
+/// Checks the value of `--log`. [`EnvFilter`] would read a misspelt level as a target, and log nothing.
+pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
+    for level in filter.split(',').filter(|part| !part.contains('=')) {
+        level.parse::<LevelFilter>().map_err(|error| error.to_string())?;
+    }
+    EnvFilter::try_new(filter).map(|_| filter.to_owned()).map_err(|error| error.to_string())
 }

@@ -70,7 +70,11 @@ impl Backup {
         let failed = |source| BackupError::Read { path: path.to_owned(), source };
         let damaged = |reason| BackupError::Damaged { path: path.to_owned(), reason };
         let mut file = File::open(path).map_err(failed)?;
-        let found = file.metadata().map_err(failed)?.len();
+        let metadata = file.metadata().map_err(failed)?;
+        if !metadata.is_file() {
+            return Err(failed(io::Error::other("not a regular file; save the backup to a file first")));
+        }
+        let found = metadata.len();
         let Some(hashed) = found.checked_sub(HASH_BYTES).filter(|hashed| hashed % BLOCK_BYTES == 0) else {
             return Err(BackupError::Length { path: path.to_owned(), found });
         };

@@ -14,6 +14,8 @@ use kv_service::config::{
 use kv_service::inspect::{self, InspectError};
 use kv_service::recover::{Outlook, Prospect, Survivor};
 use kv_service::{daemon, logging};
+use rustix::fs::Mode;
+use rustix::process::umask;
 use tracing::Level;
 
 /// The program uses mimalloc because each put allocates and frees several small blocks, often on
@@ -32,6 +34,10 @@ const EXIT_DAMAGED: u8 = 8;
 fn main() -> ExitCode {
     end_on_panic();
     let invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
+    if !matches!(invocation.command, Command::Manual { .. }) {
+        // The files contain all values and the key that signs tokens, so only their owner may read them.
+        umask(Mode::RWXG | Mode::RWXO);
+    }
     let done = match &invocation.command {
         Command::Run(args) => return run(args.settings.clone()),
         Command::Config(args) => config(&invocation, args.settings.clone()),

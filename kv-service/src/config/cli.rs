@@ -81,8 +81,8 @@ pub struct FileArg {
 /// The command line of `kvd recover`.
 #[derive(Clone, Debug, Args)]
 pub struct RecoverArgs {
-    /// The option with the path of the settings file. This command uses only the path of the data
-    /// folder from the file.
+    /// The option with the path of the settings file. This command uses only the data folder and the
+    /// certificates from the file.
     #[command(flatten)]
     pub file: FileArg,
     /// The data folder of the surviving node.

@@ -103,7 +103,8 @@ pub struct Settings {
     #[arg(long, env = "KV_LOG_SEGMENT", value_name = "SIZE", default_value = "64MiB")]
     pub log_segment: ByteSize,
     /// Level of the log messages, or levels per target, as in `info,raft_net=debug`.
-    #[arg(long, env = "KV_LOG", value_name = "FILTER", default_value = "info")]
+    #[arg(long, env = "KV_LOG", value_name = "FILTER", default_value = "info",
+          value_parser = crate::logging::check_filter)]
     pub log: String,
     /// Format of the log messages.
     #[arg(long, env = "KV_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t = LogFormat::Human)]

@@ -3,7 +3,7 @@
 //! The service refuses a request early if its client has not logged in. The store checks the
 //! permissions for keys, because only the store knows the users and roles at each log entry.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,11 +40,12 @@ const CHECK: Duration = Duration::from_millis(100);
 /// The minimum time between two snapshots that save the users and roles.
 const SAVE_PAUSE: Duration = Duration::from_secs(5);
 
-/// A cache of successful logins, so that a client that reconnects does not cause another slow PBKDF2 run.
+/// A cache of checked passwords, so that a client that reconnects does not cause another slow PBKDF2 run.
 #[derive(Debug)]
 pub(super) struct Logins {
-    /// The user of each login, by a hash of the name and the password.
-    known: Mutex<HashMap<[u8; 32], UserId>>,
+    right: Checked,
+    /// Clients that keep sending an old password must not fill the queue for password checks.
+    wrong: Checked,
     /// Allows one calculation of a password's hash at a time, so that wrong passwords cannot
     /// overload the node.
     turn: Arc<Semaphore>,
@@ -54,10 +55,18 @@ pub(super) struct Logins {
     is_up_to_date: AtomicBool,
 }
 
+/// A user, and a hash of a name and a password. A user gets a new id with each new password.
+type Login = (UserId, [u8; 32]);
+
+/// A bounded set of logins. A panic never leaves the set invalid, so a poisoned lock is safe to use.
+#[derive(Debug, Default)]
+struct Checked(Mutex<HashSet<Login>>);
+
 impl Default for Logins {
     fn default() -> Self {
         Self {
-            known: Mutex::default(),
+            right: Checked::default(),
+            wrong: Checked::default(),
             turn: Arc::new(Semaphore::new(1)),
             waiting: Semaphore::new(MOST_WAITING),
             is_up_to_date: AtomicBool::new(false),
@@ -162,26 +171,23 @@ impl Service {
         };
         let Some((user, Some(hash))) = access.find(name) else { return Ok(None) };
         let login = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &encode_head(&(name, password)));
-        let login: [u8; 32] = login.as_ref().try_into().expect("SHA-256 has 32 bytes");
-        let is_known = || self.logins.user(&login) == Some(user);
-        if is_known() {
-            return Ok(Some(user));
+        let login = (user, login.as_ref().try_into().expect("SHA-256 has 32 bytes"));
+        if let Some(is_right) = self.logins.is_right(&login) {
+            return Ok(is_right.then_some(user));
         }
         let _waiting = self.logins.waiting.try_acquire().map_err(|_all_taken| Refusal::Busy)?;
         let turn = Arc::clone(&self.logins.turn).acquire_owned().await;
         // Another client with the same password may have logged in during the wait.
-        if is_known() {
-            return Ok(Some(user));
+        if let Some(is_right) = self.logins.is_right(&login) {
+            return Ok(is_right.then_some(user));
         }
         let (hash, password) = (hash.clone(), password.clone());
         // The permit moves into the thread, which keeps running even if the client cancels the call.
         let verified = tokio::task::spawn_blocking(move || (verify(&hash, &password), turn)).await;
         let (is_right, _turn) = verified.map_err(|_stopping| Refusal::Busy)?;
-        if !is_right {
-            return Ok(None);
-        }
-        self.logins.remember(login, user);
-        Ok(Some(user))
+        let checked = if is_right { &self.logins.right } else { &self.logins.wrong };
+        checked.insert(login);
+        Ok(is_right.then_some(user))
     }
 
     /// Refuses a request if it is already certain that the user may not send it. Requests for keys
@@ -246,17 +252,24 @@ impl Service {
 }
 
 impl Logins {
-    fn user(&self, login: &[u8; 32]) -> Option<UserId> {
-        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(login).copied()
+    /// Returns `None` if the password was not checked yet.
+    fn is_right(&self, login: &Login) -> Option<bool> {
+        let is_right = self.right.contains(login);
+        (is_right || self.wrong.contains(login)).then_some(is_right)
+    }
+}
+
+impl Checked {
+    fn contains(&self, login: &Login) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(login)
     }
 
-    fn remember(&self, login: [u8; 32], user: UserId) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+    fn insert(&self, login: Login) {
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= MOST_LOGINS {
             known.clear();
         }
-        known.insert(login, user);
+        known.insert(login);
     }
 }
 

@@ -112,3 +112,12 @@ async fn a_second_restore_of_the_same_backup_uses_no_revision_of_the_first_one()
         last = node.own_client().put("key", "again").await.unwrap().revision;
     }
 }
+
+#[tokio::test]
+async fn a_backup_does_not_replace_a_link() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let link = cluster.scratch().join("stdout");
+    std::os::unix::fs::symlink("/proc/self/fd/1", &link).unwrap();
+    cluster.kvctl(&["snapshot", "save", link.to_str().unwrap()]).await.fails(1, &["not a regular file"]);
+}

@@ -123,3 +123,11 @@ async fn without_flags_a_node_serves_alone_and_says_where_its_data_is() {
     let log = fs::read_to_string(&log).unwrap();
     assert!(log.contains(&format!("with its data in {}", data.display())), "{log}");
 }
+
+#[test]
+fn a_misspelt_log_level_is_refused() {
+    for (filter, expected) in [("warning", 2), ("a=b=c", 2), ("warn,raft_net=debug", 0)] {
+        let (code, text) = config(Path::new("/dev/null"), &["--log", filter], &[]);
+        assert_eq!(code, Some(expected), "{text}");
+    }
+}

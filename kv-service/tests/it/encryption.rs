@@ -175,3 +175,20 @@ async fn new_certificates_are_used_without_a_restart() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_node_keeps_its_certificate_if_the_new_one_is_of_another_authority() {
+    let scratch = tempfile::tempdir().unwrap();
+    let [own, other] = ["own", "other"].map(|name| Certificates::new(scratch.path().join(name)));
+    let cluster = start(&own);
+    let connects =
+        async || put(&own.client(Some("alice"), &cluster.nodes[0].client), "key").await.then_some(());
+    eventually("a write", connects).await;
+    for file in ["node1.pem", "node1-key.pem"] {
+        fs::rename(other.file(file), own.file(file)).unwrap();
+    }
+    eventually("a write after the refusal", async || {
+        connects().await.filter(|()| cluster.nodes[0].log().contains("use the earlier certificates"))
+    })
+    .await;
+}

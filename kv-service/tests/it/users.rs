@@ -295,5 +295,7 @@ async fn a_backup_cannot_create_tokens() {
     cluster.kvctl(&save).await.succeeds();
     let dir = &cluster.nodes[0].dir;
     assert!(has_key(&dir.join("log/0000000000000001.seg")) && !has_key(&file));
-    assert_eq!(std::os::unix::fs::MetadataExt::mode(&dir.metadata().unwrap()) & 0o777, 0o700);
+    for dir in [dir.clone(), dir.join("snap")] {
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&dir.metadata().unwrap()) & 0o777, 0o700);
+    }
 }

@@ -7,14 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::Callers;
 use super::validity::end_of_validity;
+use super::{Callers, NODE_NAME};
 
 /// The minimum time between two checks whether the files have changed.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -46,7 +47,8 @@ pub enum TlsError {
         /// Why the file cannot be read or parsed.
         reason: String,
     },
-    /// The certificate and the key do not belong together, or TLS does not support them.
+    /// The certificate and the key do not belong together, TLS does not support them, or other nodes
+    /// would refuse the certificate.
     #[error("{}: cannot use the certificate with its key: {source}", path.display())]
     Identity {
         /// The file with the certificate.
@@ -77,6 +79,8 @@ struct Current {
     /// The modification time of each file, to detect when the files must be reloaded.
     changed: Vec<Option<SystemTime>>,
     checked: Instant,
+    /// Whether the last reload has failed. A repair such as `chmod` changes no modification time.
+    has_failed: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -87,6 +91,8 @@ struct Loaded {
     accepting: Option<[Arc<ServerConfig>; 2]>,
     /// When the local certificate expires.
     expires_at: Option<SystemTime>,
+    /// Whether other nodes accept the local certificate as that of a node.
+    is_node: bool,
 }
 
 impl Tls {
@@ -96,7 +102,8 @@ impl Tls {
     /// [`TlsError`]: a file cannot be read, or its contents cannot be used.
     pub fn load(files: TlsFiles) -> Result<Self, TlsError> {
         let changed = files.changed();
-        let current = Current { loaded: files.load()?, changed, checked: Instant::now() };
+        let current =
+            Current { loaded: files.load(false)?, changed, checked: Instant::now(), has_failed: false };
         Ok(Self { files, current: Mutex::new(current) })
     }
 
@@ -124,12 +131,15 @@ impl Tls {
         if current.checked.elapsed() >= CHECK_EVERY {
             current.checked = Instant::now();
             let changed = self.files.changed();
-            if changed != current.changed {
-                match self.files.load() {
+            if changed != current.changed || current.has_failed {
+                let loaded = self.files.load(current.loaded.is_node);
+                current.has_failed = loaded.is_err();
+                match loaded {
                     Ok(loaded) => {
                         tracing::info!("the certificates have changed; new connections use the new ones");
                         current.loaded = loaded;
                     }
+                    Err(_reported) if changed == current.changed => {}
                     Err(error) => tracing::error!("{error}; connections use the earlier certificates"),
                 }
                 current.changed = changed;
@@ -146,7 +156,8 @@ impl TlsFiles {
         [&self.authority].into_iter().chain(identity).map(changed).collect()
     }
 
-    fn load(&self) -> Result<Loaded, TlsError> {
+    /// Reads the files. With `must_be_node`, fails if other nodes would refuse the certificate.
+    fn load(&self, must_be_node: bool) -> Result<Loaded, TlsError> {
         let authority = |reason: String| TlsError::Authority { path: self.authority.clone(), reason };
         let mut roots = RootCertStore::empty();
         for certificate in certificates(&self.authority)? {
@@ -161,13 +172,18 @@ impl TlsFiles {
         let connecting = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .expect("the provider supports all versions")
-            .with_webpki_verifier(verifier);
+            .with_webpki_verifier(Arc::clone(&verifier));
         let Some((path, key_path)) = &self.identity else {
             let connecting = connecting.with_no_client_auth().into();
-            return Ok(Loaded { connecting, accepting: None, expires_at: None });
+            return Ok(Loaded { connecting, accepting: None, expires_at: None, is_node: false });
         };
         let identity = |source| TlsError::Identity { path: path.clone(), source };
         let (chain, key) = (certificates(path)?, private_key(key_path)?);
+        let name = NODE_NAME.try_into().expect("it is a DNS name");
+        let is_node = match verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()) {
+            Err(error) if must_be_node => return Err(identity(error)),
+            verified => verified.is_ok(),
+        };
         let connecting =
             connecting.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(identity)?;
         let callers =
@@ -184,7 +200,12 @@ impl TlsFiles {
             accepting.push(Arc::new(config));
         }
         let expires_at = chain.first().and_then(|certificate| end_of_validity(certificate));
-        Ok(Loaded { connecting: connecting.into(), accepting: accepting.try_into().ok(), expires_at })
+        Ok(Loaded {
+            connecting: connecting.into(),
+            accepting: accepting.try_into().ok(),
+            expires_at,
+            is_node,
+        })
     }
 }
 

@@ -57,7 +57,8 @@ pub(crate) struct Common {
     #[arg(long, value_name = "DIR", default_value = "certs")]
     dir: PathBuf,
     /// Validity of the certificate in days
-    #[arg(long, value_name = "DAYS", default_value_t = 825)]
+    #[arg(long, value_name = "DAYS", default_value_t = 825,
+          value_parser = clap::value_parser!(u32).range(..=36_500))]
     days: u32,
 }
 
@@ -83,6 +84,8 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     let mut params = params(&name, names, days)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = usages;
+    // Strict verifiers, such as that of Python 3.13, require this extension.
+    params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
 }

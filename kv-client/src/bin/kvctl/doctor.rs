@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use clap::Args;
-use kv_client::Client;
 use kv_client::protocol::{Durations, MemberStatus, NodeStatus, Role, times};
+use kv_client::{Client, Expect};
 use tokio::time::{Instant, sleep};
 
 use crate::advice;
@@ -42,7 +43,7 @@ const ENOUGH: u64 = 10;
 /// The pause between two test writes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// To generate test writes, the command deletes this key. The key does not exist, so no data changes.
+/// To generate test writes, the command deletes this key only if it does not exist. So no data changes.
 const PROBE: &str = "kvctl doctor";
 
 #[derive(Debug, Args)]
@@ -66,8 +67,8 @@ struct Finding {
 struct Measured {
     before: NodeStatus,
     after: NodeStatus,
-    /// The time of this machine's clock at the end of the measurement, in milliseconds since 1970.
-    own_clock_ms: u64,
+    /// This machine's clock before and after the second status request, in milliseconds since 1970.
+    own_clock_ms: Range<u64>,
 }
 
 /// Prints the problems of the cluster. The exit code is 1 if there are any.
@@ -77,14 +78,16 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let until = Instant::now() + Duration::from_secs(args.seconds);
     while Instant::now() < until {
         // Errors are ignored, because the status of the nodes shows why writes fail.
-        drop(client.delete(PROBE).await);
+        drop(client.delete_if(PROBE, Expect::Absent).await);
         sleep(PAUSE).await;
     }
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let asked_at = now();
     let after = ask_all(client, &global.endpoints).await;
-    let own_clock_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let own_clock_ms = asked_at..now();
     let advice = advice::of(&after);
     let mut findings = unreachable(&after);
-    let nodes = pairs(before, after, own_clock_ms);
+    let nodes = pairs(before, after, &own_clock_ms);
     if !nodes.iter().any(|node| node.after.role == Role::Leader) {
         println!("The cluster has no leader: {advice}\n");
     }
@@ -110,13 +113,13 @@ fn unreachable(asked: &[Asked]) -> Vec<Finding> {
 }
 
 /// Pairs each node's status before and after the measurement. Skips nodes that did not answer both times.
-fn pairs(before: Vec<Asked>, after: Vec<Asked>, own_clock_ms: u64) -> Vec<Measured> {
+fn pairs(before: Vec<Asked>, after: Vec<Asked>, own_clock_ms: &Range<u64>) -> Vec<Measured> {
     let mut seen = BTreeSet::new();
     let mut before: Vec<_> = before.into_iter().filter_map(|node| node.status.ok()).collect();
     let after = after.into_iter().filter_map(|node| node.status.ok());
     let pair = |after: NodeStatus| {
         let at = before.iter().position(|before| before.node_id == after.node_id)?;
-        Some(Measured { before: before.swap_remove(at), after, own_clock_ms })
+        Some(Measured { before: before.swap_remove(at), after, own_clock_ms: own_clock_ms.clone() })
     };
     after.filter(|status| seen.insert(status.node_id.clone())).filter_map(pair).collect()
 }
@@ -199,9 +202,10 @@ fn of_one(node: &Measured) -> Vec<Finding> {
         problem,
         "Delete keys, or start all nodes with a larger --quota.",
     );
-    let problem =
-        format!("its clock differs from that of this machine by {} ms", clock_ms.abs_diff(node.own_clock_ms));
-    let is_wrong = *clock_ms > 0 && clock_ms.abs_diff(node.own_clock_ms) > CLOCK_DIFFERENCE;
+    let Range { start, end } = node.own_clock_ms;
+    let difference = start.saturating_sub(*clock_ms).max(clock_ms.saturating_sub(end));
+    let problem = format!("its clock differs from that of this machine by {difference} ms");
+    let is_wrong = *clock_ms > 0 && difference > CLOCK_DIFFERENCE;
     find(is_wrong, problem, "Synchronise the clocks, for example with chrony.");
     findings
 }
@@ -284,7 +288,7 @@ mod tests {
             durations: names.map(|name| (name.to_owned(), durations.clone())).into(),
             ..NodeStatus::default()
         };
-        Measured { before: NodeStatus::default(), after, own_clock_ms: 0 }
+        Measured { before: NodeStatus::default(), after, own_clock_ms: 0..0 }
     }
 
     /// Adds many durations of about 30 ms to the histogram with this name.

@@ -19,6 +19,10 @@ pub(crate) struct NewFile {
 impl NewFile {
     /// Creates the temporary file.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
+        // The rename would replace a pipe, a device or a link instead of writing to it.
+        if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+            return Err(io::Error::other("the path exists, but is not a regular file; choose another path"));
+        }
         let mode = Permissions::from_mode(FILE_MODE);
         let file = tempfile::Builder::new().permissions(mode).tempfile_in(folder(path))?;
         Ok(Self { out: BufWriter::new(file), path: path.to_owned() })
