@@ -36,7 +36,7 @@ mod watch;
 
 use std::sync::Arc;
 
-use tokio::sync::{Semaphore, watch as changing};
+use tokio::sync::watch as changing;
 
 pub(crate) use connection::{Version, serve};
 
@@ -50,9 +50,6 @@ pub(crate) const OPEN_BYTES: usize = 256 << 20;
 
 /// The etcd version that the node reports. Clients derive the available calls from this version.
 const ETCD_VERSION: &str = "3.6.0";
-
-/// The maximum number of long requests that one client may send at the same time.
-const LONG_REQUESTS: usize = 8;
 
 /// Which requests a connection may send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,9 +83,8 @@ pub(crate) struct Api {
     scope: Scope,
     /// The memory for the requests of all clients.
     budget: Budget,
-    /// Limits the long requests that the client sends at the same time. Each such request reserves memory
-    /// before it has arrived, so a slow client could otherwise reserve all of `budget`.
-    arriving: Arc<Semaphore>,
+    /// Limits the part of `budget` that the incomplete requests of this connection hold.
+    arriving: Budget,
     /// The memory for the open streams and watches of all clients.
     open: Budget,
     /// Counts the bytes of answers that the client has not read, except for watches.
@@ -109,7 +105,7 @@ impl Api {
         stopping: changing::Receiver<bool>,
     ) -> Self {
         let (unsent, unsent_changes) = (Unsent::default(), Unsent::default());
-        let arriving = Arc::new(Semaphore::new(LONG_REQUESTS));
+        let arriving = budget.for_one_connection();
         Self { service, user: UserId::NONE, scope, budget, arriving, open, unsent, unsent_changes, stopping }
     }
 }

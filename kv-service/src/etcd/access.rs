@@ -37,7 +37,8 @@ const TOKEN: &str = "token";
 const BASIC: &str = "Basic ";
 
 /// The calls with which a client logs in.
-const LOGINS: [&str; 2] = ["/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate"];
+const LOGINS: [&str; 3] =
+    ["/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate", "/v3beta/auth/authenticate"];
 
 /// Refuses requests from web pages, except for GET. Otherwise, any website could change the store
 /// through the browser of an operator (cross-site request forgery). The page `/ui` needs only GET,

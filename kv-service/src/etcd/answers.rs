@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::mem;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -76,6 +76,10 @@ struct Buffer {
 #[derive(Default)]
 struct State {
     bytes: Vec<u8>,
+    /// The earlier answers that were removed from `bytes`, but that the connection has not taken yet.
+    ready: Bytes,
+    /// Whether the answers are lines of JSON.
+    has_lines: bool,
     reader: Option<Waker>,
 }
 
@@ -122,9 +126,10 @@ impl Answers {
 
     /// Adds a message to the stream.
     pub(super) fn send<M: Message + Serialize>(&self, message: &M) {
-        self.add(|out| match self.0.encoding {
+        self.add(|State { bytes: out, has_lines, .. }| match self.0.encoding {
             Encoding::Grpc => Encoding::Grpc.write(message, out),
             Encoding::Json => {
+                *has_lines = true;
                 out.extend_from_slice(br#"{"result":"#);
                 Encoding::Json.write(message, out);
                 out.extend_from_slice(b"}\n");
@@ -134,7 +139,7 @@ impl Answers {
 
     /// Adds an encoded part of a message to the stream.
     pub(super) fn send_part(&self, part: &[u8]) {
-        self.add(|out| out.extend_from_slice(part));
+        self.add(|state| state.bytes.extend_from_slice(part));
     }
 
     /// Waits until the client has read enough of its earlier answers. See [`Unsent::room`].
@@ -149,10 +154,10 @@ impl Answers {
         timeout(STALL_TIMEOUT, self.room()).await.map_err(late)
     }
 
-    fn add(&self, write: impl FnOnce(&mut Vec<u8>)) {
+    fn add(&self, write: impl FnOnce(&mut State)) {
         let mut state = self.state();
         let before = state.bytes.len();
-        write(&mut state.bytes);
+        write(&mut state);
         self.0.unsent.add(state.bytes.len() - before);
         if let Some(reader) = state.reader.take() {
             drop(state);
@@ -165,19 +170,32 @@ impl Answers {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes and returns all collected answers. If there are none, the next answer wakes the task
-    /// of `context`.
-    fn take(&self, context: &Context<'_>) -> Option<Bytes> {
+    /// Checks whether there are answers. If there are none, the next answer wakes the task of `context`.
+    fn poll_filled(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
-        if state.bytes.is_empty() {
-            if !state.reader.as_ref().is_some_and(|reader| reader.will_wake(context.waker())) {
-                state.reader = Some(context.waker().clone());
-            }
-            return None;
+        if !state.bytes.is_empty() || !state.ready.is_empty() {
+            return Poll::Ready(());
         }
-        let bytes = mem::take(&mut state.bytes);
-        drop(state);
-        Some(self.0.unsent.counted(bytes))
+        if !state.reader.as_ref().is_some_and(|reader| reader.will_wake(context.waker())) {
+            state.reader = Some(context.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Removes and returns all collected answers, or only the next line of a JSON stream. Clients such as
+    /// etcd3gw parse each HTTP chunk as one message.
+    fn take(&self) -> Option<Bytes> {
+        let mut state = self.state();
+        if state.ready.is_empty() && !state.bytes.is_empty() {
+            state.ready = self.0.unsent.counted(mem::take(&mut state.bytes));
+        }
+        if state.has_lines
+            && let Some(end) = state.ready.iter().position(|byte| *byte == b'\n')
+            && end + 1 < state.ready.len()
+        {
+            return Some(state.ready.split_to(end + 1));
+        }
+        Some(mem::take(&mut state.ready)).filter(|rest| !rest.is_empty())
     }
 }
 
@@ -193,23 +211,25 @@ impl Stream {
         Self { handler: Some(handler), answers, trailers: None }
     }
 
+    /// Runs the handler until it has added an answer, or has ended.
+    pub(super) fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(handler) = self.handler.as_mut().filter(|_| self.answers.poll_filled(context).is_pending())
+        else {
+            return Poll::Ready(());
+        };
+        let Poll::Ready(result) = handler.as_mut().poll(context) else {
+            return self.answers.poll_filled(context);
+        };
+        self.handler = None;
+        self.end(result);
+        Poll::Ready(())
+    }
+
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        loop {
-            if let Some(data) = self.answers.take(context) {
-                return Poll::Ready(Some(Frame::data(data)));
-            }
-            let Some(handler) = &mut self.handler else {
-                return Poll::Ready(self.trailers.take().map(Frame::trailers));
-            };
-            match handler.as_mut().poll(context) {
-                Poll::Ready(result) => {
-                    self.handler = None;
-                    self.end(result);
-                }
-                Poll::Pending if self.answers.state().bytes.is_empty() => return Poll::Pending,
-                Poll::Pending => {}
-            }
-        }
+        ready!(self.poll_answer(context));
+        Poll::Ready(
+            self.answers.take().map(Frame::data).or_else(|| self.trailers.take().map(Frame::trailers)),
+        )
     }
 
     fn end(&mut self, result: Result<(), Status>) {
@@ -284,5 +304,17 @@ mod tests {
         tokio::time::sleep(2 * STALL_TIMEOUT).await;
         assert_eq!(kept.strong_count(), 0);
         assert_eq!(stream.await.unwrap_err().code, Code::DeadlineExceeded);
+    }
+
+    #[test]
+    fn each_json_message_has_its_own_frame() {
+        let answers = Answers::new(Encoding::Json, Unsent::default());
+        answers.send(&1_u32);
+        answers.send(&2_u32);
+        assert_eq!(answers.take().unwrap(), "{\"result\":1}\n");
+        answers.send(&3_u32);
+        assert_eq!(answers.take().unwrap(), "{\"result\":2}\n");
+        assert_eq!(answers.take().unwrap(), "{\"result\":3}\n");
+        assert_eq!(answers.take(), None);
     }
 }

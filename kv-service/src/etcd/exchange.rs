@@ -1,5 +1,6 @@
 //! Decodes the HTTP request of a call, and encodes the HTTP response.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use hyper::{Request, Response};
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::answers::{Answers, Encoding, Outgoing, Stream};
 use super::call::Call;
@@ -94,7 +95,7 @@ impl Exchange {
     }
 
     /// Like [`stream`](Self::stream), but counts unread answers in the separate counter for watches.
-    pub(super) fn watch<Q, F>(
+    pub(super) async fn watch<Q, F>(
         self,
         handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
     ) -> Response<Outgoing>
@@ -104,7 +105,12 @@ impl Exchange {
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let unsent = self.api.unsent_changes.part();
-        self.encoding.stream(unsent, |answers| handler(self.api, requests, answers))
+        let mut response = self.encoding.stream(unsent, |answers| handler(self.api, requests, answers));
+        // JSON clients such as etcd3gw assume that the watch exists when the headers arrive.
+        if let (Encoding::Json, Outgoing::Stream(stream)) = (self.encoding, response.body_mut()) {
+            _ = timeout_at(self.deadline, poll_fn(|context| stream.poll_answer(context))).await;
+        }
+        response
     }
 }
 

@@ -1,7 +1,7 @@
 //! Reads and writes JSON messages in the format of etcd's HTTP gateway.
 
 use bytes::{Buf, BytesMut};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
 use super::errors::invalid;
@@ -43,11 +43,12 @@ fn remove_nulls(value: &mut Value) {
 
 /// Removes the next message of a stream from `text`, and returns it. Returns `None` if the message
 /// is incomplete.
-pub(super) fn read_next<M: DeserializeOwned>(text: &mut BytesMut) -> Result<Option<M>, Status> {
+pub(super) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> Result<Option<M>, Status> {
     let mut messages = serde_json::Deserializer::from_slice(text).into_iter();
     match messages.next() {
-        Some(Ok(message)) => {
+        Some(Ok(IgnoredAny)) => {
             let length = messages.byte_offset();
+            let message = read(&text[..length])?;
             text.advance(length);
             Ok(Some(message))
         }
@@ -104,7 +105,7 @@ mod tests {
 
     #[test]
     fn a_stream_of_messages_can_arrive_in_pieces() {
-        let mut text = BytesMut::from(&br#"{"TTL": 1}{"TTL": 2} {"TT"#[..]);
+        let mut text = BytesMut::from(&br#"{"TTL": 1}{"TTL": 2, "ID": null} {"TT"#[..]);
         let next = |text: &mut BytesMut| read_next::<LeaseGrantRequest>(text).unwrap().map(|next| next.ttl);
         assert_eq!((next(&mut text), next(&mut text), next(&mut text)), (Some(1), Some(2), None));
         text.extend_from_slice(br#"L": 3}"#);

@@ -1,13 +1,16 @@
 //! Reads the requests of a call from the body of an HTTP request.
 //!
-//! The node reserves memory for a request as soon as it knows the length of the request. The node
-//! reads the rest of the request only after it has reserved the memory. It releases the memory when
-//! it no longer needs the request. The short requests of JSON streams use no reserved memory.
+//! The node reserves memory for a long request as its bytes arrive, and refuses the request if no memory is
+//! free. It must not wait for memory instead: the unread bytes would fill the HTTP/2 window of the
+//! connection, so the requests that hold the memory could never become complete.
+//!
+//! A short request waits for memory once it is complete. The short requests of JSON streams use no reserved
+//! memory.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
+use std::mem;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -16,11 +19,10 @@ use hyper::body::{Body, Incoming};
 use kv_client::command::MAX_COMMAND_BYTES;
 use prost::Message;
 use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::answers::{Encoding, PREFIX_BYTES};
-use super::errors::invalid;
+use super::errors::{invalid, too_many_requests};
 use super::status::{Code, Status};
 use super::{Api, json};
 use crate::service::{Budget, Share};
@@ -36,7 +38,7 @@ const MOST_STREAM_BYTES: usize = 64 << 10;
 /// the whole read buffer in memory.
 const COPY_BELOW: usize = 4096;
 
-/// gRPC requests up to this length reserve no memory before they are complete.
+/// Requests up to this length reserve no memory before they are complete.
 const SHORT_BYTES: usize = 4096;
 
 /// The time in which the rest of a request must arrive, once its length is known.
@@ -54,7 +56,9 @@ pub(super) struct Requests<M> {
     encoding: Encoding,
     budget: Budget,
     /// See [`Api::arriving`].
-    arriving: Arc<Semaphore>,
+    arriving: Budget,
+    /// The shares of `budget` and of `arriving` for the long request that is arriving.
+    reserved: (Share, Share),
     /// The bytes that have arrived, but are not decoded yet.
     rest: BytesMut,
     is_over: bool,
@@ -68,7 +72,8 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             body,
             encoding,
             budget: api.budget.clone(),
-            arriving: Arc::clone(&api.arriving),
+            arriving: api.arriving.clone(),
+            reserved: (Share::none(), Share::none()),
             rest: BytesMut::new(),
             is_over: false,
             is_refused: |_, _| false,
@@ -134,30 +139,24 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         }
     }
 
-    /// Reads the next gRPC message, whose rest must arrive within [`REST_TIMEOUT`]. The node reserves memory
-    /// for a long message once its length is known, and for a short one once it is complete.
+    /// Reads the next gRPC message, whose rest must arrive within [`REST_TIMEOUT`].
     async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
         let Some(length) = announced(&self.rest)? else { return Ok(None) };
-        let early = match length > SHORT_BYTES {
-            true => {
-                let permit = Arc::clone(&self.arriving).acquire_owned().await;
-                Some((self.share(length).await, permit))
-            }
-            false => None,
-        };
         let rest = async {
             while self.rest.len() < length {
+                self.reserve(self.rest.len())?;
                 let data = self.data().await?;
                 self.rest.extend_from_slice(&data.ok_or_else(|| invalid("the call ends within a request"))?);
             }
             Ok::<_, Status>(())
         };
         timeout(REST_TIMEOUT, rest).await.unwrap_or_else(|_elapsed| Err(late()))?;
-        let share = match early {
-            Some((share, _permit)) => share,
-            None => self.share(length).await,
-        };
+        let share = self.share(length).await?;
         let message = self.rest.split_to(length).freeze();
+        if length > SHORT_BYTES {
+            // Otherwise, an open stream would keep the large buffer after the share is released.
+            self.rest = BytesMut::from(&self.rest[..]);
+        }
         Ok(Some((self.decode(message.slice(PREFIX_BYTES..))?, share)))
     }
 
@@ -166,14 +165,14 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         if length > MOST_BYTES {
             return Err(too_long(length, MOST_BYTES));
         }
-        let _permit = Arc::clone(&self.arriving).acquire_owned().await;
-        let share = self.share(length).await;
         while let Some(data) = self.data().await? {
             self.rest.extend_from_slice(&data);
             if self.rest.len() > MOST_BYTES {
                 return Err(too_long(self.rest.len(), MOST_BYTES));
             }
+            self.reserve(self.rest.len())?;
         }
+        let share = self.share(self.rest.len()).await?;
         self.check(&self.rest)?;
         Ok((json::read(&self.rest)?, share))
     }
@@ -220,11 +219,22 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         M::decode(message).map_err(|error| invalid(format!("the request is not valid: {error}")))
     }
 
-    async fn share(&self, length: usize) -> Share {
-        match self.budget.try_take(bytes(length)) {
-            Some(share) => share,
-            None => self.budget.clone().take(bytes(length)).await,
+    /// Reserves memory for a request of which `length` bytes have arrived, unless it is still short.
+    fn reserve(&mut self, length: usize) -> Result<(), Status> {
+        let (share, arriving) = &mut self.reserved;
+        let fits = length <= SHORT_BYTES
+            || (self.arriving.try_extend(arriving, bytes(length))
+                && self.budget.try_extend(share, bytes(length)));
+        fits.then_some(()).ok_or_else(too_many_requests)
+    }
+
+    /// Returns the share for a complete request.
+    async fn share(&mut self, length: usize) -> Result<Share, Status> {
+        if length <= SHORT_BYTES {
+            return Ok(self.budget.clone().take(bytes(length)).await);
         }
+        self.reserve(length)?;
+        Ok(mem::replace(&mut self.reserved, (Share::none(), Share::none())).0)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hyper::body::Incoming;
+use hyper::header::CONTENT_TYPE;
 use hyper::{Method, Request, Response, StatusCode};
 
 use super::answers::{Encoding, Outgoing, in_task};
@@ -27,7 +28,7 @@ enum Route {
 /// Answers an HTTP request.
 pub(super) fn answer(api: Arc<Api>, request: Request<Incoming>) -> impl Future<Output = Response<Outgoing>> {
     let path = request.uri().path();
-    let is_json = path.starts_with("/v3/");
+    let is_json = json_call(path).is_some();
     let route = match path {
         _ if let Err(status) = api.scope.check(path).and_then(|()| access::check_origin(&request)) => {
             let encoding = encoding(is_json || request.method() != Method::POST);
@@ -35,6 +36,9 @@ pub(super) fn answer(api: Arc<Api>, request: Request<Incoming>) -> impl Future<O
         }
         _ if request.method() == Method::GET && !is_json => {
             Route::Other(Box::pin(health::answer(api, request)))
+        }
+        _ if request.method() == Method::POST && !is_json && !is_grpc(&request) => {
+            Route::Other(Box::pin(ready(text(StatusCode::NOT_FOUND, "Not Found\n"))))
         }
         _ if api.is_early(request.headers()) => Route::Other(Box::pin(async move {
             match api.service.sure_access().await {
@@ -47,6 +51,15 @@ pub(super) fn answer(api: Arc<Api>, request: Request<Incoming>) -> impl Future<O
     follow(route)
 }
 
+/// Returns the part of a path after the version, if the path belongs to the JSON API.
+fn json_call(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+}
+
+fn is_grpc(request: &Request<Incoming>) -> bool {
+    request.headers().get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
 const fn encoding(is_json: bool) -> Encoding {
     if is_json { Encoding::Json } else { Encoding::Grpc }
 }
@@ -54,7 +67,7 @@ const fn encoding(is_json: bool) -> Encoding {
 /// Identifies the user of a call, and selects the handler. Refuses the call if the client must log in first.
 fn identify(api: Arc<Api>, request: Request<Incoming>) -> Route {
     let path = request.uri().path();
-    let encoding = encoding(path.starts_with("/v3/"));
+    let encoding = encoding(json_call(path).is_some());
     match api.identified(path, request.headers()) {
         Ok(api) => call(api, request),
         Err(status) => Route::Other(Box::pin(ready(encoding.failed(&status)))),
@@ -76,7 +89,7 @@ fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
         "/etcdserverpb.KV/Put" => Route::Put(Exchange::new(api, Encoding::Grpc, request)),
         "/etcdserverpb.KV/Range" => Route::Range(Exchange::new(api, Encoding::Grpc, request)),
         "/etcdserverpb.KV/Txn" => Route::Transaction(Exchange::new(api, Encoding::Grpc, request)),
-        path if path.starts_with("/v3/") => Route::Other(Box::pin(answer_json(api, request))),
+        path if json_call(path).is_some() => Route::Other(Box::pin(answer_json(api, request))),
         path => {
             let path = path.to_owned();
             let exchange = Exchange::new(api, Encoding::Grpc, request);
@@ -90,7 +103,7 @@ async fn answer_json(api: Arc<Api>, request: Request<Incoming>) -> Response<Outg
         return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
     }
     let path = request.uri().path();
-    match JSON_PATHS.iter().find(|(json, _)| path[4..] == **json) {
+    match JSON_PATHS.iter().find(|(json, _)| json_call(path) == Some(json)) {
         Some((_, method)) => dispatch(Exchange::new(api, Encoding::Json, request), method).await,
         None => text(StatusCode::NOT_FOUND, "Not Found\n"),
     }
@@ -106,7 +119,9 @@ async fn dispatch(exchange: Exchange, path: &str) -> Response<Outgoing> {
         ("etcdserverpb.KV", "Txn") => kv::transact(exchange).await,
         ("etcdserverpb.KV", "Compact") => exchange.unary(kv::compact).await,
         ("etcdserverpb.Watch", "Watch") => {
-            exchange.watch(move |api, requests, answers| watch::serve(api, requests, answers, needs_leader))
+            exchange
+                .watch(move |api, requests, answers| watch::serve(api, requests, answers, needs_leader))
+                .await
         }
         ("etcdserverpb.Lease", "LeaseGrant") => exchange.unary(lease::grant).await,
         ("etcdserverpb.Lease", "LeaseRevoke") => exchange.unary(lease::revoke).await,

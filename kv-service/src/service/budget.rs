@@ -20,19 +20,21 @@ pub(crate) struct Budget {
     long: Arc<Semaphore>,
     /// Replaces `long` for clients that have not logged in.
     anonymous: Arc<Semaphore>,
+    /// The whole memory for long requests, in bytes.
+    bytes: usize,
 }
 
 /// The part of the [`Budget`] that is reserved for one request. Dropping the share releases the
 /// reservation.
 #[derive(Debug)]
 pub(crate) struct Share {
-    _bytes: Option<OwnedSemaphorePermit>,
+    bytes: Option<OwnedSemaphorePermit>,
 }
 
 impl Share {
     /// Creates an empty share, for a small request of the node itself.
     pub(crate) const fn none() -> Self {
-        Self { _bytes: None }
+        Self { bytes: None }
     }
 }
 
@@ -42,7 +44,7 @@ impl Budget {
     pub(crate) fn new(bytes: usize) -> Self {
         let [short, long, anonymous] = [bytes / 4, bytes, ANONYMOUS]
             .map(|bytes| Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))));
-        Self { short, long, anonymous }
+        Self { short, long, anonymous, bytes }
     }
 
     /// Returns the budget for a client that must log in first. The long requests of such a client
@@ -51,19 +53,38 @@ impl Budget {
         Self { long: Arc::clone(&self.anonymous), ..self.clone() }
     }
 
+    /// Returns a separate budget that limits the incomplete requests of one connection: half of this
+    /// budget, but enough for any single request.
+    pub(crate) fn for_one_connection(&self) -> Self {
+        Self::new((self.bytes / 2).max(8 << 20))
+    }
+
     fn part(&self, bytes: u32) -> Arc<Semaphore> {
         Arc::clone(if bytes <= SHORT { &self.short } else { &self.long })
     }
 
     /// Returns a share if enough memory is free and no other connection waits.
     pub(crate) fn try_take(&self, bytes: u32) -> Option<Share> {
-        self.part(bytes).try_acquire_many_owned(bytes).ok().map(|bytes| Share { _bytes: Some(bytes) })
+        self.part(bytes).try_acquire_many_owned(bytes).ok().map(|bytes| Share { bytes: Some(bytes) })
+    }
+
+    /// Extends the share of a long request to `total` bytes, if enough memory is free and no other connection
+    /// waits. The share must have started as [`Share::none`].
+    pub(crate) fn try_extend(&self, share: &mut Share, total: u32) -> bool {
+        let reserved = share.bytes.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let missing = total.saturating_sub(u32::try_from(reserved).unwrap_or(u32::MAX));
+        let Ok(more) = Arc::clone(&self.long).try_acquire_many_owned(missing) else { return false };
+        match &mut share.bytes {
+            Some(bytes) => bytes.merge(more),
+            None => share.bytes = Some(more),
+        }
+        true
     }
 
     /// Waits for a share. Shares are granted in the order of the calls.
     pub(crate) async fn take(self, bytes: u32) -> Share {
         let bytes = self.part(bytes).acquire_many_owned(bytes).await;
-        Share { _bytes: Some(bytes.expect("the semaphore is never closed")) }
+        Share { bytes: Some(bytes.expect("the semaphore is never closed")) }
     }
 }
 

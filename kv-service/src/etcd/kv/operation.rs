@@ -69,17 +69,16 @@ fn operation(operation: &RequestOp) -> Result<Operation<'_>, Status> {
     }
 }
 
-/// Converts a comparison. If the request contains no operand to compare with, the comparison uses 0
+/// Converts a comparison. If the request contains no operand for its target, the comparison uses 0
 /// or an empty value.
 fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
-    let number = match compare.target_union {
-        Some(
-            TargetUnion::Version(number)
-            | TargetUnion::CreateRevision(number)
-            | TargetUnion::ModRevision(number)
-            | TargetUnion::Lease(number),
-        ) => number,
-        Some(TargetUnion::Value(_)) | None => 0,
+    let target = known(compare.target, "invalid compare target")?;
+    let number = match (target, &compare.target_union) {
+        (CompareTarget::Version, Some(TargetUnion::Version(number)))
+        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
+        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(number)))
+        | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
+        _ => 0,
     };
     // The store compares unsigned numbers. A key's version, revisions and lease are greater than a negative
     // operand, but less than that operand cast to `u64`. So `Less` and `Greater` are swapped for a negative
@@ -94,7 +93,7 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
         CompareResult::Less => Relation::Less,
     };
     let number = number.cast_unsigned();
-    let target = match known(compare.target, "invalid compare target")? {
+    let target = match target {
         CompareTarget::Version => Target::Version(number),
         CompareTarget::Create => Target::CreateRevision(number),
         CompareTarget::Mod => Target::ModRevision(number),
@@ -275,5 +274,12 @@ mod tests {
             assert_eq!(comparison.holds(Some((meta, b"1"))), holds, "{result:?}");
             assert_eq!(comparison.holds(None), holds, "{result:?}");
         }
+    }
+
+    #[test]
+    fn an_operand_for_another_target_counts_as_zero() {
+        let (target, target_union) = (CompareTarget::Version.into(), Some(TargetUnion::ModRevision(1)));
+        let compare = Compare { key: "a".into(), target, target_union, ..Compare::default() };
+        assert!(matches!(comparison(&compare).unwrap().target, Target::Version(0)));
     }
 }

@@ -9,8 +9,10 @@ use kv_client::etcd::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthenticateRequest, AuthenticateResponse,
     PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use serde_json::json;
 
 use super::client::{Failed, Grpc};
+use super::gateway::ask;
 use super::{failed, start};
 use crate::cluster::eventually;
 
@@ -38,7 +40,8 @@ async fn put(grpc: &Grpc, key: &'static str) -> Result<PutResponse, Failed> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_and_roles_work_as_in_etcd() {
-    let (_cluster, grpc) = start().await;
+    let (cluster, grpc) = start().await;
+    let address = &cluster.nodes[cluster.follower().await].client;
     add_user(&grpc, "root", "root").await;
     let name = || "app".to_owned();
     grpc.call::<_, AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", AuthRoleAddRequest { name: name() })
@@ -59,6 +62,11 @@ async fn users_and_roles_work_as_in_etcd() {
     assert_eq!(put(&stale, "a1").await, Err(failed(16, "etcdserver: invalid auth token")));
     let wrong = log_in(&grpc, "ann", "root's").await.err();
     assert_eq!(wrong, Some(failed(3, "etcdserver: authentication failed, invalid user ID or password")));
+
+    let (_, refused) = ask(address, "/v3beta/kv/put", Some(&json!({ "key": "YQ==" }))).await;
+    assert!(refused.contains("user name is empty"), "{refused}");
+    let login = json!({ "name": "ann", "password": "ann's" });
+    assert!(ask(address, "/v3beta/auth/authenticate", Some(&login)).await.1.contains("token"));
 
     // Each node accepts the login tokens that other nodes have issued.
     let ann = log_in(&grpc, "ann", "ann's").await.unwrap();

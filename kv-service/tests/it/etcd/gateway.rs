@@ -19,7 +19,7 @@ async fn send(address: &str, path: &str, body: Option<&Value>) -> BufReader<TcpS
 }
 
 /// Sends a request. Returns the HTTP status and the body of the response.
-async fn ask(address: &str, path: &str, body: Option<&Value>) -> (u16, String) {
+pub(super) async fn ask(address: &str, path: &str, body: Option<&Value>) -> (u16, String) {
     let mut text = String::new();
     send(address, path, body).await.read_to_string(&mut text).await.expect("the node answers");
     let (head, body) = text.split_once("\r\n\r\n").expect("the node answers");
@@ -58,6 +58,8 @@ async fn json_has_the_form_of_etcds_gateway() {
     assert_eq!((status, error), (400, json!({ "error": text, "message": text, "code": 3 })));
     assert_eq!(call("lease/revoke", json!({ "ID": 9 })).await.0, 404);
     assert_eq!(ask(address, "/v3/other", Some(&json!({}))).await.0, 404);
+    assert_eq!(ask(address, "/other", Some(&json!({}))).await.0, 404);
+    assert!(ask(address, "/v3beta/kv/range", Some(&json!({ "key": "YQ==" }))).await.1.contains("MQ=="));
     let (_, renewed) = call("lease/keepalive", json!({ "ID": "9" })).await;
     assert_eq!(renewed["result"]["ID"], "9");
 

@@ -55,7 +55,7 @@ async fn a_lease_lives_as_long_as_it_is_renewed() {
     assert_eq!(range(&grpc, range_request("a", "\0")).await.unwrap().count, 0);
     assert_eq!(revoke().await.unwrap_err(), failed(5, "etcdserver: requested lease not found"));
 
-    let short = grant(0, 1).await.unwrap().id;
+    let short = grant(0, 3).await.unwrap().id;
     let request = PutRequest { lease: short, ..put_request("c", "1") };
     grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.unwrap();
     eventually("the end of the lease", async || {

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::Command;
+use tokio::net::TcpListener;
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
 
 use crate::cluster::{Cluster, eventually, kvctl};
 
@@ -17,7 +19,7 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     for number in 0..2500 {
         source.put(format!("key/{number:04}"), number.to_string()).await.unwrap();
     }
-    let lease = source.grant_lease(77, Duration::from_secs(3)).await.unwrap().value;
+    let lease = source.grant_lease(77, Duration::from_secs(10)).await.unwrap().value;
     let mut keep = Vec::new();
     let renewing = tokio::spawn({
         let source = source.clone();
@@ -70,4 +72,40 @@ async fn all_keys_changes_and_leases_move_to_a_new_cluster() {
     target.renew_lease(lease).await.expect("a lease without keys moves, too");
     renewing.abort();
     drop(keep);
+}
+
+fn import(new: &Cluster, from: &str) -> Child {
+    let mut command = Command::from(kvctl());
+    command.args(["-e", &new.nodes[0].client, "import", "--from-etcd", from]);
+    command.stderr(Stdio::piped()).kill_on_drop(true).spawn().expect("kvctl starts")
+}
+
+async fn fails_with(import: Child, text: &str) {
+    let ended = timeout(Duration::from_secs(30), import.wait_with_output()).await;
+    let ended = ended.expect("the import ends").expect("kvctl has started");
+    let said = String::from_utf8_lossy(&ended.stderr);
+    assert!(!ended.status.success() && said.contains(text), "{said}");
+}
+
+#[tokio::test]
+async fn an_import_leaves_a_server_that_hangs_and_a_signal_aborts_the_copy() {
+    let new = Cluster::start(1);
+    new.leader().await;
+    let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let moving = import(&new, &format!("{},{}", first.local_addr().unwrap(), second.local_addr().unwrap()));
+    let _connection = timeout(Duration::from_secs(40), second.accept()).await.unwrap();
+    kill_process(Pid::from_raw(moving.id().unwrap().cast_signed()).unwrap(), Signal::INT).unwrap();
+    fails_with(moving, "the import is incomplete").await;
+}
+
+#[tokio::test]
+async fn an_import_fails_when_a_lease_ends_only_in_the_new_cluster() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let lease = old.client().lease(Duration::from_secs(15)).await.unwrap();
+    lease.put("key", "1").await.unwrap();
+    let moving = import(&new, &old.nodes[0].client);
+    new.nodes[0].has_applied("key", b"1").await;
+    new.client().revoke_lease(lease.id()).await.unwrap();
+    fails_with(moving, "has not renewed the lease").await;
 }

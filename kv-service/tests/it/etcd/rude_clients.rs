@@ -90,6 +90,24 @@ async fn incomplete_requests_delay_no_other_client() {
     let began = Instant::now();
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    // The other calls of the same connection do not wait either.
+    put(&rude, "key", vec![b'v'; MEGABYTE]).await;
+}
+
+#[tokio::test]
+async fn long_requests_are_refused_while_the_memory_is_used_up() {
+    let cluster = Cluster::start_with(1, &["--request-memory", "8MiB"]);
+    let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
+    let mut calls = JoinSet::new();
+    for _ in 0..3 {
+        let bytes = [&[0], &4_000_000_u32.to_be_bytes()[..], &vec![0; 3 * MEGABYTE]].concat();
+        let path = "etcdserverpb.Lease/LeaseKeepAlive";
+        let mut call = grpc.incomplete::<LeaseKeepAliveRequest, LeaseKeepAliveResponse>(path, bytes).await;
+        calls.spawn(async move { call.next().await });
+    }
+    assert_eq!(calls.join_next().await.unwrap().unwrap(), Err(failed(8, "etcdserver: too many requests")));
+    // The refused request has released its memory.
+    put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
 }
 
 #[tokio::test]

@@ -21,6 +21,7 @@ use kv_client::command::{Delete, Keys, Operation, Put, Transaction};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{Event, KeyValue};
 use kv_client::{Client, Error, Rejection};
+use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::progress;
@@ -44,6 +45,9 @@ const SKIPPED: u64 = 1_000_000_000;
 
 /// The maximum number of attempts for a transaction that fails because a copied lease has expired.
 const ATTEMPTS: usize = 3;
+
+/// The advice for an import that cannot continue.
+const START_AGAIN: &str = "delete all keys of the new cluster, and start again";
 
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
@@ -73,8 +77,33 @@ impl EtcdArgs {
     }
 }
 
-/// Copies all keys, and follows the changes until a signal arrives. Returns the exit code.
+/// Copies all keys, and follows the changes until a signal arrives. A signal during the copy, or a second
+/// signal, aborts the import. Returns the exit code.
 pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
+    let mut signals = Signals::new().context("cannot watch for signals")?;
+    let aborted = || format!("the import is incomplete ({START_AGAIN})");
+    let (mut mirror, revision) = tokio::select! {
+        started = start(client, args) => started?,
+        signal = signals.next() => return Err(signal).with_context(aborted),
+    };
+    let switch = Notify::new();
+    let second_signal = async {
+        signals.next().await;
+        switch.notify_one();
+        signals.next().await
+    };
+    let rest = async {
+        let copied = mirror.follow(revision, &switch).await?;
+        finish(&mut mirror, copied).await
+    };
+    tokio::select! {
+        done = rest => done,
+        signal = second_signal => Err(signal).with_context(aborted),
+    }
+}
+
+/// Connects to etcd, and copies all keys. Also returns the revision of the copy.
+async fn start(client: &Client, args: EtcdArgs) -> Result<(Mirror<'_>, i64)> {
     let first = client.prefix("").next_page().await?;
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(is_empty, "the cluster already contains keys: delete them first, with kvctl del --prefix \"\"");
@@ -83,7 +112,6 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
             "warning: users and roles are not copied, and the new cluster requires no login: see kvctl auth"
         );
     }
-    let mut signals = Signals::new().context("cannot watch for signals")?;
     let mut mirror =
         Mirror { source: Source::connect(args).await?, client, leases: Leases::renewed_by(client), keys: 0 };
     let revision = mirror.copy().await?;
@@ -92,34 +120,19 @@ pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
          Stop the clients of etcd, and then press Ctrl-C",
         mirror.keys
     );
-    let mut position = mirror.source.watch(revision)?;
-    let mut leases = interval(LEASE_CHECK);
-    leases.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut is_over = false;
-    // After the signal, the loop continues until all changes from before the signal have arrived.
-    while !(is_over && position.is_complete()) {
-        tokio::select! {
-            changes = mirror.source.next(&mut position) => mirror.apply(changes?).await?,
-            _ = leases.tick() => {
-                mirror.leases.end_others(&mirror.source.leases().await?).await;
-                if is_over {
-                    // Asks again, because etcd ignores a progress request while it still sends
-                    // earlier changes.
-                    position.request_progress();
-                }
-            }
-            _ = signals.next(), if !is_over => {
-                is_over = true;
-                mirror.source.finish(&mut position).await?;
-            }
-        }
-    }
+    Ok((mirror, revision))
+}
+
+/// Checks that both clusters are equal, after all changes through the revision `copied` were applied.
+async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
     // Leases without keys are copied too, because a client may use such a lease for a lock later.
     for lease in mirror.source.leases().await? {
         mirror.adopt(lease).await?;
     }
-    let keys = mirror.compare(position.last()).await?;
-    let (copied, newest) = (position.last(), mirror.source.revision().await?);
+    let compared = mirror.compare(copied).await;
+    // An expired lease is reported first, because it explains why the clusters differ.
+    mirror.check_leases().await?;
+    let (keys, newest) = (compared?, mirror.source.revision().await?);
     ensure!(
         newest == copied,
         "the new cluster has the {keys} keys of revision {copied}, but etcd has reached revision {newest} since then: \
@@ -158,6 +171,7 @@ impl Mirror<'_> {
             let count = page.kvs.len() as u64;
             candidates.extend(page.kvs.extract_if(.., |pair| is_candidate(pair)));
             self.apply(page.kvs.into_iter().map(put).collect()).await?;
+            self.check_leases().await?;
             self.keys += count;
             bar.inc(count);
             if !page.more {
@@ -168,6 +182,45 @@ impl Mirror<'_> {
         self.apply(candidates.into_iter().map(put).collect()).await?;
         bar.finish_and_clear();
         Ok(revision)
+    }
+
+    /// Copies the changes after the revision `last`, until all changes from before the notification of
+    /// `switch` have arrived. Returns the last copied revision.
+    async fn follow(&mut self, mut last: i64, switch: &Notify) -> Result<i64> {
+        let mut leases = interval(LEASE_CHECK);
+        leases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut until = i64::MAX;
+        while last < until {
+            tokio::select! {
+                changes = self.source.next(&mut last) => self.apply(changes?).await?,
+                _ = leases.tick() => {
+                    self.leases.end_others(&self.source.leases().await?).await;
+                    self.check_leases().await?;
+                }
+                () = switch.notified() => until = self.source.revision().await?,
+            }
+        }
+        Ok(last)
+    }
+
+    /// Fails if a lease has expired only in the new cluster.
+    async fn check_leases(&mut self) -> Result<()> {
+        for id in self.leases.expired() {
+            self.forget_expired(id).await?;
+        }
+        Ok(())
+    }
+
+    /// Forgets a lease that has expired in the new cluster. Fails if etcd still has the lease, because its
+    /// keys are then missing.
+    async fn forget_expired(&mut self, id: i64) -> Result<()> {
+        ensure!(
+            self.source.granted_ttl(id).await?.is_none(),
+            "the import has not renewed the lease {id} in time, so the new cluster has deleted its keys: \
+             {START_AGAIN}"
+        );
+        self.leases.forget(id);
+        Ok(())
     }
 
     /// Writes etcd's changes to the new cluster in order, batched into transactions. A second change of the
@@ -203,9 +256,9 @@ impl Mirror<'_> {
             let done = self.client.transaction(Transaction { then, ..Transaction::default() }).await;
             attempts += 1;
             match done {
-                // The copied lease has expired, for example during an election, so it is granted again.
+                // A lease that has ended in both clusters is granted again, until etcd reports the deletions.
                 Err(Error::Rejected(Rejection::LeaseUnknown { lease })) if attempts < ATTEMPTS => {
-                    self.leases.forget(lease.cast_signed());
+                    self.forget_expired(lease.cast_signed()).await?;
                     self.adopt(lease.cast_signed()).await?;
                 }
                 done => return Ok(done.map(drop)?),

@@ -19,6 +19,8 @@ type Known = Arc<Mutex<BTreeMap<i64, Lease>>>;
 struct Lease {
     ttl: Duration,
     renewed: Instant,
+    /// Whether the lease has expired in the new cluster.
+    is_expired: bool,
 }
 
 /// The copied leases. Their renewal ends when this value is dropped.
@@ -41,7 +43,12 @@ impl Leases {
     }
 
     pub(super) fn add(&self, id: i64, ttl: Duration) {
-        lock(&self.known).insert(id, Lease { ttl, renewed: Instant::now() });
+        lock(&self.known).insert(id, Lease { ttl, renewed: Instant::now(), is_expired: false });
+    }
+
+    /// Returns the leases that have expired in the new cluster.
+    pub(super) fn expired(&self) -> Vec<i64> {
+        lock(&self.known).iter().filter(|(_, lease)| lease.is_expired).map(|(id, _)| *id).collect()
     }
 
     pub(super) fn forget(&self, id: i64) {
@@ -72,7 +79,8 @@ fn lock(known: &Known) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
 
 async fn renew(client: Client, known: Known) {
     loop {
-        let is_due = |(_, lease): &(&i64, &Lease)| lease.renewed.elapsed() >= lease.ttl / 3;
+        let is_due =
+            |(_, lease): &(&i64, &Lease)| !lease.is_expired && lease.renewed.elapsed() >= lease.ttl / 3;
         let due: Vec<_> = lock(&known).iter().filter(is_due).map(|(id, _)| *id).take(AT_ONCE).collect();
         let is_idle = due.len() < AT_ONCE;
         let renewed = due.into_iter().map(|id| {
@@ -81,17 +89,13 @@ async fn renew(client: Client, known: Known) {
         });
         let mut renewed: JoinSet<_> = renewed.collect();
         while let Some(Ok((id, renewed))) = renewed.join_next().await {
-            match renewed {
-                // The copied lease has expired. The import grants it again when it next copies one
-                // of its keys.
-                Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => drop(lock(&known).remove(&id)),
-                // The lease stays due, so the next pass of the outer loop retries the renewal.
-                Err(_) => {}
-                Ok(_) => {
-                    if let Some(lease) = lock(&known).get_mut(&id) {
-                        lease.renewed = Instant::now();
-                    }
+            match (renewed, lock(&known).get_mut(&id)) {
+                (Ok(_), Some(lease)) => lease.renewed = Instant::now(),
+                (Err(Error::Rejected(Rejection::LeaseUnknown { .. })), Some(lease)) => {
+                    lease.is_expired = true
                 }
+                // After other errors, the lease stays due, so the outer loop retries the renewal.
+                _ => {}
             }
         }
         if is_idle {

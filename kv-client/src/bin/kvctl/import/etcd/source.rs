@@ -10,7 +10,7 @@ use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
 use kv_client::etcd::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse, LeaseLeasesRequest, LeaseLeasesResponse,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, WatchCreateRequest,
-    WatchProgressRequest, WatchRequest, WatchResponse,
+    WatchRequest, WatchResponse,
 };
 use kv_client::etcd::mvccpb::Event;
 use kv_client::grpc::{Call, Grpc, GrpcError};
@@ -45,38 +45,14 @@ pub(super) struct Source {
     args: EtcdArgs,
     connector: Arc<dyn Connector>,
     grpc: Grpc,
+    /// The watch of all keys, if it is open on the current connection.
+    watch: Option<Call<WatchRequest, WatchResponse>>,
     /// The number of keys that one call reads. Each timeout halves this number.
     page_keys: i64,
 }
 
-/// A watch of all keys in etcd, and the revision through which it has received all changes.
-pub(super) struct Position {
-    watch: Call<WatchRequest, WatchResponse>,
-    last: i64,
-    /// The last revision that the watch must receive. `None` until [`Source::finish`] is called.
-    until: Option<i64>,
-}
-
-impl Position {
-    pub(super) const fn last(&self) -> i64 {
-        self.last
-    }
-
-    /// Whether all changes before the call of [`Source::finish`] have arrived.
-    pub(super) fn is_complete(&self) -> bool {
-        self.until.is_some_and(|until| self.last >= until)
-    }
-
-    /// Requests a progress report: etcd sends its current revision after it has sent all changes
-    /// through that revision.
-    pub(super) fn request_progress(&self) {
-        let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
-        self.watch.send(&WatchRequest { request_union: Some(request) });
-    }
-}
-
 impl Source {
-    pub(super) async fn connect(args: EtcdArgs) -> Result<Self> {
+    pub(super) async fn connect(mut args: EtcdArgs) -> Result<Self> {
         let is_encrypted = args.from_etcd.iter().any(|address| address.starts_with("https://"));
         if is_encrypted && args.from_ca.is_none() {
             return Err(Usage("etcd uses TLS: add --from-ca with the certificate of its authority").into());
@@ -89,8 +65,8 @@ impl Source {
                 Arc::new(TlsConnector::for_http2(TcpConnector, Arc::new(tls)))
             }
         };
-        let grpc = any_server(&args, &*connector).await?;
-        Ok(Self { args, connector, grpc, page_keys: PAGE_KEYS })
+        let grpc = any_server(&mut args, &*connector).await?;
+        Ok(Self { args, connector, grpc, watch: None, page_keys: PAGE_KEYS })
     }
 
     /// Makes a call. If the server cannot answer now, connects to another one and repeats the call.
@@ -113,8 +89,15 @@ impl Source {
             // The page may be too large for a slow network, so the next call requests fewer keys.
             Err(_elapsed) => self.page_keys = (self.page_keys / 2).max(1),
         }
-        self.grpc = any_server(&self.args, &*self.connector).await?;
+        self.reconnect().await?;
         Ok(None)
+    }
+
+    /// Connects to the next server. Also ends the watch, which could wait forever for a server that hangs.
+    async fn reconnect(&mut self) -> Result<()> {
+        self.watch = None;
+        self.grpc = any_server(&mut self.args, &*self.connector).await?;
+        Ok(())
     }
 
     /// Returns the ids of all leases.
@@ -147,7 +130,7 @@ impl Source {
     }
 
     /// Starts a watch of all keys, for the changes after this revision.
-    pub(super) fn watch(&self, last: i64) -> Result<Position> {
+    fn watch(&self, last: i64) -> Result<Call<WatchRequest, WatchResponse>> {
         let watch = self.grpc.open("etcdserverpb.Watch/Watch")?;
         let request = WatchCreateRequest {
             key: OPEN.into(),
@@ -156,13 +139,14 @@ impl Source {
             ..WatchCreateRequest::default()
         };
         watch.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
-        Ok(Position { watch, last, until: None })
+        Ok(watch)
     }
 
-    /// Waits for the next changes. The result can be empty. If the caller drops the future, no change
-    /// is lost.
-    pub(super) async fn next(&mut self, position: &mut Position) -> Result<Vec<Event>> {
-        match position.watch.next().await {
+    /// Waits for the changes after the revision `last`, and advances `last`. The result can be empty. If the
+    /// caller drops the future, no change is lost.
+    pub(super) async fn next(&mut self, last: &mut i64) -> Result<Vec<Event>> {
+        let watch = self.watch.take().map_or_else(|| self.watch(*last), Ok)?;
+        match self.watch.insert(watch).next().await {
             Ok(Some(response)) => {
                 if response.canceled {
                     bail!(
@@ -173,18 +157,13 @@ impl Source {
                 }
                 let newest =
                     response.events.last().and_then(|event| event.kv.as_ref()).map(|pair| pair.mod_revision);
-                // A progress report means that etcd has sent all changes through the reported revision.
-                let reported = response.header.filter(|_| !response.created).map(|header| header.revision);
-                position.last = position.last.max(newest.or(reported).unwrap_or(0));
+                // Each revision has an event, because the watch covers all keys. Progress reports are not
+                // reliable: etcd 3.5.1 sends them before earlier changes.
+                *last = newest.unwrap_or(*last);
                 Ok(response.events)
             }
             Ok(None) | Err(_) => {
-                self.grpc = any_server(&self.args, &*self.connector).await?;
-                let until = position.until;
-                *position = Position { until, ..self.watch(position.last)? };
-                if until.is_some() {
-                    position.request_progress();
-                }
+                self.reconnect().await?;
                 Ok(Vec::new())
             }
         }
@@ -192,13 +171,6 @@ impl Source {
 
     pub(super) async fn revision(&mut self) -> Result<i64> {
         Ok(self.page(&[], 0).await?.header.context("etcd sends no revision")?.revision)
-    }
-
-    /// Makes etcd's current revision the last revision that the watch must receive.
-    pub(super) async fn finish(&mut self, position: &mut Position) -> Result<()> {
-        position.until = Some(self.revision().await?);
-        position.request_progress();
-        Ok(())
     }
 }
 
@@ -214,15 +186,18 @@ const fn is_temporary(error: &GrpcError) -> bool {
     }
 }
 
-/// Connects to the first server that answers.
-async fn any_server(args: &EtcdArgs, connector: &dyn Connector) -> Result<Grpc> {
+/// Connects to the next server that accepts a connection. Each attempt moves its address to the end of the
+/// list, because a server that hangs may still accept connections.
+async fn any_server(args: &mut EtcdArgs, connector: &dyn Connector) -> Result<Grpc> {
     let mut last_error = None;
     for _ in 0..ATTEMPTS {
-        for address in &args.from_etcd {
-            match timeout(PATIENCE, log_in(args, connector, address)).await {
+        for _ in 0..args.from_etcd.len() {
+            let address = args.from_etcd[0].clone();
+            args.from_etcd.rotate_left(1);
+            match timeout(PATIENCE, log_in(args, connector, &address)).await {
                 Ok(Ok(grpc)) => return Ok(grpc),
-                Ok(Err(error)) if !is_temporary(&error) => return Err(error).context(address.clone()),
-                Ok(Err(error)) => last_error = Some(anyhow::Error::new(error).context(address.clone())),
+                Ok(Err(error)) if !is_temporary(&error) => return Err(error).context(address),
+                Ok(Err(error)) => last_error = Some(anyhow::Error::new(error).context(address)),
                 Err(_elapsed) => last_error = Some(anyhow::anyhow!("{address} does not answer")),
             }
         }
