@@ -130,15 +130,16 @@ def members(session, peer, start):
     """Adds, changes and removes a fourth member. `start` launches the member once it is added."""
 
     def succeeded(line):
-        """Repeats a command while the new member starts or catches up."""
+        """Repeats a command while the new member starts or catches up, or the previous change is unfinished."""
         return until(line, lambda: (done := session.quiet(line))[0] == 0 and done[1])
 
     member = succeeded(f"member add n4 --learner --peer-urls=http://{peer}").split()[1]
     start(peer)
     session.record("member promote", succeeded(f"member promote {member}"))
-    until("the member votes", lambda: "true" not in session.quiet("member list")[1])
-    session.run(f"member update {member} --peer-urls=http://{peer.replace('127.0.0.1', 'localhost')}")
-    session.run(f"member remove {member}")
+    until("the member votes", lambda: "true" not in succeeded("member list"))
+    moved = peer.replace("127.0.0.1", "localhost")
+    session.record("member update", succeeded(f"member update {member} --peer-urls=http://{moved}"))
+    session.record("member remove", succeeded(f"member remove {member}"))
     session.run(f"member remove {member}", fails=True)
 
 

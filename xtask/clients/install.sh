@@ -63,5 +63,7 @@ provide rust rust
 # The Rust client is a part of this repository, so a failed build is an error.
 if [ -e rust ]; then
     cargo build --quiet --locked --manifest-path "$here/rust/Cargo.toml" --target-dir rust-target &&
-        install -D rust-target/debug/rust-etcd-client rust/bin/rust-etcd-client
+        install -D rust-target/debug/rust-etcd-client rust/bin/rust-etcd-client || exit
 fi
+# Unwritten files of the installation would delay the syncs of the nodes.
+sync

@@ -4,6 +4,7 @@
 the xtask program and the folder of the cluster, which are necessary to kill a node.
 """
 
+import contextlib
 import os
 import socket
 import subprocess
@@ -12,12 +13,16 @@ from etcd_json import Server, until
 
 ADDRESSES = os.environ["KV_ENDPOINTS"].split(",")
 
+# Outgoing connections use higher ports, so they cannot take one of these before its server starts.
+_PORTS = iter(range(25000, 32000))
+
 
 def free_port():
     """Returns a port that the operating system does not use."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    while True:
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", next(_PORTS)))
+            return probe.getsockname()[1]
 
 
 def free_address():

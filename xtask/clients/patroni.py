@@ -43,6 +43,8 @@ class Member:
                 "listen": f"127.0.0.1:{self.port}",
                 "connect_address": f"127.0.0.1:{self.port}",
                 "data_dir": f"{self.folder}/{self.name}",
+                "pgpass": f"{self.folder}/{self.name}.pgpass",
+                "remove_data_directory_on_diverged_timelines": True,
                 "bin_dir": sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1],
                 "authentication": {"superuser": user, "replication": user},
                 "parameters": {"unix_socket_directories": self.folder},

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use kv_client::protocol::{Consistency, NodeStatus, Role};
 use kv_client::{Client, Options, ReadOptions};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
 
 /// The maximum time that a test waits for an event. This time is long enough even for a machine
@@ -263,6 +263,11 @@ impl Node {
         let child = self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name));
         let pid = Pid::from_raw(i32::try_from(child.id()).expect("pids are small")).expect("pids are not 0");
         kill_process(pid, signal).expect("a child can be signalled");
+        if signal == Signal::STOP {
+            // The process can still run for a moment after the signal was sent.
+            let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+            waitid(WaitId::Pid(pid), stopped).expect("a child of this test");
+        }
     }
 
     /// Creates a client whose only endpoint is this node.

@@ -10,7 +10,8 @@ use crate::slow;
 
 #[tokio::test]
 async fn the_page_shows_nodes_that_fail() {
-    let mut cluster = Cluster::start(3);
+    // The start of the browser must not cause an election.
+    let mut cluster = Cluster::start_with(3, &["--election-timeout", "2s"]);
     let leader = cluster.leader().await;
     cluster.settle().await;
     let Some(mut page) = Browser::open(&cluster, leader).await else { return };

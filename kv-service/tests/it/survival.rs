@@ -108,7 +108,7 @@ async fn a_follower_that_lacks_removed_entries_gets_a_snapshot() {
 async fn a_stopping_node_answers_running_requests_and_exits_with_0() {
     let mut cluster = Cluster::start(1);
     cluster.leader().await;
-    let client = cluster.client().with_deadline(Duration::from_millis(500));
+    let client = cluster.client().with_deadline(Duration::from_secs(3));
     let writers: Vec<_> = (0..64)
         .map(|writer| {
             let client = client.clone();
