@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use kv_client::command::{Operation, Transaction};
-use kv_client::{Client, Options};
+use kv_client::{Client, Error, Options};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -16,15 +16,23 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let name = format!("process {}", std::process::id());
     loop {
         println!("{name} waits");
-        let leading = client.campaign("example/leader", &name, Duration::from_secs(5)).await?;
+        let leading = match client.campaign("example/leader", &name, Duration::from_secs(5)).await {
+            Err(error) if error.is_retryable() || matches!(error, Error::Unknown(_)) => {
+                eprintln!("{name} cannot campaign: {error}");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                continue;
+            }
+            won => won?,
+        };
         println!("{name} leads");
         while !leading.is_lost() {
             // If this process was suspended, another leader may have taken over meanwhile. The
             // comparison from `fence()` then fails, which prevents the write.
             let work = Operation::Increment { key: b"example/work", delta: 1 };
-            let done = client.transaction(Transaction::of(work).when(leading.fence())).await?;
-            if !done.value.succeeded {
-                break;
+            match client.transaction(Transaction::of(work).when(leading.fence())).await {
+                Ok(done) if done.value.succeeded => {}
+                Ok(_) => break,
+                Err(error) => eprintln!("{name} cannot work: {error}"),
             }
             tokio::time::sleep(Duration::from_secs(1)).await;
         }

@@ -27,7 +27,10 @@ pub enum Error {
     Rejected(Rejection),
     /// The transaction was applied, but its results are lost. Either the results were too long for
     /// a reply, or the first reply was lost and the results were too long to keep for a retry.
-    #[error("applied at revision {revision}, but the results are lost: read the keys")]
+    #[error(
+        "the transaction ran its {} branch at revision {revision}, but its results are too long: read the keys",
+        if *.succeeded { "then" } else { "else" }
+    )]
     ResultsLost {
         /// The revision after the transaction.
         revision: u64,
@@ -40,8 +43,14 @@ impl Error {
     /// Whether the same call may succeed if the caller repeats it later. A retryable call was not
     /// applied.
     #[must_use]
-    pub const fn is_retryable(&self) -> bool {
-        matches!(self, Self::NotApplied(Cause::DeadlinePassed { .. }))
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::NotApplied(Cause::DeadlinePassed { .. }) => true,
+            Self::NotApplied(Cause::Refused(refused)) => {
+                matches!(refused.problem, Problem::Refused(Refusal::NoRoom | Refusal::NotSupportedYet { .. }))
+            }
+            _ => false,
+        }
     }
 }
 

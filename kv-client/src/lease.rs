@@ -1,11 +1,14 @@
 //! A lease that is renewed in the background.
 
+mod countdown;
+
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::sleep;
 
+use self::countdown::Countdown;
 use crate::client::Client;
 use crate::command::{Operation, Put, Transaction};
 use crate::error::{Cause, Error, Rejection};
@@ -25,8 +28,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Lease {
     id: u64,
     client: Client,
-    /// The earliest time at which the lease can expire. The channel closes when the renewals end.
-    end: watch::Receiver<Instant>,
+    /// The time until the lease can expire. The channel closes when the renewals end.
+    end: watch::Receiver<Countdown>,
     renewing: AbortHandle,
     is_released: bool,
 }
@@ -36,39 +39,54 @@ impl Client {
     /// after `ttl`.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// [`Cause::LeaseLost`] if the cluster answers so slowly that the new lease may already have
+    /// ended. For other errors, see [`Error`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let began = Instant::now();
+        let mut countdown = Countdown::start(ttl);
         let id = self.grant_lease(0, ttl).await?.value;
-        let (renewed, end) = watch::channel(began + ttl);
-        let renewing = tokio::spawn(renew(self.clone(), id, ttl, began, renewed));
+        if countdown.is_over() {
+            // The grant was slow, for example during an election. A renewal shows whether the lease exists.
+            countdown = Countdown::start(ttl);
+            match self.renew_lease(id).await {
+                Ok(_) if !countdown.is_over() => {}
+                Ok(_) | Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => {
+                    return Err(Error::NotApplied(Cause::LeaseLost { lease: id }));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let (renewed, end) = watch::channel(countdown);
+        let renewing = tokio::spawn(renew(self.clone(), id, renewed));
         Ok(Lease { id, client: self.clone(), end, renewing: renewing.abort_handle(), is_released: false })
     }
 }
 
-/// Keeps renewing a lease. Returns when the lease has ended, or a renewal has not succeeded in time. `began`
-/// is the time at which the client requested the lease, so it cannot expire before `began + ttl`.
-async fn renew(client: Client, id: u64, mut ttl: Duration, mut began: Instant, ends: watch::Sender<Instant>) {
-    while let end = began + ttl
-        && let Ok(Some(renewed)) = timeout_at(end, renewal(&client, id, began + ttl / 3, end)).await
-        // A renewal after `end` does not count, because the guard may already have reported the
-        // loss of the lease.
-        && Instant::now() < end
-    {
-        (began, ttl) = renewed;
-        ends.send_replace(began + ttl);
+/// Keeps renewing a lease. Returns when the lease has ended, or a renewal has not succeeded in time.
+async fn renew(client: Client, id: u64, ends: watch::Sender<Countdown>) {
+    loop {
+        let current = *ends.borrow();
+        current.reaches(current.ttl * 2 / 3).await;
+        let renewed = tokio::select! {
+            biased;
+            () = current.reaches(Duration::ZERO) => None,
+            renewed = renewal(&client, id, current) => renewed,
+        };
+        // A late renewal does not count, because the guard may already have reported the loss of the lease.
+        let Some(renewed) = renewed.filter(|_| !current.is_over()) else { return };
+        ends.send_replace(renewed);
     }
 }
 
-/// Waits until `due`, then renews the lease, and retries on errors. Returns the send time of the
-/// successful request and the time to live, or `None` if the lease has ended.
-async fn renewal(client: &Client, id: u64, due: Instant, end: Instant) -> Option<(Instant, Duration)> {
-    sleep_until(due).await;
+/// Renews the lease, and retries on errors. Returns a countdown from the send time of the successful
+/// request, or `None` if the lease has ended.
+async fn renewal(client: &Client, id: u64, current: Countdown) -> Option<Countdown> {
     loop {
-        let began = Instant::now();
-        let client = client.clone().with_deadline(end.saturating_duration_since(began));
-        match client.renew_lease(id).await {
-            Ok(ttl) => return Some((began, ttl)),
+        let mut next = Countdown::start(current.ttl);
+        match client.clone().with_deadline(current.left()).renew_lease(id).await {
+            Ok(ttl) => {
+                next.ttl = ttl;
+                return Some(next);
+            }
             Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => return None,
             Err(_) => sleep(PAUSE).await,
         }
@@ -96,7 +114,7 @@ impl Lease {
     /// Whether the lease has ended, or may have ended.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.end.has_changed().is_err() || Instant::now() >= *self.end.borrow()
+        self.end.has_changed().is_err() || self.end.borrow().is_over()
     }
 
     /// Waits until the lease has ended, or may have ended.
@@ -110,8 +128,12 @@ impl Lease {
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {
-            let left = end.borrow_and_update().saturating_duration_since(Instant::now());
-            let Ok(Ok(())) = timeout(left.saturating_sub(margin), end.changed()).await else { return };
+            let current = *end.borrow_and_update();
+            tokio::select! {
+                biased;
+                renewed = end.changed() => if renewed.is_err() { return },
+                () = current.reaches(margin) => return,
+            }
         }
     }
 

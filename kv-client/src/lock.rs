@@ -7,18 +7,28 @@
 //!
 //! The key of a candidate is `NAME/ID`: the name of the lock, and the lease id in hexadecimal.
 //! etcd's clients use the same scheme, so they can compete with this client for the same lock.
+//!
+//! A key is a candidate only while it has the lease that its name contains. A plain put removes that
+//! lease. The candidate then loses the lock, and its key remains as an ordinary key.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::client::Client;
 use crate::command::{
-    Comparison, Operation, Order, Put, RangeQuery, SortBy, Target, Transaction, prefix_end,
+    Comparison, KeyMeta, Operation, Order, Put, RangeQuery, SortBy, Target, Transaction, prefix_end,
 };
-use crate::error::{Cause, Error};
+use crate::error::{Cause, Error, Rejection};
 use crate::lease::Lease;
 use crate::store::{ReadOptions, Record, Response};
+
+/// The pause before a candidate retries, and before a holder starts to watch its key.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// How many leases a candidate tries before it fails, unless it has already waited for another candidate.
+const ATTEMPTS: u64 = 3;
 
 /// A lock that this process holds, or an election that it has won. [`Client::lock`] and
 /// [`Client::campaign`] create it.
@@ -31,14 +41,15 @@ pub struct Lock {
     lease: Lease,
     key: Vec<u8>,
     token: u64,
-    /// This channel closes when the key is deleted.
+    /// This channel closes when the key is deleted or loses its lease.
     exists: watch::Receiver<()>,
 }
 
 impl Client {
     /// Waits for a lock and takes it. If this process ends, the lock is free after `ttl`.
     /// Candidates get the lock in the order in which the store has created their keys. To stop
-    /// waiting, drop the future.
+    /// waiting, drop the future. A candidate that loses its lease while it waits, for example during an
+    /// outage, queues again with a new key.
     ///
     /// # Errors
     /// See [`Error`].
@@ -46,10 +57,34 @@ impl Client {
         self.campaign(name, [], ttl).await
     }
 
+    /// Takes a lock like [`lock`](Self::lock), but returns `None` if the process still waits after `wait`.
+    /// The limit applies only if an earlier candidate exists, so a limit of zero takes a free lock.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn try_lock(
+        &self,
+        name: impl AsRef<[u8]>,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Lock>, Error> {
+        let (has_waited, mut waiting) = watch::channel(false);
+        let limit = async {
+            sleep(wait).await;
+            _ = waiting.changed().await;
+        };
+        tokio::select! {
+            biased;
+            lock = self.compete(name.as_ref(), &[], ttl, &has_waited) => lock.map(Some),
+            () = limit => Ok(None),
+        }
+    }
+
     /// Waits until this process wins an election. `value` describes this candidate, for example by
     /// its address. [`winner`](Self::winner) returns the value of the candidate that has won.
     /// Candidates win in the order in which the store has created their keys. If the winner's
-    /// process ends, another candidate can win after `ttl`.
+    /// process ends, another candidate can win after `ttl`. A candidate that loses its lease while it
+    /// waits queues again.
     ///
     /// # Errors
     /// See [`Error`].
@@ -59,20 +94,61 @@ impl Client {
         value: impl AsRef<[u8]>,
         ttl: Duration,
     ) -> Result<Lock, Error> {
-        let (name, lease) = (name.as_ref(), self.lease(ttl).await?);
+        self.compete(name.as_ref(), value.as_ref(), ttl, &watch::Sender::new(false)).await
+    }
+
+    /// Queues until this process gets the lock. Sets `has_waited` when it finds an earlier candidate.
+    /// From then on, an outage is not an error.
+    async fn compete(
+        &self,
+        name: &[u8],
+        value: &[u8],
+        ttl: Duration,
+        has_waited: &watch::Sender<bool>,
+    ) -> Result<Lock, Error> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            match self.queue(name, value, ttl, has_waited).await {
+                Err(
+                    Error::NotApplied(Cause::LeaseLost { .. })
+                    | Error::Rejected(Rejection::LeaseUnknown { .. }),
+                ) if *has_waited.borrow() || attempts < ATTEMPTS => {}
+                // An unknown outcome is harmless, because the lease of the failed attempt ends.
+                Err(Error::NotApplied(Cause::DeadlinePassed { .. }) | Error::Unknown(_))
+                    if *has_waited.borrow() => {}
+                done => return done,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Creates a candidate with a new lease, and waits until it holds the lock.
+    async fn queue(
+        &self,
+        name: &[u8],
+        value: &[u8],
+        ttl: Duration,
+        has_waited: &watch::Sender<bool>,
+    ) -> Result<Lock, Error> {
+        let lease = self.lease(ttl).await?;
         let key = candidate_key(name, lease.id());
-        let put = Put { key: &key, value: Some(value.as_ref()), lease: Some(lease.id()), previous: false };
+        let put = Put { key: &key, value: Some(value), lease: Some(lease.id()), previous: false };
         let token = self.transaction(Transaction::of(Operation::Put(put))).await?.revision;
         let (existing, exists) = watch::channel(());
         let lock = Lock { lease, key, token, exists };
         tokio::select! {
-            waited = lock.wait_for_turn(name) => waited?,
+            waited = lock.wait_for_turn(name, has_waited) => waited?,
             () = lock.lease.lost() => return Err(lock.lease.error()),
         }
-        let deleted = deletion(self.clone().with_reads(ReadOptions::default()), lock.key.clone(), token);
+        if lock.is_lost() {
+            return Err(lock.lease.error());
+        }
+        let client = self.clone().with_reads(ReadOptions::default());
+        let lost = loss(client, lock.key.clone(), token, lock.lease.id());
         tokio::spawn(async move {
             tokio::select! {
-                () = deleted => {}
+                () = lost => {}
                 () = existing.closed() => {}
             }
         });
@@ -96,18 +172,22 @@ fn candidate_key(name: &[u8], lease: u64) -> Vec<u8> {
     [name, format!("/{lease:x}").as_bytes()].concat()
 }
 
-/// Waits until the key with the create revision `created` is deleted, for example by an operator.
-async fn deletion(client: Client, key: Vec<u8>, created: u64) {
+/// Waits until the key with the create revision `created` is deleted or loses its lease.
+async fn loss(client: Client, key: Vec<u8>, created: u64, lease: u64) {
+    let is_held = |meta: KeyMeta| meta.create_revision == created && meta.lease == lease;
     let mut seen = created;
     loop {
         // A watch can need a new connection. A lock that is released during this pause avoids that cost.
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        if client.watch(&key).since(seen + 1).only_deletes().next().await.is_ok() {
-            return;
+        sleep(PAUSE).await;
+        let mut watch = client.watch(&key).since(seen + 1);
+        while let Ok(update) = watch.next().await {
+            if update.changes.into_iter().any(|change| change.new.is_none_or(|new| !is_held(new.meta))) {
+                return;
+            }
         }
         // The watch has failed, for example after a compaction. A read shows whether the key still exists.
         if let Ok(Response { value, revision, .. }) = client.get(&key).await {
-            if value.is_none_or(|found| found.meta.create_revision != created) {
+            if value.is_none_or(|found| !is_held(found.meta)) {
                 return;
             }
             seen = revision;
@@ -160,16 +240,22 @@ async fn candidates(
 
 impl Lock {
     /// Waits until no earlier candidate exists.
-    async fn wait_for_turn(&self, name: &[u8]) -> Result<(), Error> {
+    async fn wait_for_turn(&self, name: &[u8], has_waited: &watch::Sender<bool>) -> Result<(), Error> {
         let client = self.lease.client().clone().with_reads(ReadOptions::default());
         loop {
-            let (revision, found) = candidates(&client, name, Search::Before(self.token), 2).await?;
+            let (revision, found) = match candidates(&client, name, Search::Before(self.token), 2).await {
+                // The candidate keeps its position for as long as its lease exists.
+                Err(error) if error.is_retryable() && *has_waited.borrow() => continue,
+                read => read?,
+            };
             let before = match &found[..] {
                 [own, before @ ..] if own.key == self.key => before.first(),
                 _ => return Err(self.lease.error()),
             };
             let Some(before) = before else { return Ok(()) };
-            match client.watch(&before.key).since(revision + 1).only_deletes().next().await {
+            has_waited.send_replace(true);
+            // The watch includes puts, because a put can remove the lease of the earlier candidate.
+            match client.watch(&before.key).since(revision + 1).next().await {
                 Ok(_) => {}
                 // The revision to watch was compacted, so the loop reads the candidates again.
                 Err(Error::NotApplied(Cause::Refused(failure))) if failure.problem.is_compacted() => {}
@@ -179,6 +265,7 @@ impl Lock {
     }
 
     /// The key that represents this process as holder of the lock. Deleting the key releases the lock.
+    /// A plain put also releases it, so use [`proclaim`](Self::proclaim) to change the value.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.key
@@ -186,16 +273,29 @@ impl Lock {
 
     /// The fencing token: the create revision of the key. Each later holder of the lock has a
     /// greater token. A resource outside of the store can refuse requests with a lower token than
-    /// the greatest one that it has seen.
+    /// the greatest one that it has seen. In the store, use [`fence`](Self::fence) instead: a key that
+    /// has lost its lease keeps its create revision.
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
     }
 
-    /// Returns a comparison that holds only while this process holds the lock.
+    /// Returns a comparison that holds only while this process holds the lock. It compares the lease of
+    /// [`key`](Self::key), so never attach that lease to the key yourself.
     #[must_use]
     pub fn fence(&self) -> Comparison<'_> {
-        Comparison::equal(&self.key, Target::CreateRevision(self.token))
+        Comparison::equal(&self.key, Target::Lease(self.lease.id()))
+    }
+
+    /// Changes the value that [`Client::winner`] returns. The token and the fence stay valid.
+    ///
+    /// # Errors
+    /// [`Cause::LeaseLost`] if this process no longer holds the lock. For other errors, see [`Error`].
+    pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<Response<()>, Error> {
+        let put = Put { key: &self.key, value: Some(value.as_ref()), lease: None, previous: false };
+        let fenced = Transaction::of(Operation::Put(put)).when(self.fence());
+        let done = self.lease.client().transaction(fenced).await?;
+        done.try_map(|result| if result.succeeded { Ok(()) } else { Err(self.lease.error()) })
     }
 
     /// Whether the lock is lost, or may be lost.

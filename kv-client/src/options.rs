@@ -15,7 +15,7 @@ pub struct Options {
     /// The time that the client waits for one node before it sends the request to another node.
     /// This time should be longer than the slowest expected commit, so that the client does not
     /// repeat requests under load. If a node sends nothing at all, the client tries another node
-    /// earlier.
+    /// earlier. For a read, the timeout doubles after each slow attempt.
     ///
     /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
     /// With `endpoints_only`, this timeout does apply: an unanswered write fails with an unknown outcome.

@@ -53,6 +53,7 @@ impl Scan {
     /// # Errors
     /// The errors of [`Client::range`]. After an error, the next call requests the same page again.
     pub async fn next_page(&mut self) -> Result<Option<Page>, Error> {
+        self.records = vec::IntoIter::default();
         if !self.more {
             return Ok(None);
         }

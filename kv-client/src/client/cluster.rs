@@ -69,6 +69,17 @@ impl Cluster {
         own
     }
 
+    /// Adds the nodes that only `other` knows. The two lists share no connections.
+    pub(super) fn add_nodes_of(&self, other: &Self) {
+        let nodes = other.nodes();
+        let mut view = self.view();
+        for node in nodes {
+            if !view.lists(&node) {
+                view.nodes.push(Node::new(node.address()));
+            }
+        }
+    }
+
     /// The endpoints, followed by the other known nodes.
     pub(super) fn nodes(&self) -> Vec<Arc<Node>> {
         self.view().nodes.clone()

@@ -30,11 +30,12 @@ impl Client {
         tail: &Bytes,
         view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
-        let is_write = body.is_write();
+        let is_write = body.is_write() && !trial.is_read_only;
+        let mut attempt_timeout = self.cluster.options().attempt_timeout;
         loop {
             let choice = self.cluster.choose(&mut trial.round, trial.limit).await;
             let (node, is_known) = choice.ok_or_else(|| self.overdue(trial))?;
-            let limit = trial.attempt(self.cluster.options().attempt_timeout);
+            let limit = trial.attempt(attempt_timeout);
             let connected = tokio::select! {
                 biased;
                 connected = self.connect(&node, limit) => connected,
@@ -80,14 +81,13 @@ impl Client {
             if error.is_none() && trial.maybe_applied && (trial.once || !may_be_repeated(body)) {
                 return Err(trial.refused(failure));
             }
-            // A single slow request can time out at a healthy node. After a timeout, the client therefore
-            // keeps using the node, unless the node has served no request for `attempt_timeout`.
-            let was_in_vain = || node.was_in_vain(began) >= self.cluster.options().attempt_timeout;
-            if !is_for_later(&failure.problem) && (!failure.problem.is_timeout() || was_in_vain()) {
-                self.cluster.leave(&node);
-            }
+            self.leave_if_failed(&node, &failure.problem, began);
             if let Some(error) = error {
                 return Err(error);
+            }
+            // Each attempt starts a read from the beginning, so a slow read needs a longer attempt.
+            if !is_write && began.elapsed() >= attempt_timeout / 2 {
+                attempt_timeout = attempt_timeout.saturating_mul(2);
             }
             self.turn(trial, &node, failure, is_known).await;
         }
@@ -99,6 +99,16 @@ impl Client {
     /// applied" when the attempt ends. The call then still has time to try another node.
     fn stays(&self, trial: &Trial) -> bool {
         trial.once && !self.cluster.options().endpoints_only
+    }
+
+    /// Stops using a node after a failed attempt that started at `began`, unless the node is only busy.
+    fn leave_if_failed(&self, node: &Arc<Node>, problem: &Problem, began: Instant) {
+        // A single slow request can time out at a healthy node. After a timeout, the client therefore
+        // keeps using the node, unless the node has served no request for `attempt_timeout`.
+        let was_in_vain = || node.was_in_vain(began) >= self.cluster.options().attempt_timeout;
+        if !is_for_later(problem) && (!problem.is_timeout() || was_in_vain()) {
+            self.cluster.leave(node);
+        }
     }
 
     /// Sends a request to one node, once.

@@ -77,8 +77,10 @@ impl Client {
     pub(super) async fn write(&self, command: &Command<'_>) -> Result<Response<(Outcome, Bytes)>, Error> {
         let mut trial = self.trial();
         let bytes = encode(command).map_err(|error| trial.fail(Cause::Invalid(error)))?;
-        if !self.cluster.options().exactly_once {
-            trial.once = true;
+        trial.is_read_only =
+            matches!(command, Command::Transaction(transaction) if transaction.is_read_only());
+        if trial.is_read_only || !self.cluster.options().exactly_once {
+            trial.once = !trial.is_read_only;
             return self.apply(&mut trial, None, &bytes).await;
         }
         loop {
@@ -161,7 +163,8 @@ impl Client {
 }
 
 fn encode(command: &Command<'_>) -> Result<Bytes, CommandError> {
-    let mut bytes = Vec::new();
+    // Most commands fit, so their buffer never grows.
+    let mut bytes = Vec::with_capacity(512);
     command.encode(&mut bytes)?;
     Ok(bytes.into())
 }

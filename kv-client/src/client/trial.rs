@@ -28,6 +28,8 @@ pub(super) struct Trial {
     pub(super) round: Round,
     /// Whether retries must stop once an attempt may have been applied, as for a write without a session.
     pub(super) once: bool,
+    /// Whether the request is a transaction that changes nothing.
+    pub(super) is_read_only: bool,
     /// Whether an attempt may have been applied.
     pub(super) maybe_applied: bool,
     /// Whether an attempt has failed at the node that serves the client's other requests. After
@@ -48,6 +50,7 @@ impl Trial {
             user: None,
             round: Round::default(),
             once: false,
+            is_read_only: false,
             maybe_applied: false,
             failed_before: false,
             has_logged_in: false,

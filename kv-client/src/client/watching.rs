@@ -7,6 +7,7 @@
 //! Watches do not share connections with other requests, because a node accepts only a limited
 //! number of waiting requests on each connection.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -30,32 +31,55 @@ const POLL: Duration = Duration::from_secs(10);
 /// The longest pause before a watch retries, after it has tried every node without success.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Limits how many watches share one set of connections (see [`Lines`]), as a count of `Arc`
-/// references. A watch holds one reference, and its request in flight holds another one.
-const REFERENCES: usize = 1024;
+/// The maximum number of watches and abandoned requests on one [`Line`]. A connection carries at most
+/// 1024 requests, and the client also needs room to request the members.
+const PLACES: usize = 1000;
 
-/// The connections of all watches. A line is a set of connections, with at most one connection to
-/// each node.
+/// The connections of all watches.
 #[derive(Debug, Default)]
-pub(super) struct Lines(Mutex<Vec<Weak<Cluster>>>);
+pub(super) struct Lines(Mutex<Vec<Weak<Line>>>);
+
+/// A set of connections, with at most one connection to each node. Each watch holds one reference.
+#[derive(Debug)]
+struct Line {
+    cluster: Arc<Cluster>,
+    /// The time limits of the requests of dropped watches, oldest first. The client cannot cancel a
+    /// request, so the request can occupy the connection until its limit.
+    abandoned: Mutex<VecDeque<Limit>>,
+}
 
 impl Lines {
-    /// Returns a set of connections with room for another watch. Creates a new set if all are full.
-    fn join(&self, cluster: &Cluster) -> Arc<Cluster> {
+    /// Returns a line with room for another watch. Creates a new line if all are full.
+    fn join(&self, cluster: &Cluster) -> Arc<Line> {
         let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.retain(|line| line.strong_count() > 0);
-        let free = lines.iter().filter(|line| line.strong_count() < REFERENCES).find_map(Weak::upgrade);
+        let free = lines.iter().filter_map(Weak::upgrade).find(Line::has_room);
         free.unwrap_or_else(|| {
-            let line = Arc::new(cluster.with_own_connections());
+            let cluster = Arc::new(cluster.with_own_connections());
+            let line = Arc::new(Line { cluster, abandoned: Mutex::default() });
             lines.push(Arc::downgrade(&line));
             line
         })
     }
 }
 
+impl Line {
+    /// Whether the line has room for the new watch that holds this reference.
+    fn has_room(self: &Arc<Self>) -> bool {
+        let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
+        while abandoned.front().is_some_and(Limit::is_over) {
+            abandoned.pop_front();
+        }
+        Arc::strong_count(self) + abandoned.len() <= PLACES
+    }
+}
+
 /// Sends the requests of one watch.
 pub(crate) struct Watcher {
     client: Client,
+    line: Arc<Line>,
+    /// The nodes that the client uses for its other calls.
+    known: Weak<Cluster>,
     /// The number of failed requests. Modulo the number of nodes, it is the index of the node to ask next.
     turn: usize,
     /// The request in flight. It is stored here so that it survives a cancelled call of `ask`.
@@ -67,8 +91,10 @@ type Asking = Pin<Box<dyn Future<Output = Asked> + Send>>;
 
 impl Watcher {
     pub(crate) fn new(client: &Client) -> Self {
-        let cluster = client.lines.join(&client.cluster);
-        Self { client: Client { cluster, ..client.clone() }, turn: 0, asking: None }
+        let (line, known) = (client.lines.join(&client.cluster), Arc::downgrade(&client.cluster));
+        line.cluster.add_nodes_of(&client.cluster);
+        let client = Client { cluster: Arc::clone(&line.cluster), ..client.clone() };
+        Self { client, line, known, turn: 0, asking: None }
     }
 
     /// Sends the query to one node after the other until a node answers. If the call is cancelled,
@@ -78,10 +104,20 @@ impl Watcher {
     /// All nodes would refuse the query, for example because its revision was compacted. The call
     /// also fails if every node has a permanent problem, such as an incompatible protocol version.
     pub(crate) async fn ask(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
-        let begin = || -> Asking { Box::pin(ask(self.client.clone(), self.turn, query.clone())) };
+        let begin = || -> Asking {
+            Box::pin(ask(self.client.clone(), Weak::clone(&self.known), self.turn, query.clone()))
+        };
         let (turn, answered) = self.asking.get_or_insert_with(begin).await;
         (self.turn, self.asking) = (turn, None);
         answered
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        if self.asking.is_some() {
+            self.line.abandoned.lock().unwrap_or_else(PoisonError::into_inner).push_back(Limit::of(POLL));
+        }
     }
 }
 
@@ -91,7 +127,7 @@ impl fmt::Debug for Watcher {
     }
 }
 
-async fn ask(client: Client, mut turn: usize, query: WatchQuery) -> Asked {
+async fn ask(client: Client, known: Weak<Cluster>, mut turn: usize, query: WatchQuery) -> Asked {
     if let Err(error) = query.check() {
         return (turn, Err(Error::NotApplied(Cause::Invalid(error))));
     }
@@ -114,6 +150,10 @@ async fn ask(client: Client, mut turn: usize, query: WatchQuery) -> Asked {
         }
         turn += 1;
         if turn.is_multiple_of(nodes.len()) {
+            // Other calls may have found new members since the watch was created.
+            if let Some(known) = known.upgrade() {
+                client.cluster.add_nodes_of(&known);
+            }
             // The pause is random, so that many watches do not send requests at the same time.
             sleep(rand::random_range(PAUSE / 2..=PAUSE)).await;
         }

@@ -465,10 +465,7 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
 fn check_keys(keys: &Keys<'_>) -> Result<(), CommandError> {
     match keys {
         Keys::One(key) => check_key(key),
-        Keys::Range(range) => {
-            limit(Field::Start, range.start.len(), 0, MAX_KEY_BYTES)?;
-            limit(Field::End, range.end.len(), 0, MAX_KEY_BYTES)
-        }
+        Keys::Range(range) => super::check_range(range.start, range.end, &[]),
     }
 }
 

@@ -43,7 +43,8 @@ pub struct RangeQuery {
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
     /// The page starts after this key, in the requested order. With an empty `after`, the page
-    /// starts with the first key of the range.
+    /// starts with the first key of the range. Unless the order is by key, the page is empty if the key
+    /// `after` does not exist. So read all pages of such an order at one revision.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// The query reads the state at this revision. The value 0 means the newest revision.
@@ -136,7 +137,8 @@ impl Query {
 
 /// Checks that none of the three keys of a range query is too long.
 pub(crate) fn check_range(start: &[u8], end: &[u8], after: &[u8]) -> Result<(), CommandError> {
-    limit(Field::Start, start.len(), 0, MAX_KEY_BYTES)?;
-    limit(Field::End, end.len(), 0, MAX_KEY_BYTES)?;
+    // The bound directly after a key is that key plus a zero byte.
+    limit(Field::Start, start.len(), 0, MAX_KEY_BYTES + 1)?;
+    limit(Field::End, end.len(), 0, MAX_KEY_BYTES + 1)?;
     limit(Field::After, after.len(), 0, MAX_KEY_BYTES)
 }

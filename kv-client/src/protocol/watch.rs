@@ -52,9 +52,6 @@ impl WatchQuery {
     /// # Errors
     /// [`CommandError::Limit`]: the server must refuse the request.
     pub fn check(&self) -> Result<(), CommandError> {
-        // The range for a single key ends at that key plus a zero byte. This extra byte must not
-        // count towards the length limit, so the check uses the key itself.
-        let end = if self.single().is_some() { &self.start } else { &self.end };
-        check_range(&self.start, end, &self.after)
+        check_range(&self.start, &self.end, &self.after)
     }
 }

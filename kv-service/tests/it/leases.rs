@@ -6,19 +6,24 @@ use std::time::{Duration, Instant};
 use kv_client::command::{Operation, Put, Transaction};
 use kv_client::{Change, Error, Rejection};
 use rustix::process::Signal;
+use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, eventually, kvctl, number};
+use crate::cluster::{Cluster, PATIENCE, eventually, kvctl, number};
 
 const SOON: Duration = Duration::from_secs(10);
 const TTL: Duration = Duration::from_secs(1);
+/// The time to live of a lease that must survive, even if the machine stalls.
+const STEADY: Duration = Duration::from_secs(3);
+/// The time to live of a lease that never expires during a test.
+const LONG: Duration = Duration::from_secs(600);
 
 #[tokio::test]
 async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() {
     let cluster = Cluster::start(3);
     let client = cluster.client_through(&[cluster.follower().await]);
-    let lease = client.lease(TTL).await.unwrap();
-    let other = client.grant_lease(7, 60 * TTL).await.unwrap().value;
+    let lease = client.lease(STEADY).await.unwrap();
+    let other = client.grant_lease(7, LONG).await.unwrap().value;
     let first = lease.put("leased/1", "v").await.unwrap().revision;
     lease.put("leased/2", "v").await.unwrap();
     client.put("free", "v").await.unwrap();
@@ -26,7 +31,7 @@ async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() 
         client.grant_lease(7, TTL).await,
         Err(Error::Rejected(Rejection::LeaseExists { lease: 7 }))
     ));
-    sleep(3 * TTL).await;
+    sleep(STEADY + TTL).await;
     assert!(!lease.is_lost(), "it is renewed");
     assert_eq!(client.prefix("leased/").next_page().await.unwrap().unwrap().records.len(), 2);
     let listed = client.leases().await.unwrap();
@@ -34,16 +39,16 @@ async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() 
     assert_eq!(listed, [(lease.id(), 2), (other, 0)]);
 
     lease.release().await.unwrap();
-    let own = client.grant_lease(0, TTL).await.unwrap().value;
+    let granted = Instant::now();
+    let own = client.grant_lease(0, STEADY).await.unwrap().value;
     let put = |key| Operation::Put(Put { key, value: Some(b"v"), lease: Some(own), previous: false });
     client.transaction(Transaction::of(put(b"short/1")).then(put(b"short/2"))).await.unwrap();
-    let granted = Instant::now();
     let mut deletes = client.watch_range("", "").since(first).only_deletes();
     let mut ended = async || timeout(SOON, deletes.next()).await.unwrap().unwrap().changes;
     let keys = |changes: Vec<Change>| changes.into_iter().map(|change| change.key).collect::<Vec<_>>();
     assert_eq!(keys(ended().await), ["leased/1", "leased/2"]);
     assert_eq!(keys(ended().await), ["short/1", "short/2"], "no client renews this lease");
-    assert!((TTL / 2..3 * TTL).contains(&granted.elapsed()), "{:?}", granted.elapsed());
+    assert!((STEADY - TTL / 2..SOON).contains(&granted.elapsed()), "{:?}", granted.elapsed());
     assert!(matches!(client.renew_lease(own).await, Err(Error::Rejected(Rejection::LeaseUnknown { .. }))));
     assert!(client.get("free").await.unwrap().value.is_some());
 }
@@ -63,7 +68,7 @@ async fn no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended(
         cluster.nodes[leader].start();
         cluster.nodes[leader].serves().await;
     }
-    sleep((2 * TTL).saturating_sub(renewed.elapsed())).await;
+    sleep(TTL.saturating_sub(renewed.elapsed())).await;
     client.renew_lease(lease).await.unwrap();
     cluster.nodes.iter().for_each(|node| node.signal(Signal::STOP));
     sleep(Duration::from_secs(number("KV_PAUSE_SECONDS", 5))).await;
@@ -95,15 +100,15 @@ async fn a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refused() {
     let client = cluster.client();
     let mut holder = kvctl();
     let endpoints: Vec<_> = cluster.nodes.iter().map(|node| node.client.as_str()).collect();
-    holder.args(["--endpoints", &endpoints.join(","), "lock", "job", "--ttl", "1s"]).stdout(Stdio::null());
+    holder.args(["--endpoints", &endpoints.join(","), "lock", "job", "--ttl", "3s"]).stdout(Stdio::null());
     let mut holder = holder.spawn().unwrap();
     let first = eventually("the holder", async || client.winner("job").await.ok()?).await;
     cluster.kvctl(&["lock", "--wait", "100ms", "job"]).await.fails(4, &["another program has the lock"]);
     let waiting = tokio::spawn({
         let client = cluster.client();
-        async move { client.lock("job", TTL).await }
+        async move { client.lock("job", LONG).await }
     });
-    sleep(2 * TTL).await;
+    sleep(STEADY + TTL).await;
     assert!(!waiting.is_finished(), "the holder renews its lease");
     rustix::process::kill_process(rustix::process::Pid::from_child(&holder), Signal::STOP).unwrap();
     let lock = timeout(SOON, waiting).await.expect("the lock is free soon").unwrap().unwrap();
@@ -129,26 +134,26 @@ async fn other_keys_below_the_name_of_a_lock_do_not_affect_it() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     client.put("jobs/0000000000000042", "older than the lock").await.unwrap();
-    let lock = client.lock("jobs", TTL).await.unwrap();
+    let lock = client.lock("jobs", LONG).await.unwrap();
     for group in 0..11 {
         let names: Vec<_> = (0..1000).map(|number| format!("jobs/{group}-{number}")).collect();
         let puts = names.iter().map(|name| Operation::put(name.as_bytes(), b"data")).collect();
         client.transaction(Transaction { then: puts, ..Transaction::default() }).await.unwrap();
     }
     assert_eq!(client.winner("jobs").await.unwrap().unwrap().key, lock.key());
-    assert!(timeout(TTL / 2, client.lock("jobs", TTL)).await.is_err(), "the lock is taken");
+    assert!(timeout(TTL / 2, client.lock("jobs", LONG)).await.is_err(), "the lock is taken");
     lock.release().await.unwrap();
-    timeout(SOON, client.lock("jobs", TTL)).await.unwrap().unwrap();
+    timeout(SOON, client.lock("jobs", LONG)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn candidates_win_an_election_one_after_the_other() {
     let cluster = Cluster::start(1);
-    let first = cluster.client().campaign("boss", "a", TTL).await.unwrap();
+    let first = cluster.client().campaign("boss", "a", LONG).await.unwrap();
     let campaigns = ["b", "c"].map(|value| {
         let client = cluster.client();
         tokio::spawn(async move {
-            let won = client.campaign("boss", value, TTL).await.unwrap();
+            let won = client.campaign("boss", value, LONG).await.unwrap();
             let winner = client.winner("boss").await.unwrap().unwrap();
             assert_eq!(winner.value, value);
             won.release().await.unwrap();
@@ -161,4 +166,68 @@ async fn candidates_win_an_election_one_after_the_other() {
     for campaign in campaigns {
         timeout(SOON, campaign).await.unwrap().unwrap();
     }
+}
+
+async fn two_candidates(client: &kv_client::Client) -> Vec<kv_client::Record> {
+    eventually("two candidates", async || {
+        let records = client.prefix("job/").next_page().await.ok()??.records;
+        (records.len() == 2).then_some(records)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_plain_put_releases_a_lock_and_a_proclamation_keeps_it() {
+    let cluster = Cluster::start(1);
+    let (client, other) = (cluster.client(), cluster.client());
+    let first = client.lock("job", LONG).await.unwrap();
+    let waiting = tokio::spawn(async move { other.lock("job", LONG).await });
+    two_candidates(&client).await;
+    first.proclaim("new").await.unwrap();
+    assert_eq!(client.winner("job").await.unwrap().unwrap().value, "new");
+    assert!(timeout(TTL / 2, first.lost()).await.is_err() && !waiting.is_finished());
+    let write = Transaction::of(Operation::put(b"guarded", b"v")).when(first.fence());
+    assert!(client.transaction(write.clone()).await.unwrap().value.succeeded);
+
+    client.put(first.key(), "plain").await.unwrap();
+    assert!(!client.transaction(write).await.unwrap().value.succeeded);
+    first.proclaim("late").await.unwrap_err();
+    timeout(SOON, first.lost()).await.unwrap();
+    timeout(SOON, waiting).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_waiting_candidate_queues_again_after_an_outage() {
+    let mut cluster = Cluster::start(1);
+    let (client, other) = (cluster.client(), cluster.client().with_deadline(STEADY));
+    let first = client.lock("job", LONG).await.unwrap();
+    let mut waiting = tokio::spawn(async move { other.lock("job", STEADY).await });
+    two_candidates(&client).await;
+    timeout(STEADY, &mut waiting).await.expect_err("the lock is taken");
+    cluster.nodes[0].kill();
+    timeout(2 * STEADY + TTL, &mut waiting).await.expect_err("the candidate waits during the outage");
+    cluster.nodes[0].start();
+    first.release().await.unwrap();
+    assert!(!timeout(PATIENCE, waiting).await.unwrap().unwrap().unwrap().is_lost());
+}
+
+#[tokio::test]
+async fn a_lease_whose_grant_takes_longer_than_its_time_to_live_is_not_lost() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let client = cluster.client().with_deadline(PATIENCE);
+    let mut granting = Box::pin(client.lease(STEADY));
+    timeout(STEADY, &mut granting).await.expect_err("no node runs");
+    cluster.nodes[0].start();
+    assert!(!granting.await.unwrap().is_lost());
+}
+
+#[tokio::test]
+async fn kvctl_keeps_renewing_after_an_outage_until_the_lease_is_unknown() {
+    let mut cluster = Cluster::plan(1, &[]);
+    let mut keeper = tokio::process::Command::from(kvctl());
+    keeper.args(["-e", &cluster.nodes[0].client, "--timeout", "500ms", "lease", "renew", "7", "--keep"]);
+    let mut keeper = keeper.stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    timeout(PATIENCE, keeper.stderr.as_mut().unwrap().read_u8()).await.expect("a warning").unwrap();
+    cluster.nodes[0].start();
+    assert_eq!(timeout(PATIENCE, keeper.wait()).await.unwrap().unwrap().code(), Some(3));
 }

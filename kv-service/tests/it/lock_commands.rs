@@ -2,20 +2,26 @@
 
 use std::process::Stdio;
 
-use rustix::process::Signal;
-use tokio::io::AsyncReadExt;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, PATIENCE, kvctl};
+use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
 
 /// Runs `kvctl lock` with a shell that starts a child. The shell and its child ignore SIGTERM.
 /// Returns `kvctl`, and a pipe that stays open while one of these processes runs.
 async fn hold(cluster: &Cluster, ttl: &str) -> (Child, ChildStdout) {
-    let mut command = kvctl();
-    command.args(["-e", &cluster.nodes[0].client, "lock", "job", "--ttl", ttl]);
-    command.args(["--", "sh", "-c", "trap '' TERM; echo; sleep 60; true"]).stdout(Stdio::piped());
-    let mut holder = Command::from(command).kill_on_drop(true).spawn().expect("kvctl starts");
+    run(cluster, &["--ttl", ttl], "trap '' TERM; echo; sleep 60; true").await
+}
+
+/// Runs `kvctl lock` with a script, and waits until the script prints an empty line.
+async fn run(cluster: &Cluster, flags: &[&str], script: &str) -> (Child, ChildStdout) {
+    cluster.leader().await;
+    let mut command = Command::from(kvctl());
+    command.args(["-e", &cluster.nodes[0].client, "lock", "job"]).args(flags);
+    command.args(["--", "sh", "-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut holder = command.process_group(0).kill_on_drop(true).spawn().expect("kvctl starts");
     let mut output = holder.stdout.take().expect("it is piped");
     output.read_u8().await.expect("the command starts");
     (holder, output)
@@ -48,9 +54,69 @@ async fn the_command_ends_when_an_operator_deletes_the_lock() {
 #[tokio::test]
 async fn the_command_ends_when_the_lock_cannot_be_renewed() {
     let cluster = Cluster::start(1);
-    cluster.leader().await;
-    let (mut holder, output) = hold(&cluster, "2s").await;
+    let (mut holder, output) = hold(&cluster, "3s").await;
     cluster.nodes[0].signal(Signal::STOP);
     all_end(output).await;
     assert_eq!(holder.wait().await.unwrap().code(), Some(5));
+}
+
+fn send(holder: &Child, signal: Signal) {
+    let pid = holder.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("kvctl runs");
+    kill_process(pid, signal).expect("a child can be signalled");
+}
+
+#[tokio::test]
+async fn the_command_gets_the_first_signal_and_keeps_the_lock_until_it_exits_or_a_second_one_arrives() {
+    let cluster = Cluster::start(1);
+    let script = "trap 'echo; read line; exit 9' TERM INT; echo; while :; do sleep 1; done";
+    for (signal, is_repeated, code) in
+        [(Signal::TERM, false, 9), (Signal::INT, false, 9), (Signal::TERM, true, 143)]
+    {
+        let (mut holder, mut output) = run(&cluster, &["--ttl", "1h"], script).await;
+        send(&holder, signal);
+        timeout(PATIENCE, output.read_u8()).await.unwrap().expect("the command handles the signal");
+        cluster.kvctl(&["lock", "job", "--wait", "0s"]).await.fails(4, &["another program has the lock"]);
+        match is_repeated {
+            true => send(&holder, signal),
+            false => holder.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap(),
+        }
+        all_end(output).await;
+        assert_eq!(holder.wait().await.unwrap().code(), Some(code));
+        eventually("a free lock", async || {
+            cluster.client().winner("job").await.ok()?.is_none().then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_failed_release_does_not_change_the_exit_code() {
+    let mut cluster = Cluster::start(1);
+    let (mut holder, _output) =
+        run(&cluster, &["--ttl", "1h", "--timeout", "3s"], "echo; read line; exit 9").await;
+    cluster.nodes[0].kill();
+    drop(holder.stdin.take());
+    assert_eq!(holder.wait().await.unwrap().code(), Some(9));
+}
+
+#[tokio::test]
+async fn a_descendant_without_an_environment_ends_although_its_parent_ends_first() {
+    let cluster = Cluster::start(1);
+    let script = r#"env -i /bin/sh -c "trap '' TERM; echo; sleep 60; true"; true"#;
+    let (_holder, output) = run(&cluster, &["--ttl", "1h"], script).await;
+    cluster.kvctl(&["del", "--prefix", "job/"]).await.succeeds();
+    all_end(output).await;
+}
+
+#[tokio::test]
+async fn a_free_lock_needs_no_wait_and_its_variables_fence_a_write() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    let script = r#""$0" -e "$1" txn --if "modified '$KV_LOCK_KEY' = $KV_LOCK_TOKEN" --then 'put result 42'"#;
+    let program = kvctl();
+    let (program, node) = (program.get_program().to_str().unwrap(), &cluster.nodes[0].client);
+    cluster
+        .kvctl(&["lock", "büro", "--wait", "0s", "--", "sh", "-c", script, program, node])
+        .await
+        .succeeds();
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use kv_client::command::{Comparison, Operation, OperationResult, Target, Transaction};
+use kv_client::command::{
+    Comparison, MAX_KEY_BYTES, Operation, OperationResult, Order, RangeQuery, SortBy, Target, Transaction,
+};
 use kv_client::protocol::Consistency;
 use kv_client::{Cause, Error, Problem, ReadOptions, Rejection};
 use tokio::time::sleep;
@@ -103,7 +105,7 @@ async fn a_store_at_its_quota_accepts_deletes_and_recovers() {
             Err(error) => break error,
         }
     };
-    assert!(error.to_string().contains("no room"), "{error}");
+    assert!(error.to_string().contains("no room") && error.is_retryable(), "{error}");
     assert!(count > 100, "{count} puts of 50 kB");
     let mod_revision = client.get("key-0").await.unwrap().value.unwrap().meta.mod_revision;
     let keep = Comparison::equal(b"key-0", Target::ModRevision(mod_revision));
@@ -113,4 +115,73 @@ async fn a_store_at_its_quota_accepts_deletes_and_recovers() {
     }
     eventually("room for writes", async || client.put("again", &value).await.ok()).await;
     cluster.settle().await;
+}
+
+#[tokio::test]
+async fn a_conditional_write_accepts_the_longest_key() {
+    let cluster = Cluster::start(1);
+    cluster.client().compare_and_swap([b'k'; MAX_KEY_BYTES], None, "value").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_transaction_that_only_reads_is_allowed_without_a_session() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    client.close().await.unwrap();
+    client.transaction(Transaction::of(Operation::get(b"key"))).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_range_of_several_pages_is_never_cut_or_reordered_silently() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    for key in ["k1", "k2", "k3"] {
+        client.put(key, vec![b'v'; 400_000]).await.unwrap();
+    }
+    cluster.kvctl(&["txn", "--then", "get --prefix k"]).await.fails(9, &["only the first keys"]);
+    let mut scan = client.prefix("k");
+    assert_eq!(scan.next().await.unwrap().unwrap().key, "k1");
+    assert_eq!(scan.next_page().await.unwrap().unwrap().records[0].key, "k3");
+    assert!(scan.next().await.unwrap().is_none());
+}
+
+/// Starts one node with 20,000 keys. Returns it with its revision.
+async fn with_many_keys() -> (Cluster, u64) {
+    let (cluster, mut revision) = (Cluster::start(1), 0);
+    let client = cluster.client();
+    let keys: Vec<_> = (0..20_000).map(|number| number.to_string()).collect();
+    for keys in keys.chunks(1000) {
+        let then = keys.iter().map(|key| Operation::put(key.as_bytes(), b"value")).collect();
+        revision = client
+            .transaction(Transaction { then, ..Transaction::default() })
+            .await
+            .expect("the node runs")
+            .revision;
+    }
+    (cluster, revision)
+}
+
+#[tokio::test]
+async fn an_idle_cluster_frees_the_memory_of_compacted_revisions() {
+    let (cluster, revision) = with_many_keys().await;
+    cluster.client().compact(revision).await.unwrap();
+    eventually("an empty history", async || {
+        (cluster.nodes[0].status().await?.store.history_bytes == 0).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn long_reads_wait_for_each_other_instead_of_starting_a_thread_each() {
+    let (cluster, _) = with_many_keys().await;
+    let threads = || std::fs::read_dir(format!("/proc/{}/task", cluster.nodes[0].pid())).unwrap().count();
+    let (client, before) = (cluster.client(), threads());
+    let order = Order { by: SortBy::ModRevision, descending: true };
+    let query = RangeQuery { order, limit: 1, ..RangeQuery::default() };
+    let read = |_| {
+        let (client, query) = (client.clone(), query.clone());
+        async move { client.range(query).await.unwrap() }
+    };
+    (0..64).map(read).collect::<tokio::task::JoinSet<_>>().join_all().await;
+    assert!(threads() < before + 10, "{before} threads became {}", threads());
 }

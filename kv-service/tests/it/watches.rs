@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use kv_client::command::{KeyRange, Keys, Operation, Transaction};
 use kv_client::protocol::Refusal;
 use kv_client::{Cause, Client, Error, Problem, Update};
@@ -182,4 +182,37 @@ async fn watches_on_all_nodes_miss_nothing_while_leaders_are_killed() {
         let revisions = follower.await.unwrap();
         assert_eq!(revisions, (2..=revision).collect::<Vec<_>>(), "each revision once and in order");
     }
+}
+
+#[tokio::test]
+async fn watches_use_the_other_members_when_the_only_endpoint_has_died() {
+    let mut cluster = Cluster::start(3);
+    let follower = cluster.follower().await;
+    let client = cluster.nodes[follower].own_client();
+    let early = client.watch("k");
+    let revision = client.put("k", "v").await.unwrap().revision;
+    cluster.nodes[follower].kill();
+    assert_eq!(next(&mut early.since(revision)).await.revision, revision);
+    assert_eq!(next(&mut client.watch("k").since(revision)).await.revision, revision);
+}
+
+#[tokio::test]
+async fn the_requests_of_dropped_watches_do_not_delay_other_watches() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    let mut live = client.watch("k").start().await.unwrap();
+    let revision = client.put("k", "v").await.unwrap().revision;
+    for _ in 0..11 {
+        let mut dropped: Vec<_> = (0..100).map(|_| client.watch("quiet").since(revision + 1)).collect();
+        for watch in &mut dropped {
+            assert!(watch.next().now_or_never().is_none());
+            tokio::task::yield_now().await;
+        }
+    }
+    assert_eq!(timeout(SOON / 2, live.next()).await.unwrap().unwrap().revision, revision);
+}
+
+#[tokio::test]
+async fn kvctl_refuses_to_watch_the_empty_key() {
+    Cluster::start(1).kvctl(&["watch", ""]).await.fails(2, &["--prefix"]);
 }

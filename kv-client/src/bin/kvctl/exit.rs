@@ -21,6 +21,7 @@ Exit codes:
   6    outcome unknown: applied once or not at all; or a change that the cluster is still making
   7    the user or the password is wrong, or the user may not do this
   8    damaged data: nodes have different data after the same log entry
+  9    the transaction ran, but its results are incomplete
   130  interrupted (SIGINT)
   143  terminated (SIGTERM)";
 
@@ -34,9 +35,18 @@ pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
 #[error("a condition does not hold; nothing was changed")]
 pub(crate) struct ConditionsFailed;
 
+/// A `get --prefix` in `kvctl txn` has more keys than one page. The field is the revision after the
+/// transaction.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the transaction ran at revision {0}, but only the first keys of a prefix are shown: \
+     read all keys with kvctl get --prefix --rev"
+)]
+pub(crate) struct MoreKeys(pub(crate) u64);
+
 /// `kvctl` has lost the lock that it held.
 #[derive(Debug, thiserror::Error)]
-#[error("the lock is lost, because it was not renewed in time")]
+#[error("the lock is lost: it was not renewed in time, or its key was changed")]
 pub(crate) struct LockLost;
 
 /// Another program has the lock.
@@ -66,6 +76,7 @@ pub(crate) enum Kind {
     OutcomeUnknown = 6,
     NotPermitted = 7,
     Damaged = 8,
+    Incomplete = 9,
     Interrupted = 130,
     Terminated = 143,
 }
@@ -131,6 +142,9 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
     if find::<NoLeader>(error).is_some() || find::<LockLost>(error).is_some() {
         return Kind::Unavailable;
     }
+    if find::<MoreKeys>(error).is_some() {
+        return Kind::Incomplete;
+    }
     if find::<NotFinished>(error).is_some() {
         return Kind::OutcomeUnknown;
     }
@@ -145,6 +159,7 @@ pub(crate) fn kind(error: &anyhow::Error) -> Kind {
         Some(Error::NotApplied(Cause::Refused(refused))) => refused_kind(&refused.problem),
         Some(Error::NotApplied(Cause::Invalid(_)) | Error::Rejected(_)) | None => Kind::Other,
         Some(Error::NotApplied(_)) => Kind::Unavailable,
+        Some(Error::ResultsLost { .. }) => Kind::Incomplete,
         Some(Error::Unknown(_)) => Kind::OutcomeUnknown,
         Some(_) => Kind::Other,
     }

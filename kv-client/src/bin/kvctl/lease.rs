@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
-use kv_client::Client;
+use kv_client::{Client, Error};
 use serde_json::json;
 
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
+
+/// The pause after a failed renewal.
+const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaseCommand {
@@ -27,7 +30,7 @@ pub(crate) enum LeaseCommand {
         /// Id of the lease, in hexadecimal
         #[arg(value_parser = id)]
         lease: u64,
-        /// Renew the lease repeatedly until interrupted
+        /// Renew the lease repeatedly until interrupted, and retry while the cluster is unavailable
         #[arg(long)]
         keep: bool,
     },
@@ -68,13 +71,8 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
                 _ => writeln!(out, "{lease:x}")?,
             }
         }
-        LeaseCommand::Renew { lease, keep } => loop {
-            let ttl = client.renew_lease(lease).await?;
-            if !keep {
-                break;
-            }
-            tokio::time::sleep(ttl / 3).await;
-        },
+        LeaseCommand::Renew { lease, keep: false } => _ = client.renew_lease(lease).await?,
+        LeaseCommand::Renew { lease, keep: true } => keep(client, lease).await?,
         LeaseCommand::Revoke { lease } => drop(client.revoke_lease(lease).await?),
         LeaseCommand::Keys { lease } => {
             for key in client.show_lease(lease).await?.1 {
@@ -88,6 +86,21 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
         LeaseCommand::List => list(client, format, &mut out).await?,
     }
     Ok(())
+}
+
+/// Renews a lease until it has ended. Retries during an outage, because the lease can survive it.
+async fn keep(client: &Client, lease: u64) -> Result<()> {
+    loop {
+        let pause = match client.renew_lease(lease).await {
+            Ok(ttl) => ttl / 3,
+            Err(error) if error.is_retryable() || matches!(error, Error::Unknown(_)) => {
+                eprintln!("warning: cannot renew the lease, retrying: {error}");
+                PAUSE
+            }
+            Err(error) => return Err(error.into()),
+        };
+        tokio::time::sleep(pause).await;
+    }
 }
 
 async fn list(client: &Client, format: Format, out: &mut impl Write) -> Result<()> {

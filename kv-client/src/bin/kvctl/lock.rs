@@ -2,7 +2,7 @@
 
 mod job;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
@@ -16,8 +16,9 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::cli::Global;
-use crate::exit::{KeyNotFound, LockLost, LockTaken};
+use crate::exit::{KeyNotFound, Kind, LockLost, LockTaken};
 use crate::format::{self, Format};
+use crate::signals::Signals;
 use crate::value;
 use job::Job;
 
@@ -27,14 +28,24 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// The time after which `kvctl` prints that it waits for a lock.
 const SILENCE: Duration = Duration::from_secs(1);
 
+const DETAILS: &str = "\
+kvctl forwards SIGINT and SIGTERM to the command and its descendants, and holds the lock until the command exits. A
+second signal kills the command. The exit code is that of the command, or 5 if the lock is lost. Deleting the key of
+the lock, or overwriting it with put, releases the lock.
+
+If only kvctl is suspended (SIGSTOP), the lock expires and the command continues. So pass the token to each resource
+that the lock protects. In the store, this write succeeds only while the command has the lock:
+  kvctl txn --if \"modified '$KV_LOCK_KEY' = $KV_LOCK_TOKEN\" --then 'put result 42'";
+
 #[derive(Debug, Args)]
+#[command(after_long_help = DETAILS)]
 pub(crate) struct LockArgs {
     /// Name of the lock
     name: OsString,
     /// Time after which the lock is free if this program dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// Maximum time to wait for the lock [default: no limit]. Exit code 4 if the lock is still taken
+    /// Maximum time to wait for another holder [default: no limit]. Exit code 4 if the lock is still taken
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
     /// Command to run while the lock is held; without a command, the lock is held until this
@@ -57,33 +68,47 @@ pub(crate) struct ElectArgs {
 }
 
 pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
-    let lock = take(client, &args).await?;
+    let mut signals = Signals::exclusive().await.context("cannot watch for signals")?;
+    let lock = tokio::select! {
+        biased;
+        signal = signals.next() => return Ok(Kind::from(signal).into()),
+        lock = take(client, &args) => lock?,
+    };
     let Some((program, arguments)) = args.command.split_first() else {
         println!("{}", lock.key().escape_ascii());
-        lock.lost().await;
-        return Err(LockLost.into());
+        return tokio::select! {
+            signal = signals.next() => Ok(Kind::from(signal).into()),
+            () = lock.lost() => Err(LockLost.into()),
+        };
     };
     let mut command = Command::new(program);
     command.args(arguments);
-    command.env("KV_LOCK_KEY", lock.key().escape_ascii().to_string());
+    command.env("KV_LOCK_KEY", OsStr::from_bytes(lock.key()));
     command.env("KV_LOCK_TOKEN", lock.token().to_string());
     let job = Job::start(&mut command).with_context(|| format!("cannot start {}", program.display()))?;
-    let status = guard(&lock, job, PATIENCE.min(args.ttl / 10)).await?;
-    lock.release().await?;
-    Ok(code(status))
+    let code = guard(&lock, job, &mut signals, PATIENCE.min(args.ttl / 10)).await?;
+    tokio::select! {
+        _ = signals.next() => {}
+        released = lock.release() => if let Err(error) = released {
+            eprintln!("warning: cannot release the lock, so it is free only after its time to live: {error}");
+        },
+    }
+    Ok(code)
 }
 
 /// Waits for the lock. Prints a message if the wait takes longer than [`SILENCE`].
 async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
-    let taking = client.lock(args.name.as_bytes(), args.ttl);
+    let taking = client.try_lock(args.name.as_bytes(), args.ttl, args.wait.unwrap_or(Duration::MAX));
     tokio::pin!(taking);
-    let limit = args.wait.unwrap_or(Duration::MAX);
-    if let Ok(taken) = timeout(SILENCE.min(limit), &mut taking).await {
-        return Ok(taken?);
-    }
-    eprintln!("waiting for the lock {}", args.name.display());
-    if let Ok(taken) = timeout(limit.saturating_sub(SILENCE), taking).await {
-        return Ok(taken?);
+    let taken = match timeout(SILENCE, &mut taking).await {
+        Ok(taken) => taken,
+        Err(_elapsed) => {
+            eprintln!("waiting for the lock {}", args.name.display());
+            taking.await
+        }
+    };
+    if let Some(lock) = taken? {
+        return Ok(lock);
     }
     // The timeout can mean that the lock is taken, or that the cluster is unavailable. This read
     // fails in the second case, so `kvctl` reports the right cause.
@@ -93,14 +118,28 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
 
 /// Waits until the command ends. If the lock is about to expire, stops the command before another machine
 /// can get the lock.
-async fn guard(lock: &Lock, mut job: Job, patience: Duration) -> Result<ExitStatus> {
+async fn guard(lock: &Lock, mut job: Job, signals: &mut Signals, patience: Duration) -> Result<u8> {
     tokio::select! {
-        status = job.finish() => return Ok(status?),
+        code = supervise(&mut job, signals) => return Ok(code?),
         () = lock.lost_within(patience * 3 / 2) => {}
     }
     // Dropping `job` on return sends SIGKILL to any of its processes that have survived SIGTERM.
     drop(timeout(patience, job.terminate()).await);
     Err(LockLost.into())
+}
+
+/// Forwards the first signal to the command. Returns an exit code when the command exits, or when a
+/// second signal arrives.
+async fn supervise(job: &mut Job, signals: &mut Signals) -> io::Result<u8> {
+    let first = tokio::select! {
+        biased;
+        signal = signals.next() => signal,
+        status = job.finish() => return status.map(code),
+    };
+    tokio::select! {
+        status = job.forward(first) => status.map(code),
+        second = signals.next() => Ok(Kind::from(second).into()),
+    }
 }
 
 /// Returns the exit code that a shell would report for the command.

@@ -19,6 +19,8 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     let done = match command {
         // This import handles signals itself: a signal tells it to copy the last changes and finish.
         Command::Import(args) if args.etcd.is_used() => import::follow(client, args.etcd).await,
+        // `lock` forwards signals to the user's command.
+        command @ Command::Lock(_) => perform(client, &mut opened, global, command).await,
         command => {
             let is_normal = ends_with_signal(&command);
             until_signal(is_normal, perform(client, &mut opened, global, command)).await
@@ -42,7 +44,6 @@ const fn ends_with_signal(command: &Command) -> bool {
         command,
         Command::Get(_)
             | Command::Watch(_)
-            | Command::Lock(_)
             | Command::Elect(_)
             | Command::Lease(LeaseCommand::Renew { .. })
             | Command::Status

@@ -4,11 +4,16 @@
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{RwLock, RwLockWriteGuard};
+
+/// Locked while a receiver from [`Signals::exclusive`] exists.
+static EXCLUSIVE: RwLock<()> = RwLock::const_new(());
 
 /// Receives SIGINT and SIGTERM.
 pub(crate) struct Signals {
     interrupt: Signal,
     terminate: Signal,
+    exclusive: Option<RwLockWriteGuard<'static, ()>>,
 }
 
 /// The program has received a signal. The cluster may or may not apply the requests in flight.
@@ -24,14 +29,25 @@ pub(crate) enum Stopped {
 
 impl Signals {
     pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        Ok(Self { interrupt, terminate, exclusive: None })
+    }
+
+    /// Creates a receiver that delays the signals of all other receivers until it is dropped. So the
+    /// shell does not exit while `lock` waits for the user's command.
+    pub(crate) async fn exclusive() -> io::Result<Self> {
+        Ok(Self { exclusive: Some(EXCLUSIVE.write().await), ..Self::new()? })
     }
 
     /// Waits for the next signal.
     pub(crate) async fn next(&mut self) -> Stopped {
-        tokio::select! {
+        let stopped = tokio::select! {
             _ = self.interrupt.recv() => Stopped::Interrupted,
             _ = self.terminate.recv() => Stopped::Terminated,
+        };
+        if self.exclusive.is_none() && EXCLUSIVE.try_read().is_err() {
+            drop(EXCLUSIVE.read().await);
         }
+        stopped
     }
 }

@@ -13,10 +13,10 @@ use kv_client::command::{
 use kv_client::{Record, Response};
 use serde_json::{Value, json};
 
-use crate::exit::{ConditionsFailed, InvalidStep};
+use crate::exit::{ConditionsFailed, InvalidStep, MoreKeys};
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
-use crate::words;
+use crate::{lease, words};
 
 const EXAMPLES: &str = "\
 Conditions (PROPERTY is value, version, created, modified or lease; RELATION is =, !=, < or >):
@@ -27,6 +27,7 @@ Operations:
   put KEY VALUE, append KEY VALUE, incr KEY [N], get KEY, get --prefix PREFIX, del KEY, del --prefix PREFIX
 
 Words are separated by spaces. Quotes, backslashes and comments (#) work as in a shell.
+Lease ids are hexadecimal. get --prefix shows at most 10,000 keys or 1 MiB, and exits with 9 if there are more.
 
 Example: take a lock only if it is free, and show its holder otherwise
   kvctl txn --if 'absent lock' --then 'put lock worker-1' --else 'get lock'";
@@ -61,7 +62,10 @@ pub(crate) async fn txn(client: &Client, output: Option<Format>, args: TxnArgs) 
     if !response.value.succeeded && args.or_else.is_empty() {
         return Err(ConditionsFailed.into());
     }
-    print(Format::or_default(output), &response)
+    print(Format::or_default(output), &response)?;
+    let has_more = |result: &OperationResult| matches!(result, OperationResult::Page(page) if page.more);
+    anyhow::ensure!(!response.value.results.iter().any(has_more), MoreKeys(response.revision));
+    Ok(())
 }
 
 fn operations<'a>(steps: &'a [Vec<String>], ends: &'a [Vec<u8>]) -> Result<Vec<Operation<'a>>, InvalidStep> {
@@ -98,7 +102,7 @@ fn comparison(words: &[String]) -> Result<Comparison<'_>, InvalidStep> {
         "version" => Target::Version(number()?),
         "created" => Target::CreateRevision(number()?),
         "modified" => Target::ModRevision(number()?),
-        "lease" => Target::Lease(number()?),
+        "lease" => Target::Lease(lease::id(constant).map_err(|_error| invalid())?),
         _ => return Err(invalid()),
     };
     Ok(Comparison { keys: Keys::One(key.as_bytes()), relation, target })
@@ -199,6 +203,7 @@ mod tests {
         assert_eq!(parsed("exists k"), parsed("version k > 0"));
         assert_eq!(parsed("absent k"), parsed("version k = 0"));
         assert!(parsed("value k != 'a b'").contains("NotEqual"));
+        assert!(parsed("lease k = 1f").contains("Lease(31)"));
         for invalid in ["version k = x", "size k = 1", "value k ~ x", "absent"] {
             assert!(parsed(invalid).starts_with("Err"), "{invalid}");
         }

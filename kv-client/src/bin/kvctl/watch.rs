@@ -13,6 +13,7 @@ use serde::Serialize;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
+use crate::exit::Usage;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
 use crate::value::Key;
@@ -66,6 +67,9 @@ impl From<KeyMeta> for Meta {
 pub(crate) async fn watch(client: &Client, output: Option<Format>, args: WatchArgs) -> Result<()> {
     let format = Format::or_default(output);
     let Key(key) = args.key;
+    if key.is_empty() && !args.prefix {
+        return Err(Usage("the key is empty: add --prefix to watch all keys").into());
+    }
     let watch = if args.prefix { client.watch_prefix(key) } else { client.watch(key) };
     let mut watch = watch.since(args.revision);
     loop {

@@ -55,10 +55,11 @@ async fn live(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
             std::mem::forget(lock);
             return recorder.calls;
         }
-        let (key, token) = (lock.key().to_vec(), lock.token());
+        let key = lock.key().to_vec();
+        let Target::Lease(lease) = lock.fence().target else { unreachable!("a fence compares the lease") };
         // If the release fails, the lease expires.
         _ = lock.release().await;
-        write(&mut recorder, Comparison::equal(&key, Target::CreateRevision(token))).await;
+        write(&mut recorder, Comparison::equal(&key, Target::Lease(lease))).await;
     }
     recorder.close().await
 }

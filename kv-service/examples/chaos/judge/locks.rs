@@ -2,10 +2,10 @@
 //!
 //! The judge uses revisions instead of times, so suspended holders need no special rule. At each
 //! revision, the candidate with the lowest create revision holds the lock. Some calls succeed only
-//! on the condition that a fencing token is valid. At the revision of such a call, the candidate
-//! with this token must have held the lock.
+//! if the fence of a candidate holds. At the revision of such a call, this candidate must have held
+//! the lock.
 
-use kv_client::command::{Comparison, Keys, Relation, Target, Transaction};
+use kv_client::command::{Keys, Transaction};
 
 use crate::clients::LOCK;
 use crate::record::{Call, History, Outcome, Record, text};
@@ -49,15 +49,10 @@ fn is_candidate(key: &[u8]) -> bool {
     key.strip_prefix(LOCK.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-/// Returns the candidate's key and the fencing token that a transaction requires, if it has such a
-/// condition.
-fn fence<'a>(transaction: &Transaction<'a>) -> Option<(&'a [u8], u64)> {
-    transaction.compare.iter().find_map(|comparison| match *comparison {
-        Comparison {
-            keys: Keys::One(key),
-            relation: Relation::Equal,
-            target: Target::CreateRevision(token),
-        } if is_candidate(key) => Some((key, token)),
+/// Returns the key of the candidate whose fence the transaction contains. No two candidates have the same key.
+fn fence<'a>(transaction: &Transaction<'a>) -> Option<&'a [u8]> {
+    transaction.compare.iter().find_map(|comparison| match comparison.keys {
+        Keys::One(key) if is_candidate(key) => Some(key),
         _ => None,
     })
 }
@@ -65,24 +60,25 @@ fn fence<'a>(transaction: &Transaction<'a>) -> Option<(&'a [u8], u64)> {
 fn check(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
     let Outcome::Answered { revision, result, .. } = &call.outcome else { return Ok(()) };
     let transaction = call.transaction();
-    let Some((key, token)) = fence(&transaction).filter(|_| result.succeeded) else { return Ok(()) };
+    let Some(key) = fence(&transaction).filter(|_| result.succeeded) else { return Ok(()) };
     // A write that creates revision `r` evaluates its conditions at revision `r - 1`.
     let seen = revision - u64::from(call.has_changed());
     let mut present = candidates.iter().filter(|candidate| candidate.token <= seen && seen < candidate.end);
     let holder = present.next();
-    if holder.is_some_and(|holder| holder.key == key && holder.token == token) {
+    if holder.is_some_and(|holder| holder.key == key) {
         return Ok(());
     }
     let holder = holder.map_or_else(
         || "no client".to_owned(),
         |Candidate { key, token, .. }| format!("{} with token {token}", text(key)),
     );
-    let what = if present.any(|candidate| candidate.key == key && candidate.token == token) {
+    let what = if present.any(|candidate| candidate.key == key) {
         "the lock had two holders"
     } else {
         "a call with an old token has succeeded"
     };
     Err(format!(
-        "{what}: at revision {seen}, the holder was {holder}, but token {token} was accepted:\n{call}"
+        "{what}: at revision {seen}, the holder was {holder}, but the fence of {} held:\n{call}",
+        text(key)
     ))
 }

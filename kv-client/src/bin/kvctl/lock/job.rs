@@ -3,23 +3,46 @@
 //!
 //! A separate watchdog process stops the command and its descendants, even if `kvctl` is killed.
 //! The watchdog finds these processes by a marker: an inherited environment variable with a random
-//! name. Giving the command its own process group would not work, because only the foreground
-//! group, that of `kvctl`, can read from the terminal.
+//! name. It also follows parent process ids, because a process can clear its environment. Giving the
+//! command its own process group would not work, because only the foreground group, that of `kvctl`,
+//! can read from the terminal.
+//!
+//! The watchdog misses a process without the marker whose parent has already exited. It also does
+//! nothing while `kvctl` is suspended. Only the fencing token protects against these cases.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{self, ExitStatus, Stdio};
 
+use rustix::process::{Pid, getpgid};
+use rustix::termios::tcgetpgrp;
 use tokio::process::{Child, Command};
 
+use crate::signals::Stopped;
+
 /// The shell script of the watchdog. `$0` is the name of the marker variable. The script reads the command's
-/// process id from its input. It then sends SIGTERM for each further line, and SIGKILL at end of input.
+/// process id from its input. It then sends the signal that each further line names, and SIGKILL at end of input.
+///
+/// The script remembers the processes that it has found, because a signal can end their parents. It
+/// identifies them by id and start time, because the system reuses ids. The search takes some time, so the
+/// script suspends the command before it searches for processes to kill.
 const WATCHDOG: &str = r#"
-    others() { grep -ls "$0" /proc/[0-9]*/environ | cut -d/ -f3 | grep -vx "$job"; }
+    identify() { stat=; read -r stat < /proc/$1/stat; set -- $1 ${stat##*) }; id=$1:${21}; }
+    remembered() { for old in $known; do identify ${old%:*}; [ $id = $old ] && echo ${old%:*}; done; }
+    marked() { grep -ls "$0" /proc/[0-9]*/environ | cut -d/ -f3; }
+    children() { IFS='|'; grep -lsE "^PPid:.($*)\$" /proc/[0-9]*/status | cut -d/ -f3; }
+    family() { while [ $# -gt 0 ]; do printf '%s\n' "$@"; set -- $(children "$@"); done; }
+    send() {
+        found=$(family $job $(marked) $(remembered) | sort -u)
+        known=$(for pid in $found; do identify $pid; echo $id; done)
+        kill -s $1 ${found:-$job}
+    }
+    known=
     read -r job
-    while read -r _; do kill -s TERM $job $(others); done
-    kill -s KILL $job
-    for _ in 1 2 3; do kill -s KILL $(others); done
+    while read -r signal; do send $signal; done
+    kill -s STOP $job
+    for _ in 1 2 3; do send KILL; job=; done
 "#;
 
 /// A running command. Dropping this value kills the command.
@@ -48,13 +71,30 @@ impl Job {
 
     /// Sends SIGTERM through the watchdog, and waits until the command exits.
     pub(super) async fn terminate(&mut self) -> io::Result<ExitStatus> {
-        self.tell("")?;
+        self.forward(Stopped::Terminated).await
+    }
+
+    /// Sends a signal through the watchdog, and waits until the command exits.
+    pub(super) async fn forward(&mut self, signal: Stopped) -> io::Result<ExitStatus> {
+        match signal {
+            Stopped::Terminated => self.tell("TERM")?,
+            // The terminal sends Ctrl-C to the command too. Many programs skip their cleanup after a second one.
+            Stopped::Interrupted if is_in_foreground(&self.child) => {
+                eprintln!("waiting for the command to exit; interrupt again to kill it")
+            }
+            Stopped::Interrupted => self.tell("INT")?,
+        }
         self.child.wait().await
     }
 
     fn tell(&mut self, line: &str) -> io::Result<()> {
         writeln!(self.watchdog.stdin.as_mut().expect("it is piped"), "{line}")
     }
+}
+
+fn is_in_foreground(child: &Child) -> bool {
+    let group = getpgid(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+    File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == group)
 }
 
 impl Drop for Job {
