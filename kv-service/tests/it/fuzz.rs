@@ -106,8 +106,9 @@ async fn grpc_frames() {
             let among = inputs.pick(&[6, calls.len()]);
             let path = format!("/{}", inputs.pick(&calls[..among]).1);
             let authority = inputs.pick(&["node", "#initially=[node:1]", ""]);
-            // HPACK headers: `:method POST`, `:scheme http`, then literal path and authority. [RFC 7541]
+            // HPACK: `:method POST`, `:scheme http`, then path, authority and content type. [RFC 7541]
             let headers = [&[0x83, 0x86, 0x04][..], &text(&path), &[0x41], &text(authority)].concat();
+            let headers = [headers, vec![0x5f], text("application/grpc")].concat();
             let message = inputs.protobuf(3);
             let message = inputs.mutate(message);
             let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
