@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use raft_core::fs::{File, Fs};
+use raft_core::fs::{File, Fs, is_full};
 use raft_core::snapshot::{ChunkSet, ChunkSink, SnapshotInfo};
 use raft_core::types::EntryId;
 
@@ -68,10 +68,15 @@ impl<F: Fs> FileSink<F> {
         self.shared.folder.path_of(Name::Receiving(self.last(), self.info.digest))
     }
 
-    /// Removes the file after an error.
-    fn abandon(&mut self) {
+    /// Removes the file after an error. If the disk is full, also makes room for the next attempt.
+    fn abandon(&mut self, error: &io::Error) {
         self.stage = Stage::Failed;
         self.shared.folder.discard(&self.part());
+        if is_full(error)
+            && let Err(error) = self.remove_older_snapshots()
+        {
+            tracing::warn!(%error, "cannot remove an old snapshot to make room for a received one");
+        }
     }
 
     /// Removes the partial files of other transfers, except for a finished file that waits for its
@@ -86,12 +91,9 @@ impl<F: Fs> FileSink<F> {
         Ok(())
     }
 
-    /// If the disk has too little space for the offered file, removes all snapshots except the newest one.
-    fn make_room(&self) -> Result<(), FsError> {
+    /// Removes all snapshots except the newest one.
+    fn remove_older_snapshots(&self) -> Result<(), FsError> {
         let (folder, newest) = (&self.shared.folder, self.shared.last());
-        if folder.available()? >= self.info.length {
-            return Ok(());
-        }
         for name in folder.names()? {
             if matches!(name, Name::Snapshot(last) if last < newest) {
                 folder.remove(&folder.path_of(name))?;
@@ -140,8 +142,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             return Ok(all_chunks(&self.info));
         }
         self.remove_other_parts(inbox.finished.as_ref().map(|received| &*received.part))?;
-        self.make_room()?;
-        let (file, held) = self.open_part(&self.part()).inspect_err(|_| self.abandon())?;
+        let (file, held) = self.open_part(&self.part()).inspect_err(|error| self.abandon(error))?;
         self.stage = Stage::Receiving { file, held: held.clone() };
         Ok(held)
     }
@@ -166,7 +167,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         }
         held.insert(number);
         let written = written.map_err(failed("write to the file", &self.part()));
-        Ok(written.inspect_err(|_| self.abandon())?)
+        Ok(written.inspect_err(|error| self.abandon(&error.source))?)
     }
 
     fn finish(&mut self) -> io::Result<()> {
@@ -183,7 +184,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             _ => return Err(TransferError::OutOfOrder { last, called: "finish" }.into()),
         };
         let part = self.part();
-        let snapshot = self.prove(file, &part).inspect_err(|_| self.abandon())?;
+        let snapshot = self.prove(file, &part).inspect_err(|error| self.abandon(error))?;
         inbox.finished = Some(Received { part, snapshot });
         self.stage = Stage::Finished;
         Ok(())

@@ -350,8 +350,9 @@ fn the_older_snapshot_is_removed_if_a_received_one_needs_its_room() {
     let (info, mut source) = from_another_node(30);
     let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
     fs.set_capacity(Some(used + info.length as usize / 2));
+    transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
+    assert_eq!(snapshots(&fs), [file_name(20)]);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
-    assert_eq!(snapshots(&fs)[0], file_name(20));
     store.publish(&info);
     assert_eq!(store.read().unwrap(), state_at(30));
 }
