@@ -290,8 +290,8 @@ impl Rights<'_> {
         transaction.compare.iter().try_for_each(|comparison| self.read(comparison.keys))?;
         transaction.then.iter().chain(&transaction.or_else).try_for_each(|operation| match operation {
             Operation::Put(Put { key, previous, lease: id, .. }) => {
-                // Without this check, the user could add its own key to a lease, and prevent the
-                // keys of other users from expiring.
+                // Without this check, the user could add its own key to another user's lease. The owner could
+                // then no longer renew or revoke that lease.
                 id.map_or(Ok(()), lease)?;
                 self.write(Keys::One(key), *previous)
             }

@@ -72,7 +72,7 @@ pub(super) struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// Records that a write was requested at the time `at`.
+    /// Records that a caller submitted a proposal at the time `at`.
     pub(super) fn requested(&mut self, at: Time) {
         let (count, first) = self.requested.get_or_insert((0, at));
         *count += 1;

@@ -308,7 +308,7 @@ fn forge(fs: &SimFs, offset: usize, at: usize, byte: u8) {
 
 #[test]
 fn an_unknown_kind_of_batch_is_refused_even_at_the_end_of_the_log() {
-    // This is the last batch and no mark follows it, so a damaged checksum here would look like a torn tail.
+    // `forge` keeps the checksum of the last batch valid, so opening must not discard it as a torn tail.
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     forge(&world.fs, 4096, 64, 77);
     let error = refused(&world.fs, EntryId::ZERO);

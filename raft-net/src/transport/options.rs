@@ -10,8 +10,9 @@ use crate::transport::lane_queue::LaneBounds;
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The longest frame. Use the same limits on every node. `tail_bytes` must be large enough for the
-    /// largest AppendEntries that the core sends, and for a snapshot chunk.
+    /// The longest frame. Use the same limits on every node. The limit of a frame's payload
+    /// (`limits.tail_bytes`) must be large enough for the largest AppendEntries that the core sends, and for
+    /// a snapshot chunk.
     pub limits: FrameLimits,
     /// Limits of the control lane's queue, per peer.
     pub control: LaneBounds,

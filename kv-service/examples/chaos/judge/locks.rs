@@ -49,7 +49,8 @@ fn is_candidate(key: &[u8]) -> bool {
     key.strip_prefix(LOCK.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-/// Returns the key of the candidate whose fence the transaction contains. No two candidates have the same key.
+/// If the transaction compares the key of a candidate (a *fence*), returns that key. No two candidates have
+/// the same key.
 fn fence<'a>(transaction: &Transaction<'a>) -> Option<&'a [u8]> {
     transaction.compare.iter().find_map(|comparison| match comparison.keys {
         Keys::One(key) if is_candidate(key) => Some(key),

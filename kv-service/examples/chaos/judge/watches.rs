@@ -1,9 +1,8 @@
 //! Decides whether each watcher has received every change of its keys exactly once, in the correct
 //! order, and with the correct values.
 //!
-//! The judge compares each watcher with the history of the store. The module `calls` compares the
-//! answers to all other clients with the same history. So the updates of all watchers agree with
-//! each other and with these answers.
+//! The judge compares each watcher with the history of the store. The module `calls` compares the answers to
+//! all other clients with the same history. If both checks pass, all clients have seen the same history.
 
 use std::time::Duration;
 

@@ -76,7 +76,8 @@ impl Leader {
         able.map(|(progress, id)| (!progress.disk_is_full, progress.match_index, id)).max().map(|(.., id)| id)
     }
 
-    /// Whether a quorum of voters would vote for `successor`, with disks fast enough to store the votes.
+    /// Whether a quorum of voters would vote for `successor`. A voter does not count if its disk is too slow
+    /// to store its vote.
     fn could_win(&self, server: &Server, successor: &Progress) -> bool {
         let last = successor.last_entry(server);
         let votes = |id| match self.progress.get(id) {

@@ -47,9 +47,9 @@ impl Damage {
         self.holes.is_empty() && self.floor_above(last) == Some(last)
     }
 
-    /// Returns the floor or `last`, the last entry of the log, whichever is more up-to-date. A candidate gets
-    /// this node's vote only if its last entry is at least as up-to-date as the result. Returns `None` if the
-    /// node must never vote again, because it does not know which entries it has lost.
+    /// Returns the more up-to-date of two entries: the floor, and the log's last entry (`last`). A candidate
+    /// gets this node's vote only if its last entry is at least as up-to-date as the result. Returns `None`
+    /// if the node must never vote again, because it does not know which entries it has lost.
     pub(crate) fn floor_above(&self, last: EntryId) -> Option<EntryId> {
         match self.floor {
             VoteFloor::LastEntry => Some(last),

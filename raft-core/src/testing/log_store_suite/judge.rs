@@ -21,8 +21,8 @@ impl<H: LogHarness> Session<H> {
         log.ok_or_else(|| self.convict(recovered, &allowed))
     }
 
-    /// Returns the recovered log, if `recovered` is a correct result of opening `log`. A log that lacks the
-    /// last entry of the newest snapshot must be recovered as an empty log.
+    /// Checks whether a store with `log` on its disk may report `recovered` when it opens. If so, returns
+    /// `log` without the entries that the store has dropped.
     fn matching(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
         let mut log = log.clone();
         log.start_after(self.floor.last);

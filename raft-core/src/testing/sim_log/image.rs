@@ -135,8 +135,8 @@ impl LogImage {
         parts.map(|part| (with_fills(0), part)).chain(fills).map(after).collect()
     }
 
-    /// If the log lacks `snapshot`, the last entry of the newest snapshot, empties the log so that it starts
-    /// after that entry. Every log store does this when it opens.
+    /// `snapshot` is the last entry of the newest snapshot. If the log lacks this entry, the log becomes
+    /// empty and starts after it. Every log store does this when it opens.
     pub fn start_after(&mut self, snapshot: EntryId) {
         if self.base.index < snapshot.index && self.term_at(snapshot.index) != Some(snapshot.term) {
             self.apply(&Write { reset: Some(snapshot), ..Write::default() });

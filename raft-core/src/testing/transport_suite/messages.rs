@@ -12,8 +12,8 @@ use crate::time::Time;
 use crate::transport::{SendError, Transport, TransportEvent};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// The number of messages after which the queue of a transport must be full, and the `bytes` argument of
-/// [`append`] for each of them.
+/// The number of messages that must be enough to fill the queue of a transport, and the approximate length of
+/// each command in these messages.
 const FLOOD: (u64, usize) = (20_000, 500);
 
 pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Checked {

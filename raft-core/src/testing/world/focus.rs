@@ -12,8 +12,8 @@ use crate::options::Lease;
 use crate::testing::draw::Dice;
 
 impl Plan {
-    /// Adapts the plan to a combination of faults, which `focus` selects. Seven of the 16 values of `focus`
-    /// select no combination.
+    /// Adapts the plan to a combination of faults, which `focus` selects. The caller draws `focus` from
+    /// `0..16`. The values from 9 on leave the plan unchanged.
     pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
         let timeout = self.election_timeout();
         match focus {
