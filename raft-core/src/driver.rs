@@ -154,8 +154,9 @@ impl<R> Outcome<R> {
 /// The maximum number of reads that have a read index and wait until the entry at that index is applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
-/// The minimum time between two snapshots that replace damaged log entries or an unreadable snapshot.
-const HEALING_PAUSE: Duration = Duration::from_secs(10);
+/// The minimum time between two snapshots that replace damaged log entries or an unreadable snapshot, in
+/// election timeouts. The pause is short, because the cluster may have no leader until the node is repaired.
+const HEALING_PAUSE: u32 = 4;
 
 /// The initial capacity of the buffer that collects the proposals of a batch, in entries and in bytes.
 const GATHERED_ENTRIES: usize = 1 << 10;
@@ -197,6 +198,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     log_damage: Option<StoreError>,
     /// The earliest time at which `heal_by_snapshot` may request another snapshot.
     heals_from: Time,
+    healing_pause: Duration,
     /// Whether `Raft` has just been told of a failed send, so that `flush` must collect effects again.
     has_new_input: bool,
     halt: Option<Halt>,
@@ -225,6 +227,7 @@ where
         }
         let applied = snapshot.last;
         let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
+        let healing_pause = options.election_timeout.saturating_mul(HEALING_PAUSE);
         let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         Ok(Self {
             raft: Raft::new(id, options, seed, now, recovered, snapshot)?,
@@ -251,6 +254,7 @@ where
             snapshot_failure: None,
             log_damage: None,
             heals_from: Time::ZERO,
+            healing_pause,
             has_new_input: false,
             halt: None,
         })
@@ -327,7 +331,7 @@ where
         let is_applied = |hole| hole <= self.applier.applied().index;
         let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
         if now >= self.heals_from && is_damaged {
-            self.heals_from = now + HEALING_PAUSE;
+            self.heals_from = now + self.healing_pause;
             self.applier.want_snapshot();
         }
     }

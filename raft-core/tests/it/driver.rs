@@ -521,3 +521,24 @@ fn a_leader_takes_a_snapshot_to_heal_a_damaged_entry_that_it_has_applied() {
     assert!(status.base.index >= hole, "the log begins at {}", status.base);
     assert_eq!(cluster.node(3).commands(), ["a", "b", "c"]);
 }
+
+/// Node 3 needs a snapshot twice, because the leader finds a second damaged entry soon after the first one.
+#[test]
+fn a_second_damaged_entry_is_healed_within_a_few_election_timeouts() {
+    let options = Options { cache_bytes: 0, ..options() };
+    let mut cluster = Cluster::with_settings(3, Settings { options, ..Settings::default() });
+    cluster.elect(1);
+    for (hole, heartbeats) in [(3, 6), (5, 40)] {
+        cluster.isolate(3);
+        for command in ["a", "b"] {
+            cluster.node(1).proposes(command);
+            cluster.deliver();
+        }
+        assert!(cluster.node(1).log.damage(LogIndex(hole)));
+        cluster.heal();
+        cluster.isolate(2);
+        cluster.heartbeats(1, heartbeats);
+        assert_eq!(cluster.node(3).applied(), hole + 1);
+        cluster.heal();
+    }
+}
