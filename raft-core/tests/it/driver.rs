@@ -534,11 +534,13 @@ fn a_second_damaged_entry_is_healed_within_a_few_election_timeouts() {
             cluster.node(1).proposes(command);
             cluster.deliver();
         }
+        assert_eq!(cluster.node(1).applied(), hole + 1, "a snapshot heals only applied entries");
         assert!(cluster.node(1).log.damage(LogIndex(hole)));
         cluster.heal();
         cluster.isolate(2);
         cluster.heartbeats(1, heartbeats);
         assert_eq!(cluster.node(3).applied(), hole + 1);
         cluster.heal();
+        cluster.heartbeats(1, 2);
     }
 }
