@@ -67,9 +67,7 @@ impl Line {
     /// Whether the line has room for the new watch that holds this reference.
     fn has_room(self: &Arc<Self>) -> bool {
         let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
-        while abandoned.front().is_some_and(Limit::is_over) {
-            abandoned.pop_front();
-        }
+        while abandoned.pop_front_if(|limit| limit.is_over()).is_some() {}
         Arc::strong_count(self) + abandoned.len() <= PLACES
     }
 }

@@ -231,7 +231,10 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     /// Returns the share for a complete request.
     async fn share(&mut self, length: usize) -> Result<Share, Status> {
         if length <= SHORT_BYTES {
-            return Ok(self.budget.clone().take(bytes(length)).await);
+            return Ok(match self.budget.try_take(bytes(length)) {
+                Some(share) => share,
+                None => self.budget.clone().take(bytes(length)).await,
+            });
         }
         self.reserve(length)?;
         Ok(mem::replace(&mut self.reserved, (Share::none(), Share::none())).0)

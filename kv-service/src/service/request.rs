@@ -27,7 +27,7 @@ pub(crate) struct Terms {
     pub(crate) share: Share,
 }
 
-/// The user as whom a client has logged in, and the client's options for its requests.
+/// The user of a client's login, and the client's options for its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) user: UserId,
