@@ -265,6 +265,10 @@ pub enum Halt {
     /// The log store has failed. It is unknown which of the last writes are durable.
     #[error("log store failed: {0}")]
     LogFailed(#[source] StoreError),
+    /// The snapshot store cannot publish snapshots any more. Without snapshots, the node can neither compact
+    /// its log nor catch up with the leader.
+    #[error("snapshot store failed: {0}")]
+    SnapshotStoreFailed(#[source] StoreError),
     /// The state machine has returned too few or too many replies, so the node cannot match replies with
     /// proposals.
     #[error("state machine returned {found} replies for a batch of {expected} entries that ends at {id}")]

@@ -246,7 +246,8 @@ pub enum SnapshotEvent {
     Created(SnapshotInfo),
     /// A snapshot from a leader is published, verified and durable.
     Published(SnapshotInfo),
-    /// A snapshot could not be published. The earlier snapshots are unchanged, and the node continues.
+    /// A snapshot could not be published. The earlier snapshots are unchanged. The node continues, unless
+    /// the store has a [fatal error](SnapshotStore::fatal_error).
     Failed {
         /// The last entry of the snapshot.
         last: EntryId,
@@ -295,4 +296,10 @@ pub trait SnapshotStore {
     /// Returns the state in the newest published snapshot, as [`SnapshotView::write_to`] has written it. The
     /// reader opens the file when it is first used.
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)>;
+
+    /// Returns an error if the store cannot publish any snapshot until it is opened again. The driver calls
+    /// this method after each failed job or transfer, and stops the node if there is an error.
+    fn fatal_error(&self) -> Option<StoreError> {
+        None
+    }
 }

@@ -4,13 +4,15 @@
 //! until all of them are dropped.
 //!
 //! Invariant (failed-sync): after a failed sync of the folder, the store never syncs the folder again. A
-//! later success would not prove that the file names are durable.
+//! later success would not prove that the file names are durable. The node stops, because the store cannot
+//! publish a snapshot without a sync.
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use raft_core::fs::{File, Fs, folder_above};
+use raft_core::storage::StoreError;
 
 use crate::error::{FsError, OpenError, SyncFailedBefore};
 use crate::name::{LOCK, Name};
@@ -19,7 +21,7 @@ use crate::name::{LOCK, Name};
 pub(crate) struct Folder<F: Fs> {
     fs: F,
     path: PathBuf,
-    sync_failed: AtomicBool,
+    sync_error: OnceLock<StoreError>,
     _lock: F::Lock,
 }
 
@@ -40,7 +42,7 @@ impl<F: Fs> Folder<F> {
             }
             lock => lock.map_err(failed("lock this file", &lock_path))?,
         };
-        let folder = Self { fs, path: path.to_owned(), sync_failed: AtomicBool::new(false), _lock: lock };
+        let folder = Self { fs, path: path.to_owned(), sync_error: OnceLock::new(), _lock: lock };
         folder.sync()?;
         Ok(folder)
     }
@@ -101,14 +103,20 @@ impl<F: Fs> Folder<F> {
     /// Makes the file names in the folder durable.
     #[track_caller]
     pub(crate) fn sync(&self) -> Result<(), FsError> {
-        let synced = match self.sync_failed.load(Ordering::SeqCst) {
-            true => Err(io::Error::other(SyncFailedBefore)),
-            false => self.fs.sync_dir(&self.path),
-        };
-        if synced.is_err() {
-            self.sync_failed.store(true, Ordering::SeqCst);
+        let describe = |error| failed("sync the folder", &self.path)(error);
+        if self.sync_error.get().is_some() {
+            return Err(describe(io::Error::other(SyncFailedBefore)));
         }
-        synced.map_err(failed("sync the folder", &self.path))
+        self.fs.sync_dir(&self.path).map_err(|error| {
+            let copy = io::Error::new(error.kind(), error.to_string());
+            self.sync_error.get_or_init(|| Arc::new(describe(copy)));
+            describe(error)
+        })
+    }
+
+    /// The error of the first sync that failed.
+    pub(crate) fn sync_error(&self) -> Option<StoreError> {
+        self.sync_error.get().cloned()
     }
 }
 

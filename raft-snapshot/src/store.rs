@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 
 use raft_core::fs::Fs;
 use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
-use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore};
+use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 use raft_core::types::EntryId;
 
 use crate::error::{JobError, OpenError};
@@ -118,5 +118,9 @@ impl<F: Fs> SnapshotStore for SnapshotFiles<F> {
 
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
         self.shared.reader()
+    }
+
+    fn fatal_error(&self) -> Option<StoreError> {
+        self.shared.folder.sync_error()
     }
 }

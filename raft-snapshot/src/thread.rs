@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 
 use raft_core::fs::Fs;
 use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
-use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore};
+use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 
 use crate::error::JobError;
 use crate::shared::Shared;
@@ -98,6 +98,10 @@ impl<F: Fs> SnapshotStore for SnapshotThread<F> {
 
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
         self.shared.reader()
+    }
+
+    fn fatal_error(&self) -> Option<StoreError> {
+        self.shared.folder.sync_error()
     }
 }
 

@@ -177,12 +177,19 @@ where
             }
             SnapshotEvent::Failed { received, reason, .. } => {
                 self.snapshot_failure = Some(reason);
+                self.check_snapshot_store();
                 if received {
                     self.raft.step(now, Input::SnapshotPublished(None));
                 } else {
                     self.applier.snapshot_done();
                 }
             }
+        }
+    }
+
+    fn check_snapshot_store(&mut self) {
+        if let Some(reason) = self.snapshots.fatal_error() {
+            self.halt.get_or_insert(Halt::SnapshotStoreFailed(reason));
         }
     }
 
@@ -196,6 +203,9 @@ where
                 Input::SnapshotOffered { from, transfer, offer }
             }
             TransportEvent::SnapshotReceived { offer, complete, .. } => {
+                if !complete {
+                    self.check_snapshot_store();
+                }
                 Input::SnapshotReceived { offer, complete }
             }
             TransportEvent::SnapshotSent { to, complete, .. } => Input::SnapshotSent { to, complete },

@@ -185,10 +185,9 @@ impl World {
                 self.has_operator = false;
                 self.change_members()
             }
-            Event::Reconnect { partition } => {
-                if partition == self.partitions {
-                    self.network.heal();
-                }
+            Event::Reconnect { partition } if partition != self.partitions => Ok(()),
+            Event::Reconnect { .. } => {
+                self.network.heal();
                 Ok(())
             }
         }
@@ -234,10 +233,7 @@ impl World {
     /// Reports to `node` that the process of `peer` has ended, if `node` can reach the machine of `peer`.
     fn notice_end(&mut self, node: usize, peer: usize) -> Result<(), Violation> {
         let is_cut = self.network.is_cut(node, peer) || self.network.is_cut(peer, node);
-        if is_cut || self.cluster.node(peer).is_up() {
-            return Ok(());
-        }
-        self.act(node, Action::Gone(peer))
+        if is_cut || self.cluster.node(peer).is_up() { Ok(()) } else { self.act(node, Action::Gone(peer)) }
     }
 
     /// Creates the cluster on the first node. Repeats later, because a crash can lose the first entry.

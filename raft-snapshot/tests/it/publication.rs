@@ -298,6 +298,7 @@ fn a_single_disk_error_never_loses_a_published_snapshot() {
         let expected = if operation.kind == OperationKind::RemoveFile { 30 } else { 20 };
         assert_eq!(store.latest_index(), expected, "{operation:?}: {event:?}");
         assert_eq!(store.read().unwrap(), state_at(expected), "{operation:?}");
+        assert_eq!(store.files.fatal_error().is_some(), operation.kind == OperationKind::SyncDir);
         if operation.kind == OperationKind::SyncDir {
             let again = store.try_create(40);
             assert!(reason(&again).contains("an earlier sync of the folder failed"), "{}", reason(&again));

@@ -50,6 +50,7 @@ pub(super) struct Running {
     /// The data that survives the crash that [`Action::CrashAfter`] has scheduled, if there is one.
     pub(super) planned_crash: Option<Loss>,
     pub(super) disk_failed: bool,
+    pub(super) snapshot_failed: bool,
     /// The requests that the node has not answered.
     pub(super) unanswered: BTreeSet<Ticket>,
     /// The service of the application, if the cluster runs one.
@@ -136,6 +137,7 @@ impl SimNode {
             paused: None,
             planned_crash: None,
             disk_failed: false,
+            snapshot_failed: false,
             unanswered: BTreeSet::new(),
             serving,
             transport,
@@ -171,6 +173,11 @@ impl SimNode {
 
     pub(in crate::testing) const fn is_up(&self) -> bool {
         self.running.is_some()
+    }
+
+    /// Whether an injected fault is still going to crash the node.
+    pub(in crate::testing) fn will_crash(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| running.planned_crash.is_some())
     }
 
     /// Whether the node runs and is not paused.
@@ -324,11 +331,6 @@ impl Running {
         count
     }
 
-    pub(super) fn crash_after(&mut self, effects: u32, loss: Loss) {
-        self.transport.fuse.arm(effects);
-        self.planned_crash = Some(loss);
-    }
-
     /// The data that survives the planned crash, if that crash has occurred during the last flush.
     pub(super) fn interrupted(&self) -> Option<Loss> {
         self.planned_crash.filter(|_| self.transport.fuse.is_burnt())
@@ -349,7 +351,8 @@ impl Running {
     }
 
     /// Completes the oldest job of the snapshot store, or makes it fail. Returns `false` if there is no job.
-    pub(super) fn end_snapshot_job(&self, fails: bool) -> bool {
+    pub(super) fn end_snapshot_job(&mut self, fails: bool) -> bool {
+        self.snapshot_failed |= fails;
         let NodeSnapshots { queue, real } = &self.snapshots;
         match real {
             Some(real) => queue.let_do(|job| real.carry_out(job, fails)),

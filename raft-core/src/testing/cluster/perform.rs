@@ -73,8 +73,10 @@ impl Cluster {
             Action::TriggerSnapshot => self.with_running(node, |running| running.driver.trigger_snapshot()),
             Action::Crash(loss) => Ok(self.crash(node, loss)),
             Action::CrashAfter(effects, loss) => {
-                let running = self.nodes[node].running.as_mut();
-                Ok(running.map(|running| running.crash_after(effects.max(1), loss)).is_some())
+                let Some(running) = &mut self.nodes[node].running else { return Ok(false) };
+                running.transport.fuse.arm(effects.max(1));
+                running.planned_crash = Some(loss);
+                Ok(true)
             }
             Action::Restart(seed) => self.start(node, seed),
             Action::Pause => {

@@ -320,10 +320,7 @@ pub(super) struct NodeSnapshots {
 impl NodeSnapshots {
     fn serve<T>(&self, ask: impl FnOnce(&mut dyn SnapshotStore) -> T) -> T {
         let Some(real) = &self.real else { return ask(&mut self.queue.clone()) };
-        match &mut lock(&real.0).stores {
-            Ok(stores) => ask(stores.snapshots.store()),
-            Err(_) => unreachable!("a node starts only with open stores"),
-        }
+        ask(lock(&real.0).stores.as_mut().expect("a node starts only with open stores").snapshots.store())
     }
 }
 
@@ -350,5 +347,9 @@ impl SnapshotStore for NodeSnapshots {
 
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
         self.serve(|store| store.reader())
+    }
+
+    fn fatal_error(&self) -> Option<StoreError> {
+        self.serve(|store| store.fatal_error())
     }
 }

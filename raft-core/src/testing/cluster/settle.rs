@@ -53,7 +53,9 @@ impl Cluster {
         self.checker.observe_writes(node, running)?;
         if let Some(halt) = running.driver.halt() {
             let loss = running.planned_crash.unwrap_or_default();
-            if running.disk_failed && matches!(halt, Halt::LogFailed(_)) {
+            if (running.disk_failed && matches!(halt, Halt::LogFailed(_)))
+                || (running.snapshot_failed && matches!(halt, Halt::SnapshotStoreFailed(_)))
+            {
                 // A node must stop when its disk fails.
                 mark!(DiskFailed);
                 self.crash(node, loss);

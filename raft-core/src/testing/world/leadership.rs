@@ -21,15 +21,16 @@ const TRANSFERRED: u32 = 3;
 struct Leadership {
     leader: usize,
     term: Term,
+    incarnation: u64,
 }
 
 impl World {
     /// Causes several harmless events. The leader must keep its term. Before each event, all members follow
     /// one leader.
     pub(super) fn check_stable_leadership(&mut self) -> Result<(), Violation> {
-        // On a link that keeps messages in order, a late message from before the repair delays all later
-        // messages. The checks therefore start only after all late messages have arrived.
-        self.run_until(self.network.last_arrival(), |_| false)?;
+        // A late message from the phase of faults can delay heartbeats, or grant a pre-vote. The checks
+        // therefore start only after all late messages have arrived.
+        self.run_until(self.network.last_arrival, |_| false)?;
         self.isolate_follower()?;
         self.pause_all()?;
         self.delay_transfer()?;
@@ -121,7 +122,7 @@ impl World {
         self.act(before.leader, Action::Propose(Command::default()))?;
         let duration = self.dice.between(timeout, timeout * WATCHED);
         self.must_keep(before, duration, "all disks hang")?;
-        if !self.cluster.node(before.leader).is_up() {
+        if !self.is_same_process(before.leader, before.incarnation) {
             return Ok(());
         }
         let (start, reads) = (self.now, self.cluster.tally().reads);
@@ -135,7 +136,7 @@ impl World {
     fn must_keep(&mut self, before: Leadership, duration: Duration, cause: &str) -> Result<(), Violation> {
         let is_lost = self.run_until(self.now + duration, |world| !world.is_kept(before))?;
         // A fault that was planned earlier can have crashed the leader.
-        if !is_lost || !self.cluster.node(before.leader).is_up() {
+        if !is_lost || !self.is_same_process(before.leader, before.incarnation) {
             return Ok(());
         }
         let (leader, term, nodes) = (before.leader + 1, before.term, self.describe_nodes());
@@ -184,15 +185,13 @@ impl World {
     /// The leader, if all undamaged members follow it and it is not transferring its leadership.
     fn leadership(&self) -> Option<Leadership> {
         let leader = self.leader_from(0)?;
-        let raft = self.cluster.node(leader).raft()?;
+        let raft = self.cluster.node(leader).raft().filter(|raft| raft.handing_over_to().is_none())?;
         let term = raft.hard_state().current_term;
-        if raft.handing_over_to().is_some() {
-            return None;
-        }
         let known = |raft: &Raft| (raft.leader_id(), raft.hard_state().current_term);
         let follows = |node| self.cluster.node(node).raft().map(known) == Some((Some(node_id(leader)), term));
         let mut members = self.cluster.members().into_iter().filter(|node| self.is_sound(*node));
-        members.all(follows).then_some(Leadership { leader, term })
+        let incarnation = self.sites[leader].incarnation;
+        members.all(follows).then_some(Leadership { leader, term, incarnation })
     }
 
     /// The undamaged followers that can fail, one at a time, and still leave an undamaged quorum.

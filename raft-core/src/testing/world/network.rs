@@ -13,7 +13,6 @@ pub(super) const MAX_NODES: usize = 16;
 const STREAM: u64 = 1 << 32;
 
 /// The link from one node to another, in one direction.
-#[derive(Clone)]
 struct Link {
     dice: Dice,
     cut: bool,
@@ -24,6 +23,8 @@ struct Link {
 
 pub(super) struct Network {
     links: Vec<Link>,
+    /// The time by which all messages sent so far have arrived.
+    pub(super) last_arrival: Time,
 }
 
 impl Network {
@@ -34,7 +35,7 @@ impl Network {
             clogged_until: Time::ZERO,
             last: Time::ZERO,
         });
-        Self { links: links.collect() }
+        Self { links: links.collect(), last_arrival: Time::ZERO }
     }
 
     fn link(&mut self, from: usize, to: usize) -> &mut Link {
@@ -59,7 +60,9 @@ impl Network {
         if plan.duplicate_permille > 0 && link.dice.chance(plan.duplicate_permille) {
             let again = now.max(link.clogged_until) + link.second_delay(plan);
             queue.push(again, Event::Deliver(Box::new(sent.clone())));
+            self.last_arrival = self.last_arrival.max(again);
         }
+        self.last_arrival = self.last_arrival.max(at);
         queue.push(at, Event::Deliver(Box::new(sent)));
     }
 
@@ -80,11 +83,6 @@ impl Network {
         for link in &mut self.links {
             (link.cut, link.clogged_until) = (false, Time::ZERO);
         }
-    }
-
-    /// The time by which all messages sent so far on ordered links have arrived.
-    pub(super) fn last_arrival(&self) -> Time {
-        self.links.iter().map(|link| link.last).max().unwrap_or_default()
     }
 
     /// Cuts all links between `node` and the first `count` nodes, except the links between `node` and
