@@ -10,9 +10,9 @@ use raft_core::configuration::MemberRole;
 use raft_core::driver::{Parts, SnapshotPolicy};
 use raft_core::error::{Halt, ProposeError, ReadError};
 use raft_core::node::{Command, Consistency, NodeHandle, NodeTask, Sinks, channels, start};
-use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
+use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotMeta, SnapshotOffer, SnapshotView};
 use raft_core::state_machine::{ApplyError, StateMachine};
-use raft_core::storage::{LogStore, ReadRequest, SnapshotStore, Write};
+use raft_core::storage::{SnapshotEvent, SnapshotStore, StoreError};
 use raft_core::testing::sim_log::{LogImage, SimLog};
 use raft_core::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
 use raft_core::transport::{SendError, TransferId, Transport, TransportEvent};
@@ -21,74 +21,12 @@ use raft_core::{Block, Configuration, LogIndex, Message, NodeId, Options, RoleNa
 use tokio::sync::mpsc;
 
 use crate::support::ledger::{Ledger, POISON};
+use crate::support::prompt::{PromptLog, PromptSnapshots};
 use crate::support::{id, offer, put, remove, voters};
 
 /// Waits for a future, and panics after 20 seconds.
 async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), future).await.expect("it takes too long")
-}
-
-/// A log that completes each request at once, without a thread. While `stuck` is set, all requests wait.
-#[derive(Clone)]
-struct PromptLog {
-    log: SimLog,
-    stuck: Arc<AtomicBool>,
-}
-
-impl PromptLog {
-    fn run(&self) {
-        if !self.stuck.load(Ordering::Relaxed) {
-            self.log.run();
-        }
-    }
-}
-
-impl LogStore for PromptLog {
-    fn submit(&mut self, write: Write) {
-        self.log.submit(write);
-        self.run();
-    }
-
-    fn read(&mut self, request: ReadRequest) {
-        self.log.read(request);
-        self.run();
-    }
-
-    fn compact(&mut self, through: LogIndex) {
-        self.log.compact(through);
-    }
-}
-
-/// A snapshot store that completes each job at once, without a thread.
-#[derive(Clone)]
-struct PromptSnapshots(SimSnapshots);
-
-impl SnapshotStore for PromptSnapshots {
-    fn latest(&self) -> Option<SnapshotInfo> {
-        self.0.latest()
-    }
-
-    fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {
-        self.0.create(meta, view);
-        self.0.run();
-    }
-
-    fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)> {
-        self.0.source()
-    }
-
-    fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink> {
-        self.0.sink(offer)
-    }
-
-    fn publish(&mut self, info: SnapshotInfo) {
-        self.0.publish(info);
-        self.0.run();
-    }
-
-    fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
-        self.0.reader()
-    }
 }
 
 /// The event channels of all nodes.
@@ -131,7 +69,7 @@ struct Running<M: StateMachine = Ledger> {
     task: NodeTask,
     sinks: Sinks,
     log: PromptLog,
-    snapshots: SimSnapshots,
+    snapshots: PromptSnapshots,
     accepted: mpsc::UnboundedReceiver<Box<dyn ChunkSink>>,
 }
 
@@ -140,7 +78,8 @@ impl<M: StateMachine> Running<M> {
         let (sinks, events) = channels();
         let (log, recovered) = SimLog::open(log, sinks.log.clone());
         let log = PromptLog { log, stuck: Arc::new(AtomicBool::new(false)) };
-        let (snapshots, _) = SimSnapshots::open(snapshots, sinks.snapshots.clone());
+        let (store, _) = SimSnapshots::open(snapshots, sinks.snapshots.clone());
+        let snapshots = PromptSnapshots { store, fatal_error: Arc::default() };
         hub.lock().unwrap().insert(id(number), sinks.transport.clone());
         let (accepted_sender, accepted) = mpsc::unbounded_channel();
         let transport = HubTransport { own: id(number), hub: Arc::clone(hub), accepted: accepted_sender };
@@ -152,7 +91,7 @@ impl<M: StateMachine> Running<M> {
             recovered,
             log: log.clone(),
             transport,
-            snapshots: PromptSnapshots(snapshots.clone()),
+            snapshots: snapshots.clone(),
             state_machine,
         };
         let (handle, task) = start(parts, events).unwrap();
@@ -349,6 +288,25 @@ async fn a_failed_log_stops_the_node_with_an_error() {
 }
 
 #[tokio::test]
+async fn a_snapshot_store_with_a_fatal_error_stops_the_node() {
+    let reason: StoreError = Arc::new(std::io::Error::other("fsync: EIO"));
+    for is_receiving in [false, true] {
+        let node = alone().await;
+        node.snapshots.fatal_error.set(Arc::clone(&reason)).unwrap();
+        if is_receiving {
+            let offer = offer(2, SnapshotMeta::NONE);
+            let failed = TransportEvent::SnapshotReceived { from: id(2), offer, complete: false };
+            node.sinks.transport.send(failed).await.unwrap();
+        } else {
+            let (last, reason) = (SnapshotMeta::NONE.last, Arc::clone(&reason));
+            (node.sinks.snapshots)(SnapshotEvent::Failed { last, received: false, reason });
+        }
+        let halt = soon(node.task).await.unwrap().unwrap_err();
+        assert_eq!(halt.to_string(), "snapshot store failed: fsync: EIO");
+    }
+}
+
+#[tokio::test]
 async fn a_node_starts_again_from_its_snapshot_and_log() {
     let node = alone().await;
     for command in ["a", "b"] {
@@ -358,7 +316,7 @@ async fn a_node_starts_again_from_its_snapshot_and_log() {
     propose(&node.handle, "c").await.unwrap();
     soon(node.handle.shutdown()).await;
     soon(node.task).await.unwrap().unwrap();
-    let snapshots = node.snapshots.crash(false);
+    let snapshots = node.snapshots.store.crash(false);
     assert_eq!(snapshots.files().len(), 1);
     let log = node.log.log.with_durable(LogImage::clone);
     let node = Running::start(1, &Hub::default(), log, snapshots, Ledger::default());

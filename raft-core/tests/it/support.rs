@@ -13,6 +13,7 @@ mod disk;
 pub(crate) mod ledger;
 mod network;
 mod peer;
+pub(crate) mod prompt;
 pub(crate) mod wire;
 
 pub(crate) use disk::Disk;

@@ -21,7 +21,6 @@ const TRANSFERRED: u32 = 3;
 struct Leadership {
     leader: usize,
     term: Term,
-    incarnation: u64,
 }
 
 impl World {
@@ -122,9 +121,6 @@ impl World {
         self.act(before.leader, Action::Propose(Command::default()))?;
         let duration = self.dice.between(timeout, timeout * WATCHED);
         self.must_keep(before, duration, "all disks hang")?;
-        if !self.is_same_process(before.leader, before.incarnation) {
-            return Ok(());
-        }
         let (start, reads) = (self.now, self.cluster.tally().reads);
         self.act(before.leader, Action::Read(ReadProof::Quorum))?;
         if !self.run_until(start + timeout, |world| world.cluster.tally().reads > reads)? {
@@ -135,8 +131,7 @@ impl World {
 
     fn must_keep(&mut self, before: Leadership, duration: Duration, cause: &str) -> Result<(), Violation> {
         let is_lost = self.run_until(self.now + duration, |world| !world.is_kept(before))?;
-        // A fault that was planned earlier can have crashed the leader.
-        if !is_lost || !self.is_same_process(before.leader, before.incarnation) {
+        if !is_lost {
             return Ok(());
         }
         let (leader, term, nodes) = (before.leader + 1, before.term, self.describe_nodes());
@@ -190,8 +185,7 @@ impl World {
         let known = |raft: &Raft| (raft.leader_id(), raft.hard_state().current_term);
         let follows = |node| self.cluster.node(node).raft().map(known) == Some((Some(node_id(leader)), term));
         let mut members = self.cluster.members().into_iter().filter(|node| self.is_sound(*node));
-        let incarnation = self.sites[leader].incarnation;
-        members.all(follows).then_some(Leadership { leader, term, incarnation })
+        members.all(follows).then_some(Leadership { leader, term })
     }
 
     /// The undamaged followers that can fail, one at a time, and still leave an undamaged quorum.

@@ -259,11 +259,11 @@ impl World {
     }
 
     /// Whether the node can be part of a quorum that serves requests. A node with damage only in applied
-    /// entries can serve requests, because a snapshot replaces these entries, unless the node crashes first.
+    /// entries can serve requests, because a snapshot replaces these entries.
     pub(super) fn can_serve(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
         let heals = || view.applied().is_some_and(|applied| view.first_damaged(applied).is_none());
-        self.is_sound(node) || (!view.is_gone && !view.will_crash() && heals())
+        self.is_sound(node) || (!view.is_gone && heals())
     }
 
     fn can_lose(&self, node: usize) -> bool {

@@ -78,6 +78,12 @@ impl World {
 
     /// Repairs a random quorum, and returns it. Each other node gets a lasting fault.
     fn heal_quorum(&mut self) -> Result<Vec<usize>, Violation> {
+        // Planned crashes happen now, so that none interrupts the phases without faults.
+        for node in 0..self.cluster.node_count() {
+            if self.cluster.node(node).will_crash() {
+                self.crash(node)?;
+            }
+        }
         let core = self.draw_quorum();
         self.endpoints.clone_from(&core);
         self.plan.end_faults();
