@@ -4,8 +4,8 @@
 //! called. Later calls on the older sink return an error. No sink writes to a finished file, so a verified
 //! file never changes.
 //!
-//! Each method of a sink locks the [`Inbox`], and so does the publication of a received file. No other
-//! operation of the store waits for this lock.
+//! Each method of a sink locks the [`Inbox`], and so does the worker. The methods that the driver calls never
+//! wait for this lock.
 
 use std::path::PathBuf;
 

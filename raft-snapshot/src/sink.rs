@@ -20,7 +20,7 @@ use crate::error::{FsError, TransferError};
 use crate::flaw::Flaw;
 use crate::folder::{drop_cache, failed, sync_file};
 use crate::format::{TRAILER_BYTES, check};
-use crate::inbox::Received;
+use crate::inbox::{Inbox, Received};
 use crate::layout::{Layout, read_range};
 use crate::name::Name;
 use crate::options::{MAX_CHUNK_BYTES, Options};
@@ -69,12 +69,17 @@ impl<F: Fs> FileSink<F> {
     }
 
     /// Removes the file after an error. If the disk is full, also makes room for the next attempt.
-    fn abandon(&mut self, error: &io::Error) {
+    fn abandon(&mut self, inbox: &mut Inbox<F::File>, error: &io::Error) {
         self.stage = Stage::Failed;
         self.shared.folder.discard(&self.part());
-        if is_full(error)
-            && let Err(error) = self.remove_older_snapshots()
-        {
+        if !is_full(error) {
+            return;
+        }
+        // The node has accepted another offer, so it does not publish an earlier file any more.
+        if let Some(Received { part, .. }) = inbox.finished.take() {
+            self.shared.folder.discard(&part);
+        }
+        if let Err(error) = self.remove_older_snapshots() {
             tracing::warn!(%error, "cannot remove an old snapshot to make room for a received one");
         }
     }
@@ -142,7 +147,8 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             return Ok(all_chunks(&self.info));
         }
         self.remove_other_parts(inbox.finished.as_ref().map(|received| &*received.part))?;
-        let (file, held) = self.open_part(&self.part()).inspect_err(|error| self.abandon(error))?;
+        let (file, held) =
+            self.open_part(&self.part()).inspect_err(|error| self.abandon(&mut inbox, error))?;
         self.stage = Stage::Receiving { file, held: held.clone() };
         Ok(held)
     }
@@ -150,7 +156,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
     fn write_chunk(&mut self, number: u64, bytes: &[u8]) -> io::Result<()> {
         let last = self.last();
         let shared = Arc::clone(&self.shared);
-        let inbox = shared.inbox();
+        let mut inbox = shared.inbox();
         inbox.check_owner(self.ticket, last)?;
         let Stage::Receiving { file, held } = &mut self.stage else {
             return Err(TransferError::OutOfOrder { last, called: "write_chunk" }.into());
@@ -167,7 +173,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         }
         held.insert(number);
         let written = written.map_err(failed("write to the file", &self.part()));
-        Ok(written.inspect_err(|error| self.abandon(&error.source))?)
+        Ok(written.inspect_err(|error| self.abandon(&mut inbox, &error.source))?)
     }
 
     fn finish(&mut self) -> io::Result<()> {
@@ -184,7 +190,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             _ => return Err(TransferError::OutOfOrder { last, called: "finish" }.into()),
         };
         let part = self.part();
-        let snapshot = self.prove(file, &part).inspect_err(|error| self.abandon(error))?;
+        let snapshot = self.prove(file, &part).inspect_err(|error| self.abandon(&mut inbox, error))?;
         inbox.finished = Some(Received { part, snapshot });
         self.stage = Stage::Finished;
         Ok(())

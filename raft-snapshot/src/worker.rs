@@ -115,6 +115,7 @@ impl<F: Fs> Worker<F> {
         let part = self.shared.folder.path_of(Name::Creating(meta.last));
         self.shared.folder.remove(&part)?;
         self.retire();
+        self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, view);
         if written.as_ref().is_err_and(JobError::is_full) && self.published.len() > 1 {
             // The disk has no space for a third snapshot, so remove the older published one. Sync the folder,
@@ -153,9 +154,9 @@ impl<F: Fs> Worker<F> {
         // Keep the inbox locked until the file is published, so that no sink writes to the file.
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
+        self.check_newer(info.meta.last)?;
         let received = inbox.finished.take_if(|received| received.snapshot.info == *info);
         let Received { part, snapshot } = received.ok_or(JobError::NotReceived { last: info.meta.last })?;
-        self.check_newer(info.meta.last).inspect_err(|_| shared.folder.discard(&part))?;
         self.enter(&part, snapshot)
     }
 
@@ -180,11 +181,20 @@ impl<F: Fs> Worker<F> {
         let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);
         self.keep(if lacks_room { 1 } else { KEPT });
-        let names = self.shared.folder.names().unwrap_or_default();
-        let is_useless =
-            |name: &Name| matches!(name, Name::Receiving(last, _) if !self.shared.is_newer(*last));
+        self.remove_parts_through(self.shared.last());
+    }
+
+    /// Removes the unpublished files of transfers that are not newer than a snapshot that ends at `covered`.
+    fn remove_parts_through(&self, covered: EntryId) {
+        let is_useless = |last: EntryId| last.index <= covered.index || last.term < covered.term;
+        // A removed file occupies its space until it is closed.
+        drop(self.shared.inbox().finished.take_if(|received| is_useless(received.snapshot.info.meta.last)));
         let folder = &self.shared.folder;
-        names.into_iter().filter(is_useless).for_each(|name| folder.discard(&folder.path_of(name)));
+        for name in folder.names().unwrap_or_default() {
+            if matches!(name, Name::Receiving(last, _) if is_useless(last)) {
+                folder.discard(&folder.path_of(name));
+            }
+        }
     }
 
     /// Removes all snapshots except the newest `count`. If a removal fails, the next job tries again.

@@ -359,6 +359,26 @@ fn the_older_snapshot_is_removed_if_a_received_one_needs_its_room() {
 }
 
 #[test]
+fn a_received_file_that_was_never_published_gives_way_on_a_full_disk() {
+    for is_received in [false, true] {
+        let fs = disk();
+        let mut store = Store::open(&fs);
+        let (unused, mut source) = from_another_node(20);
+        transfer(&unused, &mut *source, &mut *store.sink(&unused)).unwrap();
+        let (info, mut source) = from_another_node(30);
+        fs.set_capacity(Some((info.length + unused.length - 1) as usize));
+        if is_received {
+            transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
+            transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
+            store.publish(&info);
+        } else {
+            store.create(30);
+        }
+        assert_eq!(snapshots(&fs), [file_name(30)]);
+    }
+}
+
+#[test]
 fn large_snapshots_are_written_and_received_with_a_sync_after_every_4_mib() {
     let disks = [disk(), disk()];
     let [mut sender, mut receiver] =
