@@ -394,7 +394,11 @@ impl<F: Fs> Background<F> {
 
     /// Returns an error if a segment could not be removed. In this case, the log must stop.
     pub(crate) fn check(&self) -> Result<(), IoFailure> {
-        lock(&self.0.orders).failure.take().map_or(Ok(()), Err)
+        let orders = &mut *lock(&self.0.orders);
+        let Some(failure) = orders.failure.take() else { return Ok(()) };
+        // Removing a later segment would leave a gap in the log.
+        orders.unneeded.clear();
+        Err(failure)
     }
 
     /// Waits for work, or for the next attempt on a full disk. Returns `false` once the log is closed.
