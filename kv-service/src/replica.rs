@@ -196,10 +196,15 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     /// [`Halt`] if the replica had already stopped, to protect the safety of Raft.
+    ///
+    /// # Panics
+    /// If the task of the node has panicked, for example in the state machine.
     pub async fn stop(mut self) -> Result<(), Halt> {
         self.node.shutdown().await;
-        // If the task has panicked, the panic hook has already printed the message.
-        (&mut self.task).await.unwrap_or(Ok(()))
+        match (&mut self.task).await {
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            ended => ended.unwrap_or(Ok(())),
+        }
     }
 }
 

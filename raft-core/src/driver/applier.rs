@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::SnapshotPolicy;
@@ -85,7 +86,7 @@ impl<M: StateMachine> StateJob<M> {
     pub fn run(self) -> StateJobDone<M> {
         let Self { mut state, at, work } = self;
         let mut applied = None;
-        let result = match work {
+        let run = AssertUnwindSafe(|| match work {
             Work::Restore(Some(mut reader)) => state.restore(&mut *reader),
             Work::Restore(None) => {
                 Err(io::Error::new(io::ErrorKind::NotFound, "the published snapshot is not the newest one")
@@ -95,7 +96,9 @@ impl<M: StateMachine> StateJob<M> {
                 let (blocks, replies) = applied.insert((blocks, Vec::new()));
                 state.apply(blocks, replies)
             }
-        };
+        });
+        // A panic must stop the node. Otherwise the node would wait for its state machine forever.
+        let result = catch_unwind(run).unwrap_or_else(|_| Err("the state machine has panicked".into()));
         StateJobDone { state, at, applied, result: result.map_err(Arc::from) }
     }
 }

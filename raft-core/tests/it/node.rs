@@ -20,7 +20,7 @@ use raft_core::types::ClusterId;
 use raft_core::{Block, Configuration, LogIndex, Message, NodeId, Options, RoleName, Term};
 use tokio::sync::mpsc;
 
-use crate::support::ledger::{Ledger, POISON};
+use crate::support::ledger::{Ledger, PANIC, POISON};
 use crate::support::prompt::{PromptLog, PromptSnapshots};
 use crate::support::{id, offer, put, remove, voters};
 
@@ -277,6 +277,14 @@ async fn a_command_that_cannot_be_applied_stops_the_node_with_an_error() {
     assert!(matches!(halt, Halt::StateMachineFailed { .. }), "{halt}");
     assert_eq!(propose(&node.handle, "late").await, Err(ProposeError::Stopped));
     assert_eq!(soon(node.handle.read(Consistency::Serializable, commands)).await, Err(ReadError::Stopped));
+}
+
+#[tokio::test]
+async fn a_panic_of_the_state_machine_on_a_background_thread_stops_the_node() {
+    let node = alone().await;
+    assert_eq!(propose(&node.handle, PANIC).await, Err(ProposeError::Unknown));
+    let halt = soon(node.task).await.unwrap().unwrap_err();
+    assert!(halt.to_string().ends_with("the state machine has panicked"), "{halt}");
 }
 
 #[tokio::test]

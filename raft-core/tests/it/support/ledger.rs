@@ -16,6 +16,9 @@ pub(crate) const MUTE: &str = "mute";
 /// `Ledger` reports that this command takes 256 times as long to apply as any other.
 pub(crate) const COSTLY: &str = "costly";
 
+/// `Ledger` requests a background thread for this command, and then panics.
+pub(crate) const PANIC: &str = "panic";
+
 /// Records all commands in order. The reply to an entry is the number of commands applied so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ledger {
@@ -27,6 +30,7 @@ impl StateMachine for Ledger {
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<usize>) -> Result<(), ApplyError> {
         for entry in batch.iter().flat_map(Block::entries) {
+            assert_ne!(entry.payload, PANIC.as_bytes());
             if entry.payload == POISON.as_bytes() {
                 return Err("poisoned".into());
             }
@@ -42,7 +46,11 @@ impl StateMachine for Ledger {
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        if entry.payload == COSTLY.as_bytes() { 256 } else { 1 }
+        match str::from_utf8(entry.payload) {
+            Ok(COSTLY) => 256,
+            Ok(PANIC) => u64::MAX,
+            _ => 1,
+        }
     }
 
     fn freeze(&self) -> Box<dyn SnapshotView> {
