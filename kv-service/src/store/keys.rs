@@ -7,6 +7,7 @@ mod queue;
 mod tree;
 mod version;
 
+use std::cmp::Ordering;
 use std::iter;
 use std::ops::{Bound, RangeBounds};
 
@@ -102,7 +103,22 @@ impl Keys {
         let revision = if revision == 0 { u64::MAX } else { revision };
         // Reads of the newest revision do not need the deleted keys.
         let gone = (revision < self.revision()).then(|| self.gone.range(bounds));
-        let newest = merged(self.live.range(bounds), gone.into_iter().flatten());
+        let newest = merged(self.live.range(bounds), gone.into_iter().flatten(), Ordering::Less);
+        newest.map(move |newest| self.changes.version_at(newest, revision))
+    }
+
+    /// Like [`visited`](Self::visited), but in descending order, for the keys that are less than `before`.
+    pub(super) fn descending<'a>(
+        &'a self,
+        range: KeyRange<'_>,
+        before: &[u8],
+        revision: u64,
+    ) -> impl Iterator<Item = Option<&'a Version>> {
+        let end = [range.end, before].into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
+        let bounds = bounds(KeyRange { end, ..range }, &[]);
+        let revision = if revision == 0 { u64::MAX } else { revision };
+        let gone = (revision < self.revision()).then(|| self.gone.descending(bounds));
+        let newest = merged(self.live.descending(bounds), gone.into_iter().flatten(), Ordering::Greater);
         newest.map(move |newest| self.changes.version_at(newest, revision))
     }
 
@@ -340,14 +356,15 @@ fn bounds<'a>(range: KeyRange<'a>, after: &'a [u8]) -> Bounds<'a> {
     (start, if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end) })
 }
 
-/// Merges two sorted sequences that have no key in common.
+/// Merges two sorted sequences that have no key in common. `order` compares each key with the next one.
 fn merged<'a>(
     left: impl Iterator<Item = &'a Version>,
     right: impl Iterator<Item = &'a Version>,
+    order: Ordering,
 ) -> impl Iterator<Item = &'a Version> {
     let (mut left, mut right) = (left.peekable(), right.peekable());
     iter::from_fn(move || match (left.peek(), right.peek()) {
-        (Some(first), Some(second)) if second.key() < first.key() => right.next(),
+        (Some(first), Some(second)) if second.key().cmp(first.key()) == order => right.next(),
         (None, _) => right.next(),
         _ => left.next(),
     })

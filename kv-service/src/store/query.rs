@@ -95,20 +95,23 @@ impl Keys {
         let is_sorted = query.order == Order::default();
         let after = if is_sorted { &query.after[..] } else { &[] };
         let total = if query.total { self.count(range, after, query.revision, most)? } else { 0 };
-        let visited = self.visited(range, after, query.revision).take_while(|_| {
+        let may_visit = |_: &Option<&Version>| {
             left.set(left.get().saturating_sub(1));
             left.get() > 0
-        });
-        let mut matching = visited.flatten().filter(|version| query.bounds.admit(&version.meta()));
+        };
+        let matches = |version: &&Version| query.bounds.admit(&version.meta());
+        let ascending = || self.visited(range, after, query.revision).take_while(may_visit).flatten();
         let page = if is_sorted {
-            fill(&mut matching, query)
+            fill(&mut ascending().filter(matches), query)
+        } else if query.order.by == SortBy::Key {
+            let descending = self.descending(range, &query.after, query.revision);
+            fill(&mut descending.take_while(may_visit).flatten().filter(matches), query)
         } else {
-            let mut all: Vec<_> = matching.collect();
+            let mut all: Vec<_> = ascending().filter(matches).collect();
             sort(&mut all, query.order);
-            let first = match (&query.after[..], query.order.by) {
-                ([], _) => 0,
-                (after, SortBy::Key) => all.partition_point(|version| version.key() >= after),
-                (after, _) => all.iter().take_while(|version| version.key() != after).count() + 1,
+            let first = match &query.after[..] {
+                [] => 0,
+                after => all.iter().take_while(|version| version.key() != after).count() + 1,
             };
             fill(&mut all.into_iter().skip(first), query)
         };

@@ -114,6 +114,14 @@ impl Tree {
         leaves.flatten()
     }
 
+    /// Like [`range`](Self::range), but in descending order. Each version takes O(log n).
+    pub(super) fn descending<'a>(
+        &'a self,
+        bounds: Bounds<'_>,
+    ) -> impl Iterator<Item = &'a Version> + use<'a> {
+        self.ranks(bounds).rev().map(|rank| &self.root.leaf_from(rank)[0])
+    }
+
     /// Returns the ranks of the keys in a range. The *rank* of a key is the number of smaller keys.
     fn ranks(&self, (start, end): Bounds<'_>) -> Range<usize> {
         let before = |key| self.root.rank(key).unwrap_or_else(|rank| rank);

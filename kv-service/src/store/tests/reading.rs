@@ -123,6 +123,18 @@ fn a_descending_page_continues_after_a_key_that_does_not_exist() {
 }
 
 #[test]
+fn the_last_key_of_a_large_range_is_a_quick_read() {
+    let mut store = Store::new();
+    for number in 0..2_000_u16 {
+        apply(&mut store, &put(&number.to_be_bytes(), b""));
+    }
+    let order = Order { by: SortBy::Key, descending: true };
+    let query = RangeQuery { limit: 1, order, ..RangeQuery::default() };
+    assert!(store.quick_range(&query).is_some());
+    assert_eq!(page(&store, &query).0, [1_999_u16.to_be_bytes()]);
+}
+
+#[test]
 fn sorting_long_values_is_not_a_quick_read() {
     let mut store = Store::new();
     for key in [b"a", b"b"] {
