@@ -121,13 +121,10 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         loop {
             let next = match self.encoding {
                 Encoding::Grpc => self.next_message().await?,
-                Encoding::Json => json::read_next(&mut self.rest)?.map(|message| (message, Share::none())),
+                Encoding::Json => self.next_text().await?,
             };
             if next.is_some() {
                 return Ok(next);
-            }
-            if self.encoding == Encoding::Json && self.rest.len() > MOST_STREAM_BYTES {
-                return Err(too_long(self.rest.len(), MOST_STREAM_BYTES));
             }
             let Some(data) = self.data().await? else {
                 return match self.rest.trim_ascii().is_empty() {
@@ -144,9 +141,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         let Some(length) = announced(&self.rest)? else { return Ok(None) };
         let rest = async {
             while self.rest.len() < length {
-                self.reserve(self.rest.len())?;
-                let data = self.data().await?;
-                self.rest.extend_from_slice(&data.ok_or_else(|| invalid("the call ends within a request"))?);
+                self.continue_request().await?;
             }
             Ok::<_, Status>(())
         };
@@ -158,6 +153,36 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             self.rest = BytesMut::from(&self.rest[..]);
         }
         Ok(Some((self.decode(message.slice(PREFIX_BYTES..))?, share)))
+    }
+
+    /// Reads the next request of a JSON stream. The rest of a long one must arrive within [`REST_TIMEOUT`].
+    async fn next_text(&mut self) -> Result<Option<(M, Share)>, Status> {
+        let is_long = self.rest.len() > SHORT_BYTES;
+        let read = async {
+            loop {
+                match json::read_next(&mut self.rest)? {
+                    None if self.rest.len() > MOST_STREAM_BYTES => {
+                        return Err(too_long(self.rest.len(), MOST_STREAM_BYTES));
+                    }
+                    None if self.rest.len() > SHORT_BYTES => self.continue_request().await?,
+                    message => return Ok(message),
+                }
+            }
+        };
+        let message = timeout(REST_TIMEOUT, read).await.unwrap_or_else(|_elapsed| Err(late()))?;
+        if is_long && self.rest.len() <= SHORT_BYTES {
+            self.rest = BytesMut::from(&self.rest[..]);
+            self.reserved = (Share::none(), Share::none());
+        }
+        Ok(message.map(|message| (message, Share::none())))
+    }
+
+    /// Reserves memory for an incomplete request, and waits for more of its bytes.
+    async fn continue_request(&mut self) -> Result<(), Status> {
+        self.reserve(self.rest.len())?;
+        let data = self.data().await?;
+        self.rest.extend_from_slice(&data.ok_or_else(|| invalid("the call ends within a request"))?);
+        Ok(())
     }
 
     async fn text(&mut self) -> Result<(M, Share), Status> {
