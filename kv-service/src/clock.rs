@@ -10,7 +10,7 @@
 //!
 //! If the leader's process is suspended, the cluster time advances by at most one election timeout during the
 //! suspension. So a long suspension of all nodes does not make the leases expire before clients can renew
-//! them.
+//! them. A command that takes long to apply, such as a large delete, counts as a suspension.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -157,6 +157,10 @@ pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, patience: Durati
                     continue;
                 }
             }
+        }
+        if leads {
+            // Delays the next tick while a long command occupies the store, because renewals wait too.
+            _ = node.read(Consistency::Serializable, |_| ()).await;
         }
         if let Ok(Err(_stopped)) = timeout(TICK, observed.changed()).await {
             return;
