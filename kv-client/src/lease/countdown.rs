@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// The longest time between two readings of the clocks. A timer alone would not notice a suspension.
-const CHECK: Duration = Duration::from_millis(250);
+/// The time between two readings of the clocks. A timer alone would not notice a suspension.
+const CHECK: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Countdown {

@@ -32,9 +32,9 @@ use super::Applied;
 use super::hash::HashSum;
 use super::record;
 
-/// The maximum number of open sessions. With 10,000 sessions that all have the maximum number of
-/// stored replies, the store uses about 1.5 GB for them.
-pub const MAX_SESSIONS: u64 = 10_000;
+/// The maximum number of open sessions. If all sessions have the maximum number of
+/// stored replies, the store uses about 3 GB for them.
+pub const MAX_SESSIONS: u64 = 20_000;
 
 #[derive(Clone, Debug)]
 pub(super) struct Session {
