@@ -254,6 +254,8 @@ fn a_prefix_lists_its_keys_in_order_with_limit_and_after() {
     }
     bed.run(&["get", "--prefix", "a/"]).prints("a/1\tA/1\na/2\tA/2\na/3\tA/3\n");
     bed.run(&["get", "--prefix", "a/", "--limit", "1", "--after", "a/1", "--keys-only"]).prints("a/2\n");
+    let newest_first = ["get", "--prefix", "a/", "--keys-only", "--sort-by", "mod-revision", "--descending"];
+    bed.run(&newest_first).prints("a/3\na/1\na/2\n");
     bed.run(&["get", "--prefix", "none"]).prints("");
     let table = "KEY  VALUE  REVISION  VERSION\nb    B      5         1\n";
     bed.run(&["-o", "table", "get", "--prefix", "b"]).prints(table);

@@ -43,6 +43,21 @@ async fn the_command_ends_when_kvctl_is_killed() {
 }
 
 #[tokio::test]
+async fn the_watchdog_survives_a_sigterm_to_all_processes() {
+    let cluster = Cluster::start(1);
+    let (mut holder, output) = run(&cluster, &[], "trap '' TERM; sleep 1; echo; sleep 60; true").await;
+    let parent = format!("PPid:\t{}\n", holder.id().unwrap());
+    for process in std::fs::read_dir("/proc").unwrap().flatten() {
+        if std::fs::read_to_string(process.path().join("status")).is_ok_and(|text| text.contains(&parent)) {
+            let id = process.file_name().to_str().unwrap().parse().unwrap();
+            kill_process(Pid::from_raw(id).unwrap(), Signal::TERM).unwrap();
+        }
+    }
+    holder.kill().await.unwrap();
+    all_end(output).await;
+}
+
+#[tokio::test]
 async fn the_command_ends_when_an_operator_deletes_the_lock() {
     let cluster = Cluster::start(1);
     let (mut holder, output) = hold(&cluster, "1h").await;

@@ -132,10 +132,13 @@ async fn the_command_of_a_watch_gets_values_of_any_length() {
     let cluster = Cluster::start(1);
     for length in [1_000_000, 2] {
         cluster.client().put("k", "x".repeat(length)).await.unwrap();
+        cluster.client().delete("k").await.unwrap();
     }
     let mut watch = tokio::process::Command::from(kvctl());
     watch.args(["-e", &cluster.nodes[0].client, "watch", "k", "--rev", "2"]);
-    watch.args(["--exec", "echo $(wc -c) ${KV_VALUE-unset}"]).stdout(std::process::Stdio::piped());
+    watch
+        .args(["--only-puts", "--exec", "echo $(wc -c) ${KV_VALUE-unset}"])
+        .stdout(std::process::Stdio::piped());
     let mut watch = watch.kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     for expected in ["1000000 unset", "2 xx"] {

@@ -3,8 +3,8 @@
 use std::io::{self, BufWriter, IsTerminal, Write};
 
 use anyhow::Result;
-use clap::Args;
-use kv_client::command::{MAX_PAGE_KEYS, RangeQuery, prefix_end};
+use clap::{Args, ValueEnum};
+use kv_client::command::{MAX_PAGE_KEYS, Order, RangeQuery, SortBy, prefix_end};
 use kv_client::{Client, Record};
 
 use crate::cli::{Global, ReadArgs};
@@ -26,6 +26,12 @@ pub(crate) struct GetArgs {
     /// Start after this key
     #[arg(long, requires = "prefix", value_name = "KEY")]
     after: Option<Key>,
+    /// Sort the keys by this property
+    #[arg(long, requires = "prefix", value_name = "PROPERTY", default_value = "key")]
+    sort_by: Property,
+    /// Print the keys in descending order
+    #[arg(long, requires = "prefix")]
+    descending: bool,
     /// Print only the keys, without values
     #[arg(long, requires = "prefix")]
     keys_only: bool,
@@ -34,6 +40,27 @@ pub(crate) struct GetArgs {
     count_only: bool,
     #[command(flatten)]
     read: ReadArgs,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Property {
+    Key,
+    Version,
+    CreateRevision,
+    ModRevision,
+    Value,
+}
+
+impl From<Property> for SortBy {
+    fn from(property: Property) -> Self {
+        match property {
+            Property::Key => Self::Key,
+            Property::Version => Self::Version,
+            Property::CreateRevision => Self::CreateRevision,
+            Property::ModRevision => Self::ModRevision,
+            Property::Value => Self::Value,
+        }
+    }
 }
 
 pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
@@ -76,6 +103,7 @@ async fn many(client: &Client, global: &Global, args: GetArgs) -> Result<()> {
         after: args.after.unwrap_or_default().0,
         limit: left.min(u64::from(MAX_PAGE_KEYS)) as u32,
         keys_only: args.keys_only,
+        order: Order { by: args.sort_by.into(), descending: args.descending },
         ..RangeQuery::default()
     };
     let mut scan = client.scan(query);

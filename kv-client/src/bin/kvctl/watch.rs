@@ -31,6 +31,12 @@ pub(crate) struct WatchArgs {
     /// Start with the changes of this revision [default: the next revision]
     #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
+    /// Report only puts
+    #[arg(long, conflicts_with = "only_deletes")]
+    only_puts: bool,
+    /// Report only deletions
+    #[arg(long)]
+    only_deletes: bool,
     /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY, KV_VALUE
     /// and KV_REVISION describe the change. Standard input also contains the value. KV_VALUE is unset if the
     /// value has more than 100 kB, or contains a 0 byte. If the command fails, the watch continues
@@ -72,6 +78,11 @@ pub(crate) async fn watch(client: &Client, output: Option<Format>, args: WatchAr
     }
     let watch = if args.prefix { client.watch_prefix(key) } else { client.watch(key) };
     let mut watch = watch.since(args.revision);
+    if args.only_puts {
+        watch = watch.only_puts();
+    } else if args.only_deletes {
+        watch = watch.only_deletes();
+    }
     loop {
         let update = watch.next().await?;
         for change in &update.changes {

@@ -26,8 +26,10 @@ use crate::signals::Stopped;
 ///
 /// The script remembers the processes that it has found, because a signal can end their parents. It
 /// identifies them by id and start time, because the system reuses ids. The search takes some time, so the
-/// script suspends the command before it searches for processes to kill.
+/// script suspends the command before it searches for processes to kill. The script ignores the signals that
+/// a service manager sends to all processes, because it must end last.
 const WATCHDOG: &str = r#"
+    trap '' TERM INT HUP
     identify() { stat=; read -r stat < /proc/$1/stat; set -- $1 ${stat##*) }; id=$1:${21}; }
     remembered() { for old in $known; do identify ${old%:*}; [ $id = $old ] && echo ${old%:*}; done; }
     marked() { grep -ls "$0" /proc/[0-9]*/environ | cut -d/ -f3; }
