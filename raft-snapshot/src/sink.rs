@@ -96,17 +96,16 @@ impl<F: Fs> FileSink<F> {
         Ok(())
     }
 
-    /// Removes all snapshots except the newest one.
+    /// Removes all snapshots except the newest one, and makes all removals durable.
     fn remove_older_snapshots(&self) -> Result<(), FsError> {
         let (folder, newest) = (&self.shared.folder, self.shared.last());
         for name in folder.names()? {
             if matches!(name, Name::Snapshot(last) if last < newest) {
                 folder.remove(&folder.path_of(name))?;
-                // File systems with a journal reuse the space only after the removal is durable.
-                folder.sync()?;
             }
         }
-        Ok(())
+        // File systems with a journal reuse the space only after the removal is durable.
+        folder.sync()
     }
 
     /// Opens the partial file, sets its length, and finds the chunks that it already has.

@@ -115,9 +115,9 @@ impl<F: Fs> Worker<F> {
         let part = self.shared.folder.path_of(Name::Creating(meta.last));
         self.shared.folder.remove(&part)?;
         self.retire();
-        self.remove_parts_through(meta.last);
+        let had_parts = self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, view);
-        if written.as_ref().is_err_and(JobError::is_full) && self.published.len() > 1 {
+        if written.as_ref().is_err_and(JobError::is_full) && (had_parts || self.published.len() > 1) {
             // The disk has no space for a third snapshot, so remove the older published one. Sync the folder,
             // because journaling file systems reuse the space of a removed file only after the removal is
             // durable.
@@ -185,16 +185,16 @@ impl<F: Fs> Worker<F> {
     }
 
     /// Removes the unpublished files of transfers that are not newer than a snapshot that ends at `covered`.
-    fn remove_parts_through(&self, covered: EntryId) {
+    /// Returns whether there was such a file.
+    fn remove_parts_through(&self, covered: EntryId) -> bool {
         let is_useless = |last: EntryId| last.index <= covered.index || last.term < covered.term;
         // A removed file occupies its space until it is closed.
         drop(self.shared.inbox().finished.take_if(|received| is_useless(received.snapshot.info.meta.last)));
         let folder = &self.shared.folder;
-        for name in folder.names().unwrap_or_default() {
-            if matches!(name, Name::Receiving(last, _) if is_useless(last)) {
-                folder.discard(&folder.path_of(name));
-            }
-        }
+        let mut names = folder.names().unwrap_or_default();
+        names.retain(|name| matches!(name, Name::Receiving(last, _) if is_useless(*last)));
+        names.iter().for_each(|name| folder.discard(&folder.path_of(*name)));
+        !names.is_empty()
     }
 
     /// Removes all snapshots except the newest `count`. If a removal fails, the next job tries again.
