@@ -44,6 +44,7 @@ fn remove_nulls(value: &mut Value) {
 /// Removes the next message of a stream from `text`, and returns it. Returns `None` if the message
 /// is incomplete.
 pub(super) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> Result<Option<M>, Status> {
+    text.advance(text.len() - text.trim_ascii_start().len());
     let mut messages = serde_json::Deserializer::from_slice(text).into_iter();
     match messages.next() {
         Some(Ok(IgnoredAny)) => {

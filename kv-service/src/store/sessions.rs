@@ -34,6 +34,8 @@ use super::record;
 
 /// The maximum number of open sessions. If all sessions have the maximum number of
 /// stored replies, the store uses about 3 GB for them.
+///
+/// This number decides the results of log entries, so another number needs a new cluster version.
 pub const MAX_SESSIONS: u64 = 20_000;
 
 #[derive(Clone, Debug)]

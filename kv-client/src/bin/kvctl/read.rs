@@ -27,7 +27,13 @@ pub(crate) struct GetArgs {
     #[arg(long, requires = "prefix", value_name = "KEY")]
     after: Option<Key>,
     /// Sort the keys by this property
-    #[arg(long, requires = "prefix", value_name = "PROPERTY", default_value = "key")]
+    #[arg(
+        long,
+        requires = "prefix",
+        value_name = "PROPERTY",
+        default_value = "key",
+        conflicts_with = "after"
+    )]
     sort_by: Property,
     /// Print the keys in descending order
     #[arg(long, requires = "prefix")]
