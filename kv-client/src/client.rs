@@ -42,9 +42,9 @@ use raft_net::connector::{Connector, TcpConnector};
 /// requests on it at the same time. Watches use separate connections. To use more connections for
 /// reads and writes, create more clients.
 ///
-/// * **Linearizable reads and writes** go to the leader. The client repeats a failed request until
-///   the time limit of the call. While the client knows no leader, one caller searches for the
-///   leader, and the other callers wait for the result.
+/// * **Linearizable reads and writes** go to the leader. The client repeats a failed request until the time
+///   limit of the call. While the leader is unknown, one caller searches for the leader, and the other
+///   callers wait for the result.
 /// * **Serializable reads** are answered by the first endpoint from its own state. With
 ///   [`Options::serializable_anywhere`], the client tries the next endpoint after an error, or
 ///   after 100 ms without an answer. The next endpoint may have an older state. To refuse states
@@ -104,14 +104,14 @@ impl Client {
         })
     }
 
-    /// Returns this client with another time limit for its calls. Other clones keep their limit.
+    /// Returns this client with a different timeout for its calls. Other clones are not affected.
     #[must_use]
     pub fn with_deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// Returns this client with other options for its reads. Other clones keep their options.
+    /// Returns this client with different read options. Other clones are not affected.
     #[must_use]
     pub const fn with_reads(mut self, options: ReadOptions) -> Self {
         self.reading = options;
@@ -143,8 +143,9 @@ impl Client {
         Ok(members.value)
     }
 
-    /// Waits for the writes in flight and for the revocation of dropped leases. Then closes the session.
-    /// Later writes fail with [`Cause::Closed`](crate::Cause::Closed). A closed client can still read.
+    /// Waits for the writes in flight and until the leases of dropped `Lease` guards are revoked. Then closes
+    /// the session. Later writes fail with [`Cause::Closed`](crate::Cause::Closed). A closed client can still
+    /// read.
     ///
     /// # Errors
     /// No node closed the session in time. The session stays open until the cluster removes it.

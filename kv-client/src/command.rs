@@ -36,12 +36,12 @@
 //! All numbers are little-endian. The meaning of a kind, a flag or a tag never changes. New
 //! versions only add kinds, flags and tags.
 //!
-//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure of a
-//! command, not its size limits. The client and the server check the limits before the command is
-//! proposed. No node checks them when it applies the entry, because two releases with different
-//! limits would then diverge. A few limits must be checked during apply: for example the session
-//! window, the length of a value after an append, and the number of sessions. Such limits change
-//! only with the cluster version, which is a format version that all members support.
+//! Invariant (structure apart from limits): [`Command::parse`] checks only the structure of a command, not
+//! its size limits. The client and the server check the limits before the command is proposed. No node checks
+//! them when it applies the entry, because two releases with different limits would then diverge. A few
+//! limits must be checked during apply: for example the session window, the length of a value after an
+//! append, and the number of sessions. These limits may change only together with the cluster version (the
+//! format version that all members support), so all nodes enforce the same limits.
 
 mod access;
 mod change;
@@ -108,15 +108,15 @@ pub const MAX_RESULT_BYTES: usize = 2 * MAX_VALUE_BYTES;
 /// sequence number plus this size.
 pub const SESSION_WINDOW: u64 = 1024;
 
-/// The longest results, in bytes, that the store caches in a session to answer a retry of the
-/// request. If the results are longer, the retry gets the outcome without the results.
+/// The maximum size, in bytes, of one request's results that the store caches for retries. If the results are
+/// larger, a retry gets only the `Outcome`, without the results.
 pub const KEPT_RESULT_BYTES: usize = 1024;
 
 /// The maximum total length of the results that the store keeps for one session, in bytes.
 pub const KEPT_SESSION_BYTES: usize = 64 << 10;
 
-/// The highest target of [`Command::SkipRevisions`]. Clients of etcd store revisions as `i64`, and
-/// this limit leaves room for many more changes below `i64::MAX`.
+/// The highest target of [`Command::SkipRevisions`]. Clients of etcd store revisions as `i64`, and this limit
+/// leaves plenty of revisions before `i64::MAX`.
 const MAX_SKIPPED: u64 = 1 << 62;
 
 /// The shortest and the longest time to live of a lease, in milliseconds.
@@ -164,9 +164,9 @@ pub enum Command<'a> {
         /// distinguishes a lease from a later lease with the same id.
         leases: Vec<(u64, u64)>,
     },
-    /// Stores the times at which leases end. Without these times, the next leader would give each
-    /// lease its full time to live again. Only a leader proposes this command. The command has no
-    /// effect in a log entry whose term is not `term`.
+    /// Stores the times at which leases end. Without these times, the next leader would give each lease its
+    /// full time to live again. Only a leader proposes this command. The store ignores the command if the
+    /// term of its log entry differs from `term`.
     SetDeadlines {
         /// The term in which the leader created the command.
         term: u64,
@@ -177,7 +177,8 @@ pub enum Command<'a> {
     /// Removes the sessions whose last request is older than `idle_since`. Only a leader proposes
     /// this command.
     EndSessions {
-        /// A cluster time in microseconds. Sessions with a request at or after this time stay open.
+        /// The cutoff, in microseconds of cluster time (the timestamp that leaders write into log entries).
+        /// Sessions with a request at or after this time stay open.
         idle_since: u64,
     },
     /// Advances the store's revision to `to` without changing any key, and compacts the history
@@ -189,8 +190,9 @@ pub enum Command<'a> {
     },
     /// Changes the users and roles. Only a leader proposes this command.
     ChangeAccess {
-        /// Random bytes for signing login tokens. The store adopts them as its signing key if `change` is the
-        /// store's first access change or is `Enable`. Otherwise the store ignores the bytes.
+        /// Random bytes for signing login tokens. The store adopts them as its signing key in two cases: on
+        /// the first access change that it makes, and when `change` is `Enable`. In all other cases, the
+        /// store ignores the bytes.
         secret: Box<[u8; 32]>,
         /// The change.
         change: Box<AccessChange<PasswordHash>>,

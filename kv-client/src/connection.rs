@@ -6,9 +6,9 @@
 //! while the driver writes to the stream are batched into the next write. The driver also fails
 //! requests that have reached their time limit.
 //!
-//! Invariant (sent is known): Only the driver sends requests and ends them. For each failed
-//! request, the driver therefore knows whether the request may have been sent. A request that ended
-//! before it was sent is never sent later.
+//! Invariant (sent is known): Only the driver sends, completes and fails requests. For each failed request,
+//! the driver therefore knows whether the request may have been sent. A request that ended before it was sent
+//! is never sent later.
 //!
 //! Invariant (bounded in flight): Each request holds one of [`SLOTS`] slots until it ends. The
 //! unbounded channel to the driver therefore never contains more than [`SLOTS`] requests.
@@ -64,11 +64,11 @@ struct Call {
 struct Caller {
     limit: Limit,
     end: oneshot::Sender<Result<Answered, Failed>>,
-    /// The slot of the request, which becomes free when the request ends.
+    /// The request's permit from `Connection::slots`, which limits the requests in flight.
     _slot: OwnedSemaphorePermit,
 }
 
-/// A reply with the tail of its frame.
+/// A reply with its raw payload (the tail of the frame).
 #[derive(Debug)]
 pub(crate) struct Answered {
     pub(crate) reply: Reply,
@@ -102,7 +102,7 @@ impl Connection {
         Ok(Self { welcome, slots, calls, is_logged_out: AtomicBool::new(false) })
     }
 
-    /// What the node has told about itself in the handshake, such as its id and its cluster.
+    /// The information that the node sent in the handshake, such as its id and its cluster id.
     pub(crate) const fn welcome(&self) -> &Welcome {
         &self.welcome
     }

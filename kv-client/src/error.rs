@@ -10,7 +10,7 @@ use raft_net::preamble::PreambleError;
 use crate::command::{CommandError, Outcome, PageError, ResultsError};
 use crate::protocol::{HeadError, HelloRefusal, Reason, Refusal};
 
-/// The reason why a call failed. Each variant requires a different reaction of the caller.
+/// The reason why a call failed. The caller must handle each variant differently.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -63,7 +63,7 @@ pub enum Cause {
     DeadlinePassed {
         /// The time limit of the call.
         deadline: Duration,
-        /// The most informative recent error of a node, which shows why the call timed out.
+        /// The most informative of the recent errors from the nodes. It helps to explain the timeout.
         last: Option<Box<NodeError>>,
     },
     /// The command is invalid, for example because a key or a value exceeds its maximum length.
@@ -188,7 +188,7 @@ pub enum Problem {
     /// The node has refused the connection.
     #[error("{0}")]
     HelloRefused(HelloRefusal),
-    /// The node belongs to another cluster than the first node that the client has reached.
+    /// The node belongs to a different cluster from the first node that the client has reached.
     #[error("it belongs to cluster {found:032x} (expected {expected:032x}): remove it from the endpoints")]
     WrongCluster {
         /// The cluster of the node.

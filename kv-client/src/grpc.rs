@@ -152,7 +152,8 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
     /// Sends raw bytes on the request stream, without adding the gRPC message prefix.
     pub fn send_bytes(&self, bytes: Bytes) {
         if let Some(requests) = &self.requests {
-            // An error means that the call has ended.
+            // Sending fails only if the call has ended. The error is ignored, because `next` reports the
+            // reason.
             drop(requests.send(bytes));
         }
     }

@@ -21,9 +21,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// the store deletes the keys of the lease. [`Client::lease`] creates the guard.
 ///
 /// The guard counts the time to live from the moment at which it sent the last successful renewal. The leader
-/// starts counting later, so the guard reports the lease as lost before it expires. However, a suspended
-/// process can resume and write after its lease has expired. To prevent such writes, make each write
-/// conditional on a key of the lease, as [`Lock::fence`](crate::Lock::fence) does.
+/// starts counting later, so the guard reports the lease as lost before the leader expires it. However, a
+/// suspended process can resume and write after its lease has expired. To prevent such writes, make each
+/// write conditional on a key that is attached to the lease, as [`Lock::fence`](crate::Lock::fence) does.
 #[derive(Debug)]
 pub struct Lease {
     id: u64,
@@ -45,7 +45,8 @@ impl Client {
         let mut countdown = Countdown::start(ttl);
         let id = self.grant_lease(0, ttl).await?.value;
         if countdown.is_over() {
-            // The grant was slow, for example during an election. A renewal shows whether the lease exists.
+            // The grant took longer than `ttl`, for example because of an election, so the lease may already
+            // have expired. A renewal shows whether it still exists.
             countdown = Countdown::start(ttl);
             match self.renew_lease(id).await {
                 Ok(_) if !countdown.is_over() => {}
@@ -71,7 +72,8 @@ async fn renew(client: Client, id: u64, ends: watch::Sender<Countdown>) {
             () = current.reaches(Duration::ZERO) => None,
             renewed = renewal(&client, id, current) => renewed,
         };
-        // A late renewal does not count, because the guard may already have reported the loss of the lease.
+        // A renewal that completes after `current` has run out is treated as failed, because `Lease::is_lost`
+        // may already have returned true.
         let Some(renewed) = renewed.filter(|_| !current.is_over()) else { return };
         ends.send_replace(renewed);
     }
@@ -123,8 +125,9 @@ impl Lease {
     }
 
     /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller then has
-    /// `margin` to stop its work. The guard renews when two thirds of the time to live are left. `margin`
-    /// must be well below that time, or this method returns even though renewals succeed.
+    /// `margin` to stop its work. Choose a `margin` well below two thirds of the time to live. The guard
+    /// renews only when two thirds are left, so a larger margin makes this method return even though renewals
+    /// succeed.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {

@@ -8,8 +8,8 @@
 //! The key of a candidate is `NAME/ID`: the name of the lock, and the lease id in hexadecimal.
 //! etcd's clients use the same scheme, so they can compete with this client for the same lock.
 //!
-//! A key is a candidate only while it has the lease that its name contains. A plain put removes that
-//! lease. The candidate then loses the lock, and its key remains as an ordinary key.
+//! The key `NAME/ID` represents a candidate only while it is attached to the lease `ID`. A plain put detaches
+//! the key from its lease. The candidate then loses the lock, and its key remains as an ordinary key.
 
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ use crate::store::{ReadOptions, Record, Response};
 /// The pause before a candidate retries, and before a holder starts to watch its key.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How many leases a candidate tries before it fails, unless it has already waited for another candidate.
+/// The maximum number of attempts to take a lock when each attempt loses its lease. The limit no longer
+/// applies once the process has queued behind another candidate.
 const ATTEMPTS: u64 = 3;
 
 /// A lock that this process holds, or an election that it has won. [`Client::lock`] and
@@ -57,8 +58,9 @@ impl Client {
         self.campaign(name, [], ttl).await
     }
 
-    /// Takes a lock like [`lock`](Self::lock), but returns `None` if the process still waits after `wait`.
-    /// The limit applies only if an earlier candidate exists, so a limit of zero takes a free lock.
+    /// Takes a lock like [`lock`](Self::lock), but returns `None` if the lock is not acquired within `wait`.
+    /// The timeout applies only if another process is ahead in the queue, so a free lock is acquired even if
+    /// `wait` is zero.
     ///
     /// # Errors
     /// See [`Error`].
@@ -97,8 +99,9 @@ impl Client {
         self.compete(name.as_ref(), value.as_ref(), ttl, &watch::Sender::new(false)).await
     }
 
-    /// Queues until this process gets the lock. Sets `has_waited` when it finds an earlier candidate.
-    /// From then on, an outage is not an error.
+    /// Queues for the lock until this process gets it. Sets `has_waited` once another candidate is found
+    /// ahead in the queue. From then on, the method retries instead of failing when the cluster is
+    /// unavailable.
     async fn compete(
         &self,
         name: &[u8],
@@ -114,7 +117,8 @@ impl Client {
                     Error::NotApplied(Cause::LeaseLost { .. })
                     | Error::Rejected(Rejection::LeaseUnknown { .. }),
                 ) if *has_waited.borrow() || attempts < ATTEMPTS => {}
-                // An unknown outcome is harmless, because the lease of the failed attempt ends.
+                // Retrying is safe even if the failed attempt has created its key, because that key is
+                // deleted when the attempt's lease ends.
                 Err(Error::NotApplied(Cause::DeadlinePassed { .. }) | Error::Unknown(_))
                     if *has_waited.borrow() => {}
                 done => return done,
@@ -177,7 +181,8 @@ async fn loss(client: Client, key: Vec<u8>, created: u64, lease: u64) {
     let is_held = |meta: KeyMeta| meta.create_revision == created && meta.lease == lease;
     let mut seen = created;
     loop {
-        // A watch can need a new connection. A lock that is released during this pause avoids that cost.
+        // The watch starts after a pause, because it may have to open a connection. A lock that is held only
+        // briefly never pays that cost.
         sleep(PAUSE).await;
         let mut watch = client.watch(&key).since(seen + 1);
         while let Ok(update) = watch.next().await {
@@ -244,7 +249,8 @@ impl Lock {
         let client = self.lease.client().clone().with_reads(ReadOptions::default());
         loop {
             let (revision, found) = match candidates(&client, name, Search::Before(self.token), 2).await {
-                // The candidate keeps its position for as long as its lease exists.
+                // Retries during an outage, because the candidate keeps its place in the queue for as long as
+                // its lease exists.
                 Err(error) if error.is_retryable() && *has_waited.borrow() => continue,
                 read => read?,
             };
@@ -254,7 +260,8 @@ impl Lock {
             };
             let Some(before) = before else { return Ok(()) };
             has_waited.send_replace(true);
-            // The watch includes puts, because a put can remove the lease of the earlier candidate.
+            // Waits for any change of the preceding candidate's key, not only for its deletion. A put can
+            // detach that key from its lease, which also takes the candidate out of the queue.
             match client.watch(&before.key).since(revision + 1).next().await {
                 Ok(_) => {}
                 // The revision to watch was compacted, so the loop reads the candidates again.
@@ -271,17 +278,19 @@ impl Lock {
         &self.key
     }
 
-    /// The fencing token: the create revision of the key. Each later holder of the lock has a
-    /// greater token. A resource outside of the store can refuse requests with a lower token than
-    /// the greatest one that it has seen. In the store, use [`fence`](Self::fence) instead: a key that
-    /// has lost its lease keeps its create revision.
+    /// The fencing token: the create revision of the key. Each later holder of the lock has a greater token.
+    /// A resource outside of the store can refuse requests with a lower token than the greatest one that it
+    /// has seen. To protect writes to the store itself, use [`fence`](Self::fence) instead. Comparing the
+    /// create revision is not enough: a plain put of the key releases the lock, but leaves that revision
+    /// unchanged.
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
     }
 
-    /// Returns a comparison that holds only while this process holds the lock. It compares the lease of
-    /// [`key`](Self::key), so never attach that lease to the key yourself.
+    /// Returns a comparison that holds only while this process holds the lock. It checks that
+    /// [`key`](Self::key) is still attached to the lock's lease. Never attach the key to that lease yourself,
+    /// or the comparison could hold again after the lock is lost.
     #[must_use]
     pub fn fence(&self) -> Comparison<'_> {
         Comparison::equal(&self.key, Target::Lease(self.lease.id()))

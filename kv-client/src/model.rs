@@ -128,7 +128,8 @@ impl Model {
                 (Outcome::LeaseUnknown { lease: *lease }, Bytes::new())
             }
             Command::RevokeLease { lease } => (self.end_leases(&[*lease]), Bytes::new()),
-            // The model assumes that every log entry has term 1, so it ignores commands of other terms.
+            // The model assumes that every log entry has term 1, so a command with any other `term` has no
+            // effect.
             Command::ExpireLeases { term: 1, leases } => {
                 let granted = |lease| self.leases.get(lease).map(|lease| lease.granted);
                 let same = leases.iter().filter(|(lease, entry)| granted(lease) == Some(*entry));

@@ -18,7 +18,8 @@ pub struct Options {
     /// earlier. For a read, the timeout doubles after each slow attempt.
     ///
     /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
-    /// With `endpoints_only`, this timeout does apply: an unanswered write fails with an unknown outcome.
+    /// The exception is a client with `endpoints_only`: there, an unanswered write fails after this timeout,
+    /// with an unknown outcome.
     pub attempt_timeout: Duration,
     /// The time limit for a new connection, including the handshake.
     pub connect_timeout: Duration,
@@ -26,9 +27,9 @@ pub struct Options {
     /// With this option, the first write opens a session, which costs one commit. Without this
     /// option, a write whose reply is lost fails with [`Error::Unknown`](crate::Error::Unknown).
     pub exactly_once: bool,
-    /// Whether the client uses only its endpoints, and not the other nodes of the cluster. With
-    /// this option, a follower forwards writes to the leader, which costs one more network hop. Use
-    /// this option if the client cannot reach the leader directly.
+    /// Whether the client uses only its endpoints (the addresses passed to `Client::new`), and not the other
+    /// nodes of the cluster. With this option, a follower forwards writes to the leader, which costs one more
+    /// network hop. Use this option if the client cannot reach the leader directly.
     pub endpoints_only: bool,
     /// The maximum number of writes in flight, from 1 to [`SESSION_WINDOW`]. Further writes wait.
     pub writes_in_flight: u64,

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::command::{Comparison, KeyMeta, KeyValue, Target};
 use crate::protocol::Consistency;
 
-/// An answer of the store, with the revision, the term and the index to which the answer refers.
+/// The result of a call, with the store revision, Raft term and log index at which the call was served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Response<T> {
     /// The answer.

@@ -18,8 +18,8 @@ use raft_core::types::{LogIndex, Term};
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The number of entries in a block. Under load, one sync of a real node covers about the same
-/// number of entries.
+/// The number of entries that are applied as one batch. Under load, a real node writes about this many
+/// entries per fsync.
 const BATCH: u64 = 64;
 
 fn main() -> Outcome<()> {

@@ -4,8 +4,8 @@
 //! ```text
 //! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
 //! ```
-//! The state has the format of a snapshot, see [`store`](crate::store). The padding and the hash are those of
-//! etcd's backups, so `etcdctl snapshot save` accepts the file.
+//! The state has the format of a snapshot, see [`store`](crate::store). The padding and the hash
+//! are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
 
 mod file;
 mod restore;

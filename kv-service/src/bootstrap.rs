@@ -29,9 +29,9 @@ use tokio::time::{Instant, interval_at, sleep};
 
 use decision::{Contact, Decision, Introduction, Reason, decide};
 
-/// The time limit for a connection to a listed node, including its introduction.
+/// The timeout for connecting to a node in the `--join` list and receiving its `Introduction`.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before the next attempt to contact a listed node.
+/// The pause before the next attempt to contact a node in the `--join` list.
 const GREETING_PAUSE: Duration = Duration::from_millis(250);
 /// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);
@@ -117,12 +117,12 @@ impl Herald<'_> {
         self.last = Some(reason);
     }
 
-    /// Logs the last reason again. The reason [`Reason::Stranger`] is not logged again, because a
-    /// node that is not a member can wait for a long time.
+    /// Logs the last reason again, unless it is [`Reason::Stranger`]. In that case, the node is
+    /// waiting for an operator to add it to a cluster, which can take a long time.
     fn remind(&self) {
         match &self.last {
             None | Some(Reason::Stranger { .. }) => {}
-            // The operator may have forgotten to start the listed node that does not answer.
+            // This is a warning, because the operator may have forgotten to start the other node.
             Some(reason @ Reason::Silent { .. }) => tracing::warn!("still waiting: {reason}"),
             Some(reason) => tracing::info!("still waiting: {reason}"),
         }

@@ -36,15 +36,17 @@ const TICK: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterTime {
     anchor: Option<Anchor>,
-    /// The run time at the last tick: how long the process had run, without long suspensions.
+    /// How long the process had been running at the last tick, excluding long suspensions.
     run: Duration,
     /// The local time of the last tick.
     ticked_at: Time,
-    /// The most run time that one tick adds. A longer gap between ticks counts as a suspension.
+    /// The maximum that one tick adds to `run`. A longer gap between ticks is treated as a
+    /// suspension of the process.
     patience: Duration,
 }
 
-/// The cluster time that the leader of `term` has read from the store, and the run time at that moment.
+/// The starting point from which the leader of `term` calculates the cluster time: the cluster time
+/// that it read from the store, and the value of `ClusterTime::run` at that moment.
 #[derive(Clone, Copy, Debug)]
 struct Anchor {
     term: Term,
@@ -60,7 +62,7 @@ impl ClusterTime {
         Self { patience, ticked_at: now, ..Self::default() }
     }
 
-    /// Adds the time since the last tick to the run time, but at most `patience`.
+    /// Advances the clock by the time since the last tick, but by at most `patience`.
     pub fn tick(&mut self, now: Time) {
         (self.run, self.ticked_at) = (self.run_at(now), now);
     }
@@ -69,8 +71,8 @@ impl ClusterTime {
         self.run + now.saturating_since(self.ticked_at).min(self.patience)
     }
 
-    /// Sets the anchor of `term`, unless the term already has an anchor. The cluster time was
-    /// `cluster_micros` microseconds at the local time `at`.
+    /// Records that the cluster time was `cluster_micros` at the local time `at`. This pair is the anchor,
+    /// from which all cluster times in `term` are calculated. Does nothing if `term` already has an anchor.
     pub fn anchor(&mut self, term: Term, cluster_micros: u64, at: Time) {
         if self.anchor.is_none_or(|anchor| anchor.term < term) {
             self.anchor = Some(Anchor { term, cluster_micros, run: self.run_at(at) });
@@ -92,8 +94,8 @@ impl ClusterTime {
     }
 }
 
-/// A shared [`ClusterTime`]. The function [`keep`] sets its anchors, and the service uses the clock to
-/// timestamp each new entry.
+/// A shared [`ClusterTime`]. The function [`keep`] keeps it up to date, and the service uses the
+/// clock to timestamp each new entry.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,
@@ -134,8 +136,8 @@ impl ClusterClock {
     }
 }
 
-/// Updates the clock, and sets the anchor each time this node becomes the leader. Returns when the
-/// node has stopped.
+/// Ticks the clock. Each time this node becomes the leader, reads the cluster time from the store
+/// and continues from that time. Returns when the node has stopped.
 pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, patience: Duration) {
     *clock.time() = ClusterTime::new(patience, clock.clock.now());
     let mut observed = node.observe();
@@ -159,7 +161,8 @@ pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, patience: Durati
             }
         }
         if leads {
-            // Delays the next tick while a long command occupies the store, because renewals wait too.
+            // This empty read waits while the store applies a slow command, and so delays the next tick.
+            // Clients cannot renew their leases during that time, so the clock treats it as a suspension.
             _ = node.read(Consistency::Serializable, |_| ()).await;
         }
         if let Ok(Err(_stopped)) = timeout(TICK, observed.changed()).await {

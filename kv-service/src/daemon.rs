@@ -173,8 +173,8 @@ impl Daemon {
         let channels = node::channels();
         let opened = folder.open(&config.log, &channels.0)?;
         refuse_other_member(&config, &opened)?;
-        // An interrupted `kvd recover` can record a cluster as an ancestor (an earlier cluster of this node)
-        // although the node still belongs to that cluster.
+        // An interrupted `kvd recover` can leave the node's current cluster in `ancestors`, which
+        // must list only its former clusters.
         ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
         let local = local(&config, opened.node_id, opened.cluster_id());
         announce(&config, &opened, &local);

@@ -98,8 +98,8 @@ impl DataFolder {
         }
         let file = path.join(LOCK);
         let lock = StdFs.lock(&file).or_else(|error| match error.kind() {
-            // Another process may hold the lock briefly in `is_in_use`. The node retries once, so
-            // that such a check does not prevent its start.
+            // Another process may be running `is_in_use`, which holds the lock briefly. One retry
+            // keeps that check from making the start fail.
             io::ErrorKind::WouldBlock => {
                 thread::sleep(LOCK_PAUSE);
                 StdFs.lock(&file)

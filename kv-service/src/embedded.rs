@@ -96,7 +96,7 @@ impl Node {
                 Err(error) => drop(started.send(Err(error))),
                 Ok(daemon) => {
                     drop(started.send(Ok(())));
-                    // The node stops when the sender `Node::stop` is dropped, either explicitly or together
+                    // `stopped` completes when its sender is dropped: by `Node::stop`, or together
                     // with the `Node`.
                     let ended = daemon.serve(async { drop(stopped.await) }).await;
                     drop(end.send(ended));

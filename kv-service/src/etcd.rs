@@ -83,14 +83,14 @@ pub(crate) struct Api {
     scope: Scope,
     /// The memory for the requests of all clients.
     budget: Budget,
-    /// Limits the part of `budget` that the incomplete requests of this connection hold.
+    /// Limits how much of `budget` the partly received requests of this connection can hold.
     arriving: Budget,
     /// The memory for the open streams and watches of all clients.
     open: Budget,
     /// Counts the bytes of answers that the client has not read, except for watches.
     unsent: Unsent,
-    /// Counts the bytes of changes that the client has not read. Watches have their own counter, so
-    /// that unread changes do not delay other calls.
+    /// Counts the bytes of watch events that the client has not read. Watches have their own
+    /// counter, so that unread events do not delay other calls.
     unsent_changes: Unsent,
     /// Becomes `true` when the node begins to stop.
     stopping: changing::Receiver<bool>,

@@ -1,4 +1,5 @@
-//! Ends the clients' leases that were not renewed, while this node leads. `times` contains the rules.
+//! Expires the client leases that were not renewed. Only the leader does this. The rules are in the
+//! module `times`.
 
 mod times;
 
@@ -14,14 +15,15 @@ use crate::clock::ClusterClock;
 use crate::store::Store;
 pub(crate) use times::{Renewal, Times};
 
-/// The time between two checks for leases that must end. Without a change of the leader, a lease ends late by
-/// at most this time plus the time to commit two entries: one records the deadline, and one ends the lease.
+/// The interval between checks for expired leases. Unless the leader changes, a lease expires late
+/// by at most this interval plus the time to commit two entries. The first entry records the
+/// lease's deadline, and the second removes the lease.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The times at which the leases end. All clones share the same data.
+/// The times at which the leases expire. All clones share the same data.
 ///
-/// Invariant (no old state): only the node's task updates these times from the store, and that task
-/// always sees the current state. So an outdated list of leases never replaces a newer one.
+/// Invariant (no old state): only the task that applies log entries updates these times from the store, and
+/// that task always sees the current state. So an outdated list of leases never replaces a newer one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseTimes(Arc<Mutex<Times>>);
 
@@ -31,7 +33,7 @@ impl LeaseTimes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Renews a lease, see [`Times::renew`]. This method must run on the node's task.
+    /// Renews a lease, see [`Times::renew`]. This method must run on the task that applies log entries.
     pub(crate) fn renew(&self, term: Term, clock: &ClusterClock, lease: u64, store: &Store) -> Renewal {
         self.times().renew(term, clock.micros(term), lease, store)
     }

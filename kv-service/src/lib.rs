@@ -48,6 +48,5 @@ pub mod store;
 mod upgrade;
 
 /// The newest cluster version that this program supports. The cluster version determines which
-/// commands the log may contain. The cluster version is the newest version that all members
-/// support.
+/// commands the log may contain. A cluster runs at the newest version that all its members support.
 pub const CLUSTER_VERSION: u32 = 1;

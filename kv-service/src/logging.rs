@@ -21,7 +21,8 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     Ok(())
 }
 
-/// Checks the value of `--log`. [`EnvFilter`] would read a misspelt level as a target, and log nothing.
+/// Checks the value of `--log`. Without this check, [`EnvFilter`] would take a misspelt level for a
+/// module name, and log nothing.
 pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
     for level in filter.split(',').filter(|part| !part.contains('=')) {
         level.parse::<LevelFilter>().map_err(|error| error.to_string())?;

@@ -224,7 +224,7 @@ impl fmt::Display for Outlook<'_> {
         )?;
         let (join, to) = (&survivor.peer_address, &survivor.client_address);
         // If a member was being replaced, `dropped` contains the new member before the old member. Both
-        // members have the same address, so only the new member is shown.
+        // members have the same address, so `is_new` keeps only the first member with each address.
         let is_new =
             |at: usize| dropped[..at].iter().all(|other| other.peer_address != dropped[at].peer_address);
         let places = dropped.iter().enumerate().filter(|(at, _)| is_new(*at));

@@ -25,16 +25,17 @@ use crate::store::{Stats, Store};
 /// The time between two measurements of the store.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The minimum time between two marks. A [`Mark`] records a revision at which history can be cut off.
+/// The minimum time between two [`Mark`]s. Each records the store's revision at a point in time, so
+/// that the history can be compacted by age.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
 /// For this time after a deletion, the deleted values do not count towards the size limit of the history.
-/// Otherwise, one large deletion would cause a compaction that ends all watches and scans. Keeping the values
-/// needs little extra memory, because they were in memory before the deletion too.
+/// Otherwise, one large deletion would cause a compaction that aborts all watches and scans. Keeping the
+/// values needs little extra memory, because they were in memory before the deletion too.
 const DELETED_STAY: Duration = Duration::from_secs(30);
 
-/// The maximum size of the history while the disks are full, in bytes. Removing all history would end each
-/// watch that has not yet received the newest revision.
+/// The maximum size of the history while the disks are full, in bytes. Removing all history would
+/// cancel every watch that has not yet received the newest revision.
 const KEPT_ON_FULL_DISKS: u64 = 2 << 20;
 
 /// The time without a request after which a session ends. This time is longer than the time limit
@@ -109,8 +110,8 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
                 }
                 None => None,
             };
-            // The store frees compacted revisions only while it applies entries. Repeating the last
-            // compaction supplies these entries in an idle cluster.
+            // The store frees the memory of compacted revisions only while it applies entries. So
+            // the leader repeats the last compaction, to give an idle cluster entries to apply.
             let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
             let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
             if let Some(revision) = by_size.max(by_age).max(repeated)
@@ -160,7 +161,7 @@ fn report(is_reached: bool, quota: u64) {
 struct History {
     /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
-    /// The [`live_bytes`] of the measurements during the last [`DELETED_STAY`].
+    /// The samples of [`live_bytes`] that are no older than [`DELETED_STAY`].
     live: VecDeque<(Instant, u64)>,
 }
 
@@ -189,14 +190,15 @@ impl History {
     fn shrinks_to(&self, limits: &Limits, stats: &Stats) -> Option<u64> {
         let room = limits.quota.saturating_sub(live_bytes(stats));
         let most_live = self.live.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        // A deleted key needs up to a third more memory in the history than before its deletion.
+        // Recently deleted data is allowed on top of the limit. The factor is 4/3, because a key
+        // takes up to a third more memory in the history than it did before its deletion.
         let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
         let allowed = limits.history_bytes.saturating_add(deleted).min(room - room / 8);
         (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
     }
 
     /// Returns the last revision that is older than `age`. Returns `None` until the oldest revision
-    /// exceeds this age by an eighth, so that compactions are rare.
+    /// is 12.5% older than `age`, so that compactions are rare.
     fn expired(&self, age: Duration, now: Instant) -> Option<u64> {
         let is_older = |age: Duration| move |mark: &&Mark| now.saturating_duration_since(mark.at) >= age;
         self.marks.front().filter(is_older(age.saturating_add(age / 8)))?;

@@ -1,9 +1,9 @@
 //! Checks whether the disk has enough free space for the next snapshot.
 //!
-//! The log becomes shorter only after a snapshot. So the node reports a shortage of disk space ("low on
-//! room") early, while the next snapshot still fits. A leader that is low on room transfers leadership to a
-//! voter with more room. If too few voters have room, the cluster refuses writes that can make the store
-//! larger, and accepts deletes. Snapshots then shorten the log until there is room again.
+//! The log can shrink only after a snapshot. So the node reports that it is low on disk space ("low on room"
+//! in the code) early, while the next snapshot still fits. A leader that is low on space transfers leadership
+//! to a voter with more space. If too few voters have enough space, the cluster refuses writes that can make
+//! the store larger, but accepts deletes. Snapshots then shorten the log until enough space is free.
 //!
 //! The log preallocates files, but leaves room for the next snapshot. Otherwise, the log could fill a small
 //! disk permanently, because the snapshot that would shorten the log would not fit.
@@ -27,7 +27,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two snapshots that are taken to free space.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
-/// Measures the free space, and tells the node whether it is low on room. Returns when the node has stopped.
+/// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
+/// when the node has stopped.
 pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut room = Room::default();
     let mut next_snapshot_at = Instant::now();
@@ -59,11 +60,12 @@ struct Space {
     reusable: u64,
 }
 
-/// Measures on another thread, because a slow disk must not delay heartbeats.
+/// Measures the disk space on another thread, because a slow disk must not delay heartbeats.
 async fn measure(dir: PathBuf) -> io::Result<Space> {
     let measure = move || {
-        // A snapshot file can grow or disappear during the measurement. The larger of two readings of the
-        // free space is used, so that the file's bytes count at least once: as free or as reusable.
+        // A snapshot file can grow or disappear during the measurement. So the free space is read
+        // before and after `reusable_bytes`, and the larger value is used. The file's bytes are
+        // then counted at least once: as free or as reusable.
         let before = StdFs.available(&dir)?;
         let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &StdFs);
         Ok(Space { free: before.max(StdFs.available(&dir)?), reusable })
@@ -76,8 +78,8 @@ async fn measure(dir: PathBuf) -> io::Result<Space> {
 struct Room {
     /// The size of the next snapshot at the last measurement, in bytes.
     needed: u64,
-    /// The free bytes that the node needs in addition to the next snapshot. `None` means that the
-    /// node has enough room.
+    /// While disk space is low: the safety margin that must be free in addition to `needed`, in
+    /// bytes. `None` while there is enough space.
     margin: Option<u64>,
 }
 
@@ -86,12 +88,14 @@ impl Room {
         self.margin.is_some()
     }
 
-    /// Evaluates a measurement of the free bytes, and of the bytes that the next snapshot needs.
+    /// Decides whether disk space is low, given the `free` bytes and the bytes `needed` for the
+    /// next snapshot.
     ///
-    /// Before the next measurement, the log and the snapshot can both grow, and writes in progress can
-    /// arrive. So the margin is four times the last growth of the snapshot. A node that replays its log grows
-    /// its store much faster than clients could, so the margin is capped at half of the snapshot. The margin
-    /// is fixed while the node is low on room, so that `is_low` does not flip with each write.
+    /// The decision includes a safety margin, because the log and the snapshot can both grow before
+    /// the next measurement, and more writes may be in flight. The margin is four times the growth
+    /// of `needed` since the last measurement. It is capped at half of `needed`, because replaying
+    /// the log grows the store much faster than clients could. While space is low, the margin stays
+    /// fixed, so that `is_low` does not flip with each write.
     fn measured(&mut self, free: u64, needed: u64) {
         let growth = needed.saturating_sub(self.needed);
         let margin = self.margin.unwrap_or((growth * 4).min(needed / 2));
@@ -114,7 +118,7 @@ fn report(dir: &Path, is_low: bool) {
 mod tests {
     use super::Room;
 
-    /// Returns for each measurement of free and needed bytes whether the node is low on room.
+    /// Returns whether disk space is low after each `(free, needed)` measurement.
     fn lows(measurements: &[(u64, u64)]) -> Vec<bool> {
         let mut room = Room::default();
         let low = |(free, needed): &(u64, u64)| {

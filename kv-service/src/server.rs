@@ -44,8 +44,8 @@ use crate::service::{Budget, Service};
 /// files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum duration of a connection that can only check the health of the node. Such
-/// connections must not prevent other clients from connecting.
+/// The maximum lifetime of a connection that is restricted to health checks. The limit keeps such
+/// connections from occupying the slots of other clients.
 const LIMITED_TIME: Duration = Duration::from_secs(5);
 
 /// The data that all connections share.
@@ -114,8 +114,8 @@ impl Server {
         });
     }
 
-    /// Waits until all clients have received their answers, but at most for `patience`. The value
-    /// of `stopping` must have changed before this call.
+    /// Waits until all clients have received their answers, but at most for `patience`. The caller
+    /// must first signal the shutdown through `Front::stopping`.
     pub(crate) async fn drain(&mut self, patience: Duration) {
         let all_left = async { while self.connections.join_next().await.is_some() {} };
         if timeout(patience, all_left).await.is_err() {

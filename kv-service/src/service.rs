@@ -77,9 +77,9 @@ const LONG_READS_AT_ONCE: usize = 2;
 /// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
 const DOWNLOADS_AT_ONCE: usize = 2;
 
-/// The maximum number of proposed writes that copy existing values, such as appends. The limit is needed
-/// because the quota does not count a copy before its entry is applied, and one short request can copy
-/// several MiB.
+/// The maximum number of in-flight writes that copy existing values, such as appends. One short
+/// request can copy several MiB, and the quota includes these bytes only after the entry is
+/// applied. Without this limit, a burst of such writes could far exceed the quota.
 const COPIES_AT_ONCE: usize = 128;
 
 /// The maximum number of watches that search the history in one iteration of the node's loop.
@@ -107,7 +107,7 @@ pub(crate) struct Service {
 /// The client that forwards requests to the leader.
 struct Others {
     client: Client,
-    /// The configuration whose members the client knows.
+    /// The configuration from which `client` got the addresses of the members.
     members: Arc<Configuration>,
     /// The credentials with which the client logs in.
     credentials: Option<Credentials>,
@@ -273,7 +273,7 @@ impl Service {
         observation.configuration.as_ref().map_or(u32::MAX, |configuration| configuration.cluster_version())
     }
 
-    /// Whether the cluster refuses writes that make the store larger.
+    /// Whether the cluster refuses writes that make the store larger, because of the quota or low disk space.
     fn lacks_room(&self) -> bool {
         self.parts.shared.quota.is_reached() || self.observed.borrow().lacks_room
     }

@@ -1,5 +1,5 @@
 //! Tests the store in simulated clusters, under all faults of the simulator. The simulated nodes
-//! also run the parts of the service that depend on time: the cluster clock and the end of leases.
+//! also run the parts of the service that depend on time: the cluster clock and lease expiry.
 //!
 //! Clients run transactions on several keys, through any node (`commands`). Lease owners renew their leases
 //! through the leader (`server`), and compete for a `lock`. Watches read the changes from all nodes. A simple
@@ -124,7 +124,7 @@ fn seeds() -> Range<u64> {
     number(first)..number(end)
 }
 
-/// Simulates one cluster. Returns the number of refused writes of former lock holders.
+/// Simulates one cluster. Returns how many writes the store refused because the writer had lost the lock.
 fn run(seed: u64) -> u64 {
     let plan = Plan::draw(seed);
     let mut plan = if seed.is_multiple_of(2) { plan } else { plan.small() };

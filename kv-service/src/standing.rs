@@ -1,10 +1,10 @@
 //! Checks whether this node is a member of its cluster, and reports the result to the operator.
 //!
-//! A node can detect its removal in two ways. If the node was running during the removal, its newest
-//! configuration does not list it, and no leader contacts it. If the node was down during the removal, its
-//! newest configuration still lists it. Such a node requests the status of the other members, and learns of
-//! its removal from a status that does not list it. The vote requests of a removed node get no answers, and
-//! disturb no other node. `[Ongaro §9.6]`
+//! A node can detect its removal in two ways. If the node was running during the removal, its
+//! newest configuration does not list it, and no leader contacts it. If the node was down during
+//! the removal, its newest configuration still lists it. Such a node requests the status of the
+//! other members, and learns of its removal when one of them reports a member list without it. The
+//! vote requests of a removed node get no answers, and disturb no other node. `[Ongaro §9.6]`
 //!
 //! The status of another node also shows whether that node was recovered with `kvd recover`. After such a
 //! recovery, this node remains in the old cluster, and is not a member of the new one.
@@ -12,7 +12,7 @@
 //! The result of this check can change, because a removed node can be added again. A message from a leader
 //! does not prove that the node was added again. A new leader also contacts removed members, until the leader
 //! knows that their removal is committed. So a node is a member again if a leader contacts it and the node is
-//! in its own newest configuration. The node is also a member again if the status of another node lists it.
+//! in its own newest configuration. The node is also a member again if another node reports it as a member.
 
 use std::fmt;
 use std::sync::Arc;
@@ -149,8 +149,8 @@ impl Watcher {
         let listed = configuration.filter(|all| all.member(self.local.node_id).is_some());
         match (is_in_touch, listed, &so_far) {
             (true, _, None) | (true, Some(_), Some(Outside::Unlisted)) => None,
-            // The node is still removed, or the leader has not yet sent the configuration that
-            // lists the node again.
+            // A leader is in contact, but the configuration does not list this node. Either the node is still
+            // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => so_far,
             (false, None, _) => Some(Outside::Unlisted),
             (_, Some(configuration), _) => match self.inquire(configuration, observation).await {
@@ -192,7 +192,7 @@ impl Watcher {
     }
 
     /// Checks whether the status of another node lists this node as a member. Returns `None` if the
-    /// status proves neither result.
+    /// status is inconclusive.
     fn judge(&self, told: &NodeStatus, observation: &Observation) -> Option<Word> {
         let (own, cluster_id) = (self.local.node_id.to_string(), observation.cluster_id?.to_string());
         let by = || format!("node {} ({})", told.name, told.node_id);

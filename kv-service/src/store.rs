@@ -8,7 +8,7 @@
 //! * **Sessions.** A command with a session tag is applied only once, even if the log contains
 //!   several copies of it. The store answers each copy with the reply to the first one.
 //!   `[Ongaro §6.3]`
-//! * **Cluster time.** The cluster time is the greatest time in all applied entries, so it never
+//! * **Cluster time.** The cluster time is the greatest timestamp of all applied entries, so it never
 //!   decreases.
 //! * **State hash.** The store updates the hash with each change, in constant time. The store also
 //!   saves the hash at every log index that is a multiple of [`CHECKPOINT_INTERVAL`]. If two nodes
@@ -74,8 +74,8 @@ pub struct Applied {
     /// The encoded results of a transaction, which
     /// [`TransactionResult`](kv_client::command::TransactionResult) decodes.
     pub results: Bytes,
-    /// The revision of the store after the entry. If the entry is a copy of an earlier request,
-    /// this is the revision after the first copy.
+    /// The revision of the store after the entry. If the entry duplicates an earlier request, this
+    /// is the revision after the original request.
     pub revision: u64,
 }
 
@@ -144,7 +144,8 @@ pub enum StoreError {
 pub struct Store {
     state: State,
     checkpoints: VecDeque<Checkpoint>,
-    /// The store publishes its users and roles here, so that the service can check clients without a read.
+    /// The store publishes its users and roles here, so that the service can check permissions
+    /// without reading the store.
     shared: SharedAccess,
 }
 
@@ -262,8 +263,8 @@ impl Store {
         }
     }
 
-    /// Prepares the store for a new cluster. The store skips `count` revisions and `count` log
-    /// indexes. The whole history is removed, and the users must log in again.
+    /// Prepares the store for a new cluster. The revision and the applied index both advance by
+    /// `count`. The whole history is removed, and the users must log in again.
     pub(crate) fn skip(&mut self, count: u64) {
         self.replace_secret();
         self.state.applied = LogIndex(self.state.applied.0 + count);

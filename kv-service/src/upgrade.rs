@@ -1,9 +1,9 @@
 //! Reports to the cluster which versions this program supports.
 //!
 //! The cluster version is a part of the configuration. The cluster version determines which commands the log
-//! may contain. The configuration also contains the newest version that each member supports. When the last
-//! member reports a newer version, the same configuration entry increases the cluster version. The cluster
-//! version never decreases, and the cluster refuses members with older programs.
+//! may contain. The configuration also contains the newest version that each member supports. Once all
+//! members have reported a newer version, the cluster version increases, in the entry that records the last
+//! report. The cluster version never decreases, and the cluster refuses members with older programs.
 //!
 //! To upgrade a cluster, the operator restarts one node after the other with the new program. After
 //! the last restart, the cluster accepts the commands of the new version.
@@ -34,7 +34,7 @@ pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u3
             return;
         }
         let changes = vec![MemberChange::Upgrade { id: id.get(), newest_version }];
-        // The voters stay the same, so the cluster does not have to check whether they are reachable.
+        // `force` skips the check that enough voters are reachable. That is safe: the voters stay the same.
         let body = Body::ChangeMembers { changes, force: true };
         let terms = Terms {
             deadline: service.deadline(0),

@@ -1,5 +1,5 @@
-//! Explores all states of a small cluster, see `raft_core::testing::explore`. `cargo xtask explore` runs this
-//! program.
+//! Explores all states of a small cluster (see `raft_core::testing::explore`). `cargo xtask explore` runs
+//! this program.
 
 use std::process::ExitCode;
 use std::time::Instant;

@@ -13,9 +13,10 @@
 //! All numbers are little-endian. This layout is part of the disk format and of the wire format.
 //!
 //! Invariant (block): a block has at least one entry. The first *run* (consecutive entries of one term)
-//! starts at `first`. The runs ascend in index and term, and start within the block. The sum of the lengths
-//! in the table is the length of the payload. [`Block::from_parts`] checks these rules, but not the checksums
-//! of the payload. Call [`Block::verify`] to check the checksums of a block from a disk or a peer.
+//! starts at `first`. Each further run starts at a later index within the block, and has a later term. The
+//! sum of the lengths in the table is the length of the payload. [`Block::from_parts`] checks these rules,
+//! but not the checksums of the payload. Call [`Block::verify`] to check the checksums of a block from a disk
+//! or a peer.
 
 mod builder;
 mod header;
@@ -44,7 +45,7 @@ pub enum EntryKind {
     /// The empty entry that a leader appends at the start of its term. Committing this entry also commits the
     /// entries of earlier terms before it. `[Raft §8]`
     NoOp = 1,
-    /// A [`Configuration`](crate::Configuration). A configuration is in force as soon as it is appended.
+    /// A [`Configuration`](crate::Configuration). A configuration is in effect as soon as it is appended.
     /// `[Raft §6]`
     Configuration = 2,
 }

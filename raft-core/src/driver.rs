@@ -40,8 +40,9 @@ use turns::Turns;
 use unreadable::Unreadable;
 
 /// Determines when a node takes snapshots. Members with the same policy take their snapshots at the same log
-/// indexes, so a new leader can continue a transfer. After a snapshot for a local reason (a request, a
-/// repair, or the second rule below), a member's later snapshots can be at other indexes.
+/// indexes, so their snapshot files are identical. A new leader can therefore resume sending a file that the
+/// previous leader has partly sent. The indexes can diverge once a member takes an extra snapshot: on
+/// request, to repair damage, or because of the bytes that its log store has written (see below).
 ///
 /// A snapshot is due when the size of the entries applied since the newest snapshot reaches a limit. The
 /// limit is `every_bytes`, or half the size of the newest snapshot if that is larger. So the snapshot I/O
@@ -50,7 +51,7 @@ use unreadable::Unreadable;
 /// because each write takes a whole page of the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
-    /// The smallest size of newly applied entries, in bytes, that makes a snapshot due.
+    /// The minimum number of bytes of entries to apply before the next snapshot is due.
     pub every_bytes: usize,
     /// The index of a snapshot's last entry is a multiple of this number, unless the snapshot is taken on
     /// request or to repair damage. The number must be at least 1.
@@ -72,9 +73,9 @@ pub struct Parts<L, T, S, M> {
     pub options: Options,
     /// Determines when the node takes snapshots.
     pub policy: SnapshotPolicy,
-    /// A random number, which must be different at each start. Election timeouts and the ids of read requests
-    /// to the leader depend on this number. If such an id is used again after a restart, a late answer could
-    /// make a read return old data.
+    /// A random number, which must be different at each start. It seeds the election timeouts and the ids of
+    /// this node's `ReadIndex` requests. If a restarted node reused a request id, a late response to the old
+    /// request could cause a stale read.
     pub seed: u64,
     /// The contents of the log when it was opened.
     pub recovered: Recovered,
@@ -91,7 +92,7 @@ pub struct Parts<L, T, S, M> {
 /// An input of the driver.
 #[derive(Debug)]
 pub enum Event<M: StateMachine> {
-    /// The time of [`Driver::next_deadline`] has come.
+    /// The deadline returned by [`Driver::next_deadline`] has passed.
     Tick,
     /// An event of the log store.
     Log(LogEvent),
@@ -154,8 +155,9 @@ impl<R> Outcome<R> {
 /// The maximum number of reads that have a read index and wait until the entry at that index is applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
-/// The minimum time between two snapshots that replace damaged log entries or an unreadable snapshot, in
-/// election timeouts. The pause is short, because the cluster may have no leader until the node is repaired.
+/// The node repairs damaged log entries or an unreadable snapshot by taking a new snapshot. This is the
+/// minimum time between two attempts, in election timeouts. It is short, because the cluster may have no
+/// leader until the node is repaired.
 const HEALING_PAUSE: u32 = 4;
 
 /// The initial capacity of the buffer that collects the proposals of a batch, in entries and in bytes.
@@ -192,14 +194,15 @@ pub struct Driver<L, T, S, M: StateMachine> {
     unneeded: LogIndex,
     /// Whether the log store has reported a full disk.
     log_is_full: bool,
-    /// Whether the application has reported that the disk has little room.
+    /// Whether the application has reported that the disk is low on free space.
     is_low_on_room: bool,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
     /// The earliest time at which `heal_by_snapshot` may request another snapshot.
     heals_from: Time,
     healing_pause: Duration,
-    /// Whether `Raft` has just been told of a failed send, so that `flush` must collect effects again.
+    /// Whether the driver has just reported a failed send to `Raft`. The report can cause new effects, so
+    /// `flush` must drain `Raft` again.
     has_new_input: bool,
     halt: Option<Halt>,
 }
@@ -308,8 +311,9 @@ where
         self.proposed(outcome, [ticket]);
     }
 
-    /// Starts a membership change. The [`Outcome`] has this `ticket`, and reports the change's first
-    /// configuration entry. If that configuration is joint, the leader appends the final one automatically.
+    /// Starts a membership change. The [`Outcome`] has this `ticket`, and identifies the first configuration
+    /// entry that the change appends. If that configuration is joint, the leader appends the final one
+    /// automatically.
     pub fn change_members(&mut self, now: Time, ticket: Ticket, changes: Vec<MemberChange>) {
         self.submit_batch(now);
         let outcome = self.raft.change_members(now, &changes);
@@ -362,9 +366,9 @@ where
         }
         self.submit_batch(now);
         self.applier.grant_budget();
-        // One pass is not always enough. `Raft` limits the bytes that wait to be applied, so it can return
-        // more entries after the driver has applied some. A failed send is reported to `Raft`, and can also
-        // cause new effects.
+        // One pass is not always enough. `Raft` hands out only a limited number of unapplied bytes at a time,
+        // so it may return more entries once the driver has applied some. A failed send is reported to
+        // `Raft`, and can also cause new effects.
         loop {
             let mut effects = std::mem::take(&mut self.effects);
             self.raft.drain(&mut effects);
@@ -389,8 +393,8 @@ where
         }
     }
 
-    /// The time at which waiting proposals end with [`ProposeError::Unknown`], because this node no longer
-    /// leads.
+    /// If this node has lost leadership: the time at which its pending proposals fail with
+    /// [`ProposeError::Unknown`].
     fn proposals_lapse_at(&self) -> Option<Time> {
         if self.proposals.is_empty() { None } else { self.raft.outcomes_lapse_at() }
     }
@@ -463,13 +467,13 @@ where
         &self.snapshots
     }
 
-    /// The newest error from writing a snapshot. The driver returns each error once.
+    /// Returns and clears the most recent error from writing a snapshot.
     pub const fn take_snapshot_failure(&mut self) -> Option<StoreError> {
         self.snapshot_failure.take()
     }
 
-    /// The newest error from reading a damaged log entry. The driver returns each error once. The node
-    /// repairs the entry itself, with a copy from another member.
+    /// Returns and clears the most recent error from reading a damaged log entry. The node repairs the entry
+    /// itself, with a copy from another member.
     pub const fn take_log_damage(&mut self) -> Option<StoreError> {
         self.log_damage.take()
     }

@@ -42,7 +42,8 @@ pub enum StartError {
     TermLost {
         /// The stored term.
         current_term: Term,
-        /// The last entry that the log has or once had. Its term is later than `current_term`.
+        /// The last entry of the log, including entries lost to damage. Its term is later than
+        /// `current_term`.
         entry: EntryId,
     },
     /// Entries are damaged or missing, and no other node can send them. According to the readable part of the
@@ -76,7 +77,7 @@ fn term_text(term: Option<Term>) -> String {
 #[non_exhaustive]
 pub enum ProposeError {
     /// The proposal was not applied, because this node is transferring leadership. Retry after a short pause,
-    /// on the successor or on this node.
+    /// on the node `to` or on this node.
     #[error("propose: the leader is transferring leadership to node {to}")]
     HandingOver {
         /// The node that is to become the next leader.

@@ -2,15 +2,15 @@
 //! *exploration* is a test that examines every state that a small cluster can reach. The hash is the same on
 //! every machine and in every run.
 //!
-//! Each struct inside [`Raft`](crate::Raft) has a method `mix` that adds the struct to the hash. These
-//! methods destructure their structs without `..`. So a new field causes a compile error until `mix` hashes
-//! the field or explicitly ignores it.
+//! Each struct inside [`Raft`](crate::Raft) has a method `mix` that adds the struct to the hash. Each `mix`
+//! method destructures its struct with a pattern that lists every field. So a new field causes a compile
+//! error until `mix` hashes the field or explicitly ignores it.
 //!
 //! Invariant (no-clock): the hash contains no times. The hash contains only how each time compares with the
 //! current time, for example whether a deadline has passed.
 //!
 //! Invariant (no-counter): the hash contains no ids of writes and log reads. These ids are counters, which
-//! can differ between equivalent states. The hash contains the difference from each id to the newest instead.
+//! can differ between equivalent states. Instead, each id is hashed as its distance from the newest id.
 
 use std::time::Duration;
 
@@ -70,7 +70,8 @@ impl<'a> Mixer<'a> {
         Self { lanes: [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344], naming }
     }
 
-    /// Adds a number to both halves of the hash. Each half multiplies by its own odd factor.
+    /// Mixes a number into both 64-bit halves (`lanes`) of the hash, with a different odd multiplier for
+    /// each.
     pub(crate) const fn add(&mut self, value: u64) {
         const FACTORS: [u64; 2] = [0x9E37_79B9_7F4A_7C15, 0xD1B5_4A32_D192_ED03];
         let [first, second] = self.lanes;
@@ -137,7 +138,8 @@ impl<'a> Mixer<'a> {
         self.add(count);
     }
 
-    /// Adds values so that their order does not affect the hash, for example a list sorted by node id.
+    /// Adds values as an unordered set. This suits a list sorted by node id, whose order changes when
+    /// `Naming` renames the nodes.
     pub(crate) fn set<T>(&mut self, values: impl IntoIterator<Item = T>, mut mix: impl FnMut(&mut Self, T)) {
         let (mut count, mut sum) = (0, 0u128);
         for value in values {

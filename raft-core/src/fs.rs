@@ -4,8 +4,8 @@
 //!
 //! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. The
 //! creation, renaming or removal of a file is durable after [`Fs::sync_dir`] of its folder. These two methods
-//! are `#[track_caller]`, so that a test can skip all syncs of one call site. The test expects a simulated
-//! crash to cause a failure then, which shows that this sync is necessary.
+//! are `#[track_caller]`, so that a test can skip all syncs of one call site. If a simulated crash then
+//! causes a failure, the test has shown that the skipped sync is necessary.
 
 use std::io;
 use std::os::fd::BorrowedFd;

@@ -36,8 +36,9 @@ pub struct Recovery {
 pub struct Report {
     /// The member that continues alone.
     pub survivor: Member,
-    /// The other members, which the recovery removes. The survivor's newest configuration may be uncommitted,
-    /// so the list also covers the one before it. Acknowledged entries that only these members had are lost.
+    /// The other members, which the recovery removes. The list includes the members of the survivor's
+    /// previous configuration, because the newest one may be uncommitted. Acknowledged entries that only
+    /// these members had are lost.
     pub dropped: Vec<Member>,
     /// The id of the lost cluster.
     pub old_cluster: Option<ClusterId>,
@@ -57,7 +58,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// The number of entries that become committed, and may not have been committed before.
+    /// The number of entries that the recovery commits without knowing whether the old cluster committed
+    /// them.
     #[must_use]
     pub const fn undecided(&self) -> u64 {
         self.last.index.since(self.known_committed.index)
@@ -81,7 +83,7 @@ pub enum RecoveryError {
     NoMember {
         /// The node on which the recovery was attempted.
         id: NodeId,
-        /// The index of the oldest configuration entry that was searched for the node. This is the
+        /// The index of the oldest configuration in which the recovery looked for the node. This is the
         /// configuration of the newest snapshot or, without a snapshot, the first one in the log.
         index: LogIndex,
     },
@@ -118,8 +120,8 @@ pub fn recover_alone(
     if in_force.quorum().voters() == [id] {
         return Err(RecoveryError::Alone { id });
     }
-    // A change that removes the survivor may not have been committed. No other member is left to tell whether
-    // the change was committed, so the recovery ignores the change.
+    // Finds the newest configuration that lists the survivor. A later entry may remove the survivor, but no
+    // other member is left to confirm that it was committed, so the recovery ignores the removal.
     let is_member = |(_, configuration): &(_, &Configuration)| configuration.member(id).is_some();
     let listed = newest_first.iter().position(is_member);
     let oldest = newest_first.last().map_or(newest, |(index, _)| *index);

@@ -32,7 +32,7 @@ mod counters {
             }
 
             impl Mark {
-                /// All marks.
+                /// All rare states that are counted.
                 pub const ALL: &[Self] = &[$(Self::$name,)*];
 
                 /// The description of the state.
@@ -118,12 +118,12 @@ mod counters {
         static COUNTS: [Cell<u64>; Mark::ALL.len()] = const { [const { Cell::new(0) }; Mark::ALL.len()] };
     }
 
-    /// Increments the counter of a mark on this thread.
+    /// Counts one occurrence of the rare state `mark` on this thread.
     pub(crate) fn hit(mark: Mark) {
         COUNTS.with(|counts| counts[mark as usize].update(|count| count + 1));
     }
 
-    /// Returns how often this thread has reached each mark since the last call.
+    /// Returns how often this thread has reached each rare state since the last call.
     #[must_use]
     pub fn take() -> Vec<(Mark, u64)> {
         COUNTS.with(|counts| Mark::ALL.iter().map(|mark| (*mark, counts[*mark as usize].take())).collect())

@@ -62,8 +62,8 @@ pub struct Events {
 
 /// Creates the channels through which the stores and the transport send events to the node.
 ///
-/// The channels of the stores have no limit and need none. A store sends at most one event for each write,
-/// read and snapshot, and `Raft` limits how many of these operations are pending.
+/// The channels of the stores are unbounded, but cannot grow without limit. A store sends at most one event
+/// for each write, read and snapshot, and `Raft` limits how many of these operations are pending.
 #[must_use]
 pub fn channels() -> (Sinks, Events) {
     let (log_sender, log) = mpsc::unbounded_channel();

@@ -23,10 +23,10 @@ pub struct Options {
     /// The maximum length of a command or configuration in bytes (inclusive). The transport must support
     /// messages of `max_message_bytes + max_entry_bytes` bytes.
     pub max_entry_bytes: usize,
-    /// The maximum number of AppendEntries messages that wait for the answer of one peer.
+    /// The maximum number of unacknowledged AppendEntries messages in flight to one peer.
     pub max_inflight_messages: usize,
-    /// The limit for the bytes in the AppendEntries messages that one peer has not answered. At this limit,
-    /// the leader sends no further AppendEntries message to the peer.
+    /// The maximum number of bytes of unacknowledged AppendEntries messages in flight to one peer. At this
+    /// limit, the leader sends no further AppendEntries message to the peer.
     pub max_inflight_bytes: usize,
     /// The maximum number of bytes in a leader's entries that are uncommitted, or not on its own disk yet.
     /// The leader refuses proposals above this limit. If all its entries are committed and durable, the
@@ -37,12 +37,13 @@ pub struct Options {
     pub cache_bytes: usize,
     /// The approximate maximum number of bytes in committed entries that wait for the state machine.
     pub max_applying_bytes: usize,
-    /// The number of entries, up to the last entry of the newest snapshot, that compaction leaves in the log.
-    /// A peer that is only this far behind the snapshot can catch up from the log.
+    /// The number of entries that compaction keeps in the log although the newest snapshot covers them. A
+    /// peer that is at most this many entries behind the snapshot can catch up from the log.
     pub retained_entries: u64,
     /// A leader does not compact entries that a reachable peer lacks, unless the peer is more than this many
-    /// bytes behind. A peer that has installed a snapshot can then catch up from the log. With 0, the leader
-    /// may remove the following entries during the installation, and the peer then needs another snapshot.
+    /// bytes behind. So the entries after a snapshot stay in the log while a peer installs that snapshot.
+    /// With 0, the leader may compact these entries in the meantime, and the peer then needs another
+    /// snapshot.
     pub max_lag_bytes: u64,
 }
 
@@ -54,8 +55,9 @@ pub struct Options {
 /// the timeout, first turn off leases on all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The maximum difference between the rates of two members' clocks, in thousandths; below 1000. If clocks
-    /// drift more, or jump, lease reads can return old data. No other guarantee depends on clocks.
+    /// The maximum difference between the rates of two members' clocks, in parts per thousand. It must be
+    /// below 1000. If clocks drift more, or jump, lease reads can return old data. No other guarantee depends
+    /// on clocks.
     pub max_drift_permille: u32,
 }
 

@@ -215,8 +215,9 @@ impl Raft {
             Role::Leader(leader) => {
                 if !leader.tick(&mut self.server) {
                     self.become_follower(self.server.hard_state.current_term, None);
-                    // The leader has lost its quorum, and may not learn for hours which proposals are
-                    // committed. So it reports the outcomes of its proposals as unknown at once.
+                    // The leader has lost its quorum. A partition can last for hours, so the node does not
+                    // wait to learn whether its pending proposals commit. Their outcomes become `Unknown` at
+                    // once.
                     self.server.outcomes_lapse_at = Some(self.server.now);
                 }
                 return;
@@ -262,7 +263,7 @@ impl Raft {
     }
 
     /// Handles a response, or a follower's request for a read index. Ignores responses of earlier terms,
-    /// because their indexes and sequence numbers do not refer to the current leader.
+    /// because their indexes and sequence numbers are valid only within the term of the request.
     fn on_answer(&mut self, from: NodeId, message: Message) {
         let Self { server, role } = self;
         let is_current = message.term() == server.hard_state.current_term;
@@ -343,13 +344,13 @@ impl Raft {
         self.server.terms.term_at(index)
     }
 
-    /// The configuration in force: the newest one in the log, committed or not. `[Raft §6]`
+    /// The configuration in effect: the newest one in the log, committed or not. `[Raft §6]`
     #[must_use]
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
         self.server.configuration()
     }
 
-    /// The index of the entry that set the configuration in force, or 0 if there is none. The configuration
+    /// The index of the entry that set the configuration in effect, or 0 if there is none. The configuration
     /// is committed when the commit index has reached this index.
     #[must_use]
     pub fn configuration_index(&self) -> LogIndex {

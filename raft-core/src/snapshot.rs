@@ -29,9 +29,9 @@ impl SnapshotMeta {
     pub const NONE: Self =
         Self { last: EntryId::ZERO, configuration_index: LogIndex::ZERO, configuration: None };
 
-    /// Whether a correct leader of `term` can have sent this snapshot. The snapshot must not contain entries
-    /// of a later term. The snapshot must also have a configuration, whose entry is not after the last entry
-    /// of the snapshot. A node that installed an invalid snapshot could not start again.
+    /// Whether a correct leader of `term` could have sent this snapshot. The snapshot must not contain
+    /// entries of a later term. The snapshot must also have a configuration, whose entry is not after the
+    /// last entry of the snapshot. A node that installed an invalid snapshot could not start again.
     pub(crate) fn is_sound(&self, term: Term) -> bool {
         self.last.term <= term && self.configuration.is_some() && self.configuration_index <= self.last.index
     }

@@ -18,11 +18,11 @@ pub const LONG_COST: u64 = 1000;
 /// * **Determinism.** The state and the replies depend only on the entries, and not on clocks, random
 ///   numbers, the environment or memory addresses.
 /// * **Order.** The node applies each entry of the log once, in the order of the index. The state machine
-///   also receives no-ops and configurations, so it can count the index itself. After
+///   also receives no-ops and configurations, so it can track the log index by counting entries. After
 ///   [`restore`](Self::restore), the node continues with the entry after the snapshot.
 /// * **Errors.** If the application refuses a command, for example because a condition is false, it returns
-///   the refusal as a *reply*. An error of the state machine stops the node, because the state can no longer
-///   follow the log.
+///   the refusal as a *reply*. An error of the state machine stops the node, because later entries cannot be
+///   applied without the failed one.
 pub trait StateMachine: Send + 'static {
     /// The result of one entry. The caller that proposed the entry receives this result.
     type Reply: Send + 'static;

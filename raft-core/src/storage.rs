@@ -136,7 +136,7 @@ pub enum LogEvent {
         answer: Result<Vec<Block>, ReadFailure>,
     },
     /// Whether the disk is full. The store reports each change. Until the first report, the node assumes that
-    /// the disk has room.
+    /// the disk has free space.
     Full(bool),
     /// The store has failed, and no further write becomes durable. The node stops.
     Failed(StoreError),
@@ -180,7 +180,8 @@ pub struct Recovered {
 /// candidates whose last entry is at least as up-to-date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum VoteFloor {
-    /// The floor is the last entry of the log. This is the normal case: no entries are missing at the end.
+    /// The node has acknowledged nothing after the last entry of its log. This is the normal case: no entries
+    /// are missing at the end.
     #[default]
     LastEntry,
     /// The log once ended with this entry, but has since lost entries at its end. The store reports this
@@ -195,29 +196,30 @@ pub enum VoteFloor {
 ///
 /// # Contract
 /// * **Opening** is not part of this trait, because each store has its own options. The function that opens
-///   the log follows the rules of [`Recovered`]. In particular, this function resets a log that does not fit
-///   the newest snapshot.
+///   the log follows the rules of [`Recovered`]. In particular, this function empties a log that conflicts
+///   with, or ends before, the newest snapshot.
 /// * **Order.** Writes take effect and become durable in the order of `submit`. [`LogEvent::Durable`] names a
 ///   write only when no power failure can undo this write or an earlier one. One sync can cover many writes.
 /// * **Hard state first.** The hard state of a write is durable before any of its entries.
 /// * **Damage** to durable entries does not stop the store. The store reports damaged entries when it is
 ///   opened, and when they are read. Damaged entries keep their index and term, and the entries after them
 ///   stay in the log.
-/// * **Fills** replace the bytes of damaged entries and change nothing else. Fills become durable like all
-///   writes. Once a fill is durable, the store no longer reports its entries as damaged. A fill can also
-///   contain entries that are intact or already removed. The store ignores such entries.
+/// * **Fills** (`Write::fill`) replace the bytes of damaged entries and change nothing else. Fills become
+///   durable like all writes. Once a fill is durable, the store no longer reports its entries as damaged. A
+///   fill can also contain entries that are intact or already removed. The store ignores such entries.
 /// * **Crashes.** After a crash, the log contains every durable write. The log can also contain writes that
 ///   were not durable yet. If one of these writes is lost, all writes after it are lost as well. The last
 ///   write in the log can be partial: its hard state without its entries, or only its first entries.
 /// * **Errors.** After a failed write or sync, the store reports [`LogEvent::Failed`] once. The store never
 ///   retries a failed sync, and then reports no further write as durable.
-/// * **Full disks** do not stop the store. The store reports [`LogEvent::Full`] before a write waits for
-///   room. Later writes also wait, in order, and the store loses none of them. A hard state needs no room, so
-///   it becomes durable unless the entries of an earlier write wait for room. A store can also be opened on a
-///   full disk.
+/// * **Full disks** do not stop the store. The store reports [`LogEvent::Full`] before a write has to wait
+///   for disk space. Later writes also wait, in order, and the store loses none of them. Storing the hard
+///   state needs no additional space, so it succeeds on a full disk unless it is queued behind blocked
+///   entries. A store can also be opened on a full disk.
 /// * **Reads** return durable entries with verified payloads. The answer contains all requested entries that
-///   the log has, unless `max_bytes` ends it earlier. The first entry can exceed `max_bytes`. A read during a
-///   truncation can return removed entries. The caller recognises removed entries by their terms.
+///   the log has, up to the limit `max_bytes`. The first entry can exceed `max_bytes`. A read during a
+///   truncation can return removed entries. The caller detects them by comparing their terms with its log in
+///   memory.
 /// * **Compaction** removes only entries that a call of `compact` has allowed. The caller guarantees that a
 ///   published snapshot covers these entries, that they are durable, and that no later write truncates them.
 /// * No method waits for a disk.
@@ -232,8 +234,8 @@ pub trait LogStore {
     fn compact(&mut self, through: LogIndex);
 
     /// The number of bytes that the store has written since it was opened, including padding. If this number
-    /// is much larger than the size of the entries, the node takes snapshots earlier. The default is 0, for a
-    /// store that does not count these bytes.
+    /// is much larger than the size of the entries, the node takes snapshots earlier, to limit the log's disk
+    /// usage. The default is 0, for a store that does not count these bytes.
     fn written_bytes(&self) -> u64 {
         0
     }
@@ -266,7 +268,7 @@ pub enum SnapshotEvent {
 ///   file and its name are durable. Before the report, the store also reads the file again and compares the
 ///   digest.
 /// * **Retention.** The store keeps the newest two snapshots. The store removes the older snapshot only after
-///   it has published another one, or if the disk has no room for another one.
+///   it has published another one, or if the disk has no space for another one.
 /// * **Errors** never remove a published snapshot. If the store finds a damaged snapshot when it is opened,
 ///   it renames and reports this snapshot, and never loads it.
 /// * No method waits for a disk. Only the returned sources, sinks and readers wait for the disk, on the

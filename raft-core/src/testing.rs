@@ -1,6 +1,6 @@
-//! Tests for Raft and for implementations of its traits: a simulated cluster, the rules that it must keep, and conformance suites.
+//! Test tools: a simulated cluster, the safety rules, and conformance suites for this crate's traits.
 
-/// Defines an enum of rules or contract sentences. The text of a variant is also its documentation and its `Display` output.
+/// Defines an enum of requirements. Each variant's text is both its doc comment and its `Display` output.
 macro_rules! sentences {
     ($(#[$attribute:meta])* $rules:ident { $($name:ident: $text:literal,)* }) => {
         $(#[$attribute])*

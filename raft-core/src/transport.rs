@@ -45,8 +45,8 @@ pub enum TransportEvent {
     },
     /// The peer's process has probably ended: it has closed a connection, and its address refuses new
     /// connections. This event is optional, and lets the nodes replace a dead leader sooner. If the leader is
-    /// in fact alive, a report on one node only causes a pre-vote that fails. False reports on a majority of
-    /// nodes can replace a working leader, but lose no data.
+    /// in fact alive, a false report on a single node causes only a failed pre-vote. False reports on a
+    /// majority of nodes can replace a working leader, but lose no data.
     Gone {
         /// The peer whose process has probably ended.
         peer: NodeId,
@@ -92,8 +92,9 @@ pub enum TransportEvent {
 /// # Contract
 /// * **Messages** can be lost, repeated, delayed and reordered. The transport never changes a message, never
 ///   reports a wrong sender, and never delivers a message from another cluster.
-/// * **Lanes.** Votes, heartbeats and answers do not wait for entries, and entries do not wait for snapshots.
-/// * **Limits.** All queues are limited. If a message does not fit, the transport drops it. The transport
+/// * **Lanes.** Votes, heartbeats and responses never queue behind log entries, and log entries never queue
+///   behind snapshot data.
+/// * **Limits.** All queues are bounded. If a queue is full, the transport drops the message. The transport
 ///   then returns [`SendError`] or reports [`TransportEvent::Unreachable`].
 /// * No method blocks. The transport calls the methods of each [`ChunkSource`] and [`ChunkSink`] on
 ///   background threads.

@@ -25,7 +25,7 @@ const ROUND: Duration = Duration::from_millis(300);
 const IN_FLIGHT: u64 = 64;
 const SEGMENT: u64 = 64 << 20;
 
-/// The result of one round.
+/// The throughput measured in one benchmark round.
 #[derive(Clone, Copy)]
 struct Rate {
     per_second: f64,
@@ -83,8 +83,7 @@ fn durable(events: &Receiver<LogEvent>) -> WriteId {
     }
 }
 
-/// One of the measured ways to write. Each call of `round` writes for the time [`ROUND`] and returns the
-/// rate.
+/// One benchmark variant. Each call of `round` writes for the duration [`ROUND`] and returns the rate.
 struct Arm {
     name: String,
     round: Box<dyn FnMut() -> Rate>,
@@ -138,7 +137,8 @@ fn stepped(folder: &Path, entries: u64) -> Arm {
     })
 }
 
-/// Measures the log on its threads, with many writes in flight. The log commits them in groups.
+/// Measures the log on its threads, with many writes in flight. Several writes share each sync (group
+/// commit).
 fn pipelined(folder: &Path, entries: u64) -> Arm {
     let Bench { log, events, dir } = new_log(folder);
     let mut log = LogThread::spawn(log).expect("a thread");

@@ -1,14 +1,14 @@
-//! Creates the file for the next segment (the *spare file*) in advance, and removes old segments. No write
-//! waits for this work.
+//! Creates the file for the next segment (the *spare file*) in advance, and removes old segments. This work
+//! runs in the background, so writes normally do not wait for it.
 //!
 //! The files of removed segments become the next spare files. Reuse halves the bytes written, because a new
-//! file must first be filled with zeros. The log keeps fewer of these files when free space is low.
+//! file must first be filled with zeros. When disk space is low, the log keeps fewer files for reuse.
 //!
-//! The log always keeps a spare file, see [`spare`](crate::spare). If the disk has no space for this file,
-//! the log reports [`LogEvent::Full`] and continues to write to the current segment. The log tries again to
-//! create the file after a pause, and after each removal of a segment. If the current segment becomes full as
-//! well, writes wait in the queue. Writes also wait if overwriting a file needs new space, as on a
-//! copy-on-write file system, and the disk has none.
+//! The log tries to keep a spare file ready at all times, see [`spare`](crate::spare). If the disk has no
+//! space for this file, the log reports [`LogEvent::Full`] and continues to write to the current segment. The
+//! log tries again to create the file after a pause, and after each removal of a segment. If the current
+//! segment becomes full as well, writes wait in the queue. On a copy-on-write file system, even overwriting a
+//! file needs new space, so a full disk can block any write.
 //!
 //! Invariant (no gap): the log removes a segment only after the removal of the previous segment is durable.
 //! So after any crash, the segments are contiguous, and a gap always means that a file was lost.
@@ -49,7 +49,7 @@ pub(crate) struct Background<F: Fs>(Arc<Shared<F>>);
 struct Shared<F: Fs> {
     folder: Folder<F>,
     node_id: NodeId,
-    /// Length of a segment in bytes, unless a large batch needs a longer segment.
+    /// The normal length of a segment in bytes. A batch that exceeds this length gets a longer segment.
     usual: u64,
     stats: Arc<LogStats>,
     sink: Sink<LogEvent>,
@@ -63,7 +63,8 @@ struct Shared<F: Fs> {
     _lock: Arc<F::Lock>,
 }
 
-/// Sets how many bytes the log must leave free on the disk when it creates a segment in advance.
+/// A handle that sets the *reserve*: the disk space that the log must leave free when it preallocates a
+/// segment.
 ///
 /// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
 /// for the next snapshot. If the free space falls below the reserve, the log removes the segment that it has
@@ -86,15 +87,15 @@ impl fmt::Debug for Reserve {
     }
 }
 
-/// The work that the background thread still has to do. No thread holds the lock of this struct during disk
-/// I/O, so the writer can always add work without waiting for the disk.
+/// The work that the background thread still has to do. No thread holds the mutex around this struct during
+/// disk I/O, so the writer can always add work without waiting for the disk.
 struct Orders<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
     spare: Need,
     /// See [`Reserve`].
     reserve: u64,
-    /// The error if a segment could not be removed. The writer reports it.
+    /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
     is_closed: bool,
 }
@@ -105,7 +106,8 @@ enum Need {
     Now,
     /// The disk is full, so the next attempt to create the spare file comes after a pause.
     AfterPause,
-    /// The spare file is complete, or its creation has failed with an error other than a full disk.
+    /// No attempt is scheduled: the spare file is complete, or creating it failed with an error other than a
+    /// full disk.
     Nothing,
 }
 
@@ -174,8 +176,8 @@ impl<F: Fs> Background<F> {
         }))
     }
 
-    /// Removes one segment, or else writes one piece of the spare file. Returns `false` if nothing is left to
-    /// do for now.
+    /// Removes one compacted segment. If there is none, writes the next piece of the spare file (the
+    /// preallocated file for the next segment). Returns `false` if nothing is left to do for now.
     pub(crate) fn step(&self) -> bool {
         let files = &mut *lock(&self.0.files);
         let (unneeded, need, reserve) = {
@@ -229,13 +231,13 @@ impl<F: Fs> Background<F> {
                 folder.remove(&path)?;
                 None
             }
-            // The recycled file gets a temporary name. If it still has this name when the log is opened
-            // again, opening removes the file.
+            // The recycled file gets a temporary name. If the file still has this name after a restart,
+            // `open` removes it.
             Some(file) => {
                 let name = Folder::<F>::unfinished_path(&path);
                 match Spare::recycle(folder, Created { path: path.clone(), file }, name, length) {
-                    // The new name may need disk space in the folder. On a full disk, remove the file
-                    // instead.
+                    // Even a rename can need disk space, for the new directory entry. On a full disk, remove
+                    // the file instead.
                     Err(error) if is_full(&error.source) => {
                         folder.remove(&path)?;
                         None
@@ -252,11 +254,12 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Removes recycled files while free space is low. If fewer than `reserve` bytes are free after that,
-    /// truncates the spare file to length 0.
+    /// Frees disk space. First deletes the segment files kept for reuse, one by one, while free space is low.
+    /// If fewer than `reserve` bytes are free after that, truncates the spare file to length 0.
     fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
-        // Keep n recycled files only if the free space covers both `AMPLE` reserves and n - 1 segments.
+        // Keep n recycled files only if the free space is at least `AMPLE * reserve`, and also at least the
+        // size of n - 1 segments.
         while let Some(others) = files.recycled.len().checked_sub(1)
             && folder.available()? < reserve.saturating_mul(AMPLE).max(others as u64 * files.wanted)
         {
@@ -306,8 +309,8 @@ impl<F: Fs> Background<F> {
         spare.extend(files.wanted)
     }
 
-    /// Frees the disk space of an unfinished spare file. If the file is long enough for a segment of the
-    /// usual length, it keeps that length.
+    /// Frees the disk space of an unfinished spare file. Truncates the file to the normal segment length if
+    /// it is at least that long, and otherwise to 0.
     fn give_back(&self, files: &mut Files<F>) {
         let Some(spare) = &mut files.spare else { return };
         let length = if spare.length() < self.0.usual { 0 } else { self.0.usual };
@@ -318,8 +321,8 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Turns a disk-full error in `written` into `None`. The caller must then keep the data and write all of
-    /// it again later, because the kernel does not retry the writes of a failed sync.
+    /// Returns `Ok(None)` if `written` is a disk-full error. In that case, the caller must keep the data and
+    /// write all of it again later, because the kernel does not write the data again after a failed sync.
     pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
         let written = match written {
             Err(error) if is_full(&error.source) => None,
@@ -329,7 +332,8 @@ impl<F: Fs> Background<F> {
         Ok(written)
     }
 
-    /// Applies `change` to [`Lacks`]. Sends an event if the disk has become full or has free space again.
+    /// Applies `change` to [`Lacks`], the flags for the operations that ran out of disk space. Sends an event
+    /// if the disk has become full or has free space again.
     fn report(&self, change: impl FnOnce(&mut Lacks)) {
         let lacks = &mut *lock(&self.0.lacks);
         let was_full = lacks.is_any();
@@ -361,8 +365,8 @@ impl<F: Fs> Background<F> {
             }
         }
         let spare = files.spare.take().expect("the loop above has created it");
-        // If the disk has no space for the header or the new name, the next attempt opens the spare file
-        // again.
+        // Writing the header or renaming the file can fail on a full disk. The file then stays on disk, and
+        // the next attempt reopens it.
         let segment = spare.into_segment(&self.0.folder, self.0.node_id, sequence);
         let Some(segment) = self.unless_full(segment)? else { return Ok(None) };
         self.0.folder.sync()?;
@@ -379,8 +383,8 @@ impl<F: Fs> Background<F> {
         Reserve(Arc::new(move |bytes| {
             let Some(shared) = shared.upgrade() else { return };
             let orders = &mut *lock(&shared.orders);
-            // Other programs can use up the free space, so the log checks it again even if the reserve is
-            // unchanged.
+            // Other programs can use up the free space, so request a new check of the free space even if the
+            // reserve is unchanged.
             (orders.reserve, orders.spare) = (bytes, Need::Now);
             shared.ordered.notify_all();
         }))
@@ -396,12 +400,14 @@ impl<F: Fs> Background<F> {
     pub(crate) fn check(&self) -> Result<(), IoFailure> {
         let orders = &mut *lock(&self.0.orders);
         let Some(failure) = orders.failure.take() else { return Ok(()) };
-        // Removing a later segment would leave a gap in the log.
+        // Cancel the pending removals. The segment that failed may still exist, so removing a later one would
+        // leave a gap in the log.
         orders.unneeded.clear();
         Err(failure)
     }
 
-    /// Waits for work, or for the next attempt on a full disk. Returns `false` once the log is closed.
+    /// Blocks until there is work. If the disk is full, blocks for at most `RETRY_PAUSE`. Returns `false`
+    /// once the log is closed and no segment is left to remove.
     pub(crate) fn wait(&self) -> bool {
         let is_idle = |orders: &mut Orders<F>| {
             !orders.is_closed && orders.unneeded.is_empty() && orders.spare != Need::Now
@@ -416,7 +422,8 @@ impl<F: Fs> Background<F> {
         !orders.is_closed || !orders.unneeded.is_empty()
     }
 
-    /// Stops creating segments, because the log is closed. Discarded segments are still removed.
+    /// Stops creating segments, because the log is closed. Segments already passed to `discard` are still
+    /// removed.
     pub(crate) fn close(&self) {
         lock(&self.0.orders).is_closed = true;
         self.0.ordered.notify_all();

@@ -18,14 +18,15 @@
 //!    zeros to a whole page
 //! ```
 //!
-//! The *place* of a batch consists of node id, segment and offset. The header checksum covers the place, but
-//! the batch does not store it. So the log never accepts a batch that was written for another node, file or
-//! offset. Such a batch can come from a misdirected write, a copied file, or a payload that looks like a
-//! batch.
+//! The *place* of a batch consists of the node id, the segment number and the offset. These values are inputs
+//! to the header checksum, but are not stored in the batch. So the log never accepts a batch that was written
+//! for another node, file or offset. Such a batch can come from a misdirected write, a copied file, or a
+//! payload that looks like a batch.
 //!
-//! Invariant (chain): a batch contains the header checksum of the batch before it. Discarded batches of a
-//! torn tail can stay in the file. Once the log has written a different batch in front of one of them, the
-//! checksums do not match, so recovery rejects the discarded batch.
+//! Invariant (chain): a batch contains the header checksum of the batch before it. When recovery discards an
+//! incomplete write (a torn tail), its batches can stay in the file. If the log later writes a different
+//! batch directly before such a stale batch, the stale batch holds the wrong checksum for its predecessor. So
+//! the next recovery rejects the stale batch.
 //!
 //! Invariant (identity): header and table have their own checksums, so that the index and term of an entry
 //! stay readable when its payload is damaged.
@@ -53,12 +54,13 @@ const ROW_KIND_AT: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum BatchKind {
-    /// Appends its entries after the last entry of the log, which is the base of the batch.
+    /// Appends the entries of the batch to the log. The *base* of the batch (the entry before its first
+    /// entry) is the last entry of the log.
     Append = 1,
     /// Removes all entries after the base of the batch, then appends the entries of the batch.
     Truncate = 2,
-    /// Replaces damaged entries by entries with the same index and term. Later entries stay. Each contiguous
-    /// range of entries needs its own batch.
+    /// Replaces damaged entries by entries with the same index and term. Does not truncate the log. Each
+    /// contiguous range of entries needs its own batch.
     Fill = 3,
     /// Removes all entries of the log, which then starts after the base of the batch.
     Reset = 4,
@@ -112,7 +114,7 @@ pub enum BatchFault {
         expected: u32,
     },
     /// The batch is intact but has the wrong sequence number. Either an earlier recovery discarded the batch
-    /// as part of a torn tail, or a batch before it is missing.
+    /// as part of an incomplete write, or a batch before it is missing.
     #[error("batch sequence number is {found} (expected {expected})")]
     Sequence {
         /// Sequence number of the batch.
@@ -120,8 +122,8 @@ pub enum BatchFault {
         /// The sequence number that this batch must have.
         expected: u64,
     },
-    /// Recovery discarded this batch as part of a torn tail, but its bytes are still in the file. The log has
-    /// since overwritten the batch before it.
+    /// The batch is stale: an earlier recovery discarded it as part of an incomplete write, but its bytes are
+    /// still in the file. The log has since overwritten the preceding batch.
     #[error("checksum of the previous batch header is {found:#010x} (expected {expected:#010x})")]
     Previous {
         /// The checksum that this batch stores for the previous header.
@@ -158,12 +160,14 @@ pub enum BatchFault {
         /// Payload bytes, according to the header.
         expected: u64,
     },
-    /// The entries of the batch do not follow the entries before it.
+    /// The index or term of the batch does not match the log that the earlier batches form.
     #[error("batch follows entry {found} (expected {expected})")]
     Base {
-        /// The base of the batch, or the entry before one of its blocks.
+        /// The entry that does not match the log: the entry that the batch claims to follow, or one of the
+        /// batch's own entries.
         found: EntryId,
-        /// The entry that the log has at the index of `found`, or else the last entry of the log.
+        /// The entry that the log has at the index of `found`, or the last entry of the log if the batch must
+        /// follow that entry or the log lacks that index.
         expected: EntryId,
     },
 }
@@ -203,7 +207,7 @@ impl Place {
     }
 }
 
-/// The sequence number and the checksum that a batch must contain to be the next batch of the log.
+/// Chains a batch to its predecessor. The next batch of the log must have these values in its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Link {
     /// Sequence number of the next batch.
@@ -223,7 +227,7 @@ pub(crate) struct Draft {
     pub(crate) kind: BatchKind,
     pub(crate) sealed: bool,
     pub(crate) base: EntryId,
-    /// The last entry with an earlier term than the base, or `None` if that entry was compacted.
+    /// The last entry whose term is lower than the term of `base`, or `None` if that entry was compacted.
     pub(crate) before_term: Option<EntryId>,
     pub(crate) blocks: Vec<Block>,
 }
@@ -243,7 +247,7 @@ impl Draft {
         appended.map_or(self.base, Block::last_id)
     }
 
-    /// The last entry with an earlier term than [`last`](Self::last).
+    /// The last entry whose term is lower than the term of [`last`](Self::last).
     pub(crate) fn before_last_term(&self) -> Option<EntryId> {
         let appended = self.blocks.iter().filter(|_| self.kind != BatchKind::Fill).flat_map(Block::runs);
         let (mut term, mut before) = (self.base.term, self.before_term);
@@ -297,7 +301,8 @@ pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
     pub(crate) durable: u64,
     pub(crate) base: EntryId,
-    /// The [`distance`] from the last entry of an earlier term to the base, or zeros if it is unknown.
+    /// Locates the last entry whose term is lower than `base.term`, as the [`distance`] in terms and in
+    /// entries from that entry to `base`. `(0, 0)` if unknown.
     before_term: (u16, u32),
     pub(crate) table_bytes: u64,
     pub(crate) payload_bytes: u64,
@@ -314,9 +319,9 @@ fn distance(from: EntryId, to: EntryId) -> Option<(u16, u32)> {
 }
 
 impl BatchHeader {
-    /// Whether this header proves two facts: `entry` was in the log when the batch was written, and all
-    /// entries after `entry`, through the base, have the term of the base. Recovery uses this method to find
-    /// the terms of damaged entries.
+    /// Whether this header proves two facts. First, `entry` was in the log when the batch was written.
+    /// Second, all entries after `entry`, up to and including `self.base`, have the term `self.base.term`.
+    /// Recovery uses this method to find the terms of damaged entries.
     pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
         entry.index < self.base.index
             && (entry.term == self.base.term || distance(entry, self.base) == Some(self.before_term))
@@ -375,7 +380,8 @@ impl BatchHeader {
         Ok(header)
     }
 
-    /// Checks that this batch contains the values of `link`, and is therefore the next one.
+    /// Checks that this batch is the next one in the log: its sequence number and its checksum of the
+    /// previous header must match `link`.
     pub(crate) const fn check_link(&self, link: Link) -> Result<(), BatchFault> {
         if self.sequence != link.sequence {
             return Err(BatchFault::Sequence { found: self.sequence, expected: link.sequence });
@@ -391,7 +397,7 @@ impl BatchHeader {
         Link { sequence: self.sequence + 1, previous: self.crc }
     }
 
-    /// Whether this is a mark that records all earlier batches as durable.
+    /// Whether this batch is a mark (an empty batch) that records all earlier batches as durable.
     pub(crate) fn is_fresh_mark(&self) -> bool {
         self.kind == BatchKind::Mark && self.durable + 1 == self.sequence
     }

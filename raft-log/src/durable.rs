@@ -57,8 +57,8 @@ impl<F: Fs> Durable<F> {
 
     /// The oldest segment, if it has no entry after `through`.
     ///
-    /// Returns `None` if the next segment has no batch yet. Once the oldest segment is removed, only the
-    /// first batch of the next segment records where the log starts.
+    /// Returns `None` if the next segment has no batch yet. The oldest segment must stay in that case,
+    /// because recovery needs at least one batch to determine where the log starts.
     pub(crate) fn oldest_without_entries_after(&self, through: LogIndex) -> Option<Arc<Segment<F>>> {
         let state = self.state();
         let (oldest, next) = (state.segments.front()?, state.segments.get(1)?);
@@ -74,8 +74,8 @@ impl<F: Fs> Durable<F> {
         state.index.forget_oldest(oldest.sequence)
     }
 
-    /// Ignores lock poisoning: only a broken invariant of the index can cause a panic under the lock. Readers
-    /// also verify the checksums of every batch that the index returns.
+    /// Ignores lock poisoning: only a broken invariant of the index can cause a panic under the lock. Even
+    /// then, readers return no corrupt data, because they verify the checksums of every batch.
     fn state(&self) -> RwLockReadGuard<'_, State<F>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }

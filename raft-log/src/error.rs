@@ -1,4 +1,4 @@
-//! The errors of opening, writing and reading. Each message contains the place of the error, what was found,
+//! The errors of opening, writing and reading. Each message says where the error occurred, what was found,
 //! what was expected, and what to do.
 
 use std::fmt;
@@ -11,7 +11,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 use crate::batch::BatchFault;
 use crate::page::PageFault;
 
-/// What to do when files of a folder are lost or damaged.
+/// The advice that error messages give when log files are lost or damaged.
 ///
 /// Restoring an older copy of the folder is unsafe. A node that has lost its vote may vote twice in one term.
 /// If a node has lost acknowledged entries, the cluster may lose committed entries.
@@ -103,9 +103,9 @@ pub struct Damage {
 
 /// Why a log cannot be opened or created.
 ///
-/// On an error, the folder is unchanged, except that it may have a new, empty lock file. Only
-/// [`Io`](Self::Io) and [`NoRoom`](Self::NoRoom) can also occur after opening has begun to repair the files.
-/// After either error, fix the cause and open the log again.
+/// On an error, the folder is unchanged, except that it may have a new, empty lock file. The exceptions are
+/// [`Io`](Self::Io) and [`NoRoom`](Self::NoRoom), which can also occur after `open` has begun to repair the
+/// files. After either error, fix the cause and open the log again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -121,8 +121,8 @@ pub enum OpenError {
         /// The folder.
         dir: PathBuf,
     },
-    /// The disk has no space for a segment. Creating a log always needs a new segment. Opening needs one only
-    /// if it must reset the log to a snapshot and the last segment is full.
+    /// The disk has no space for a segment. Creating a log always needs a new segment. `open` needs a new
+    /// segment only if the last segment is full and the log must be reset to start after a snapshot.
     #[error("{}: found no room for a segment (expected {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
         /// The folder.
@@ -153,8 +153,8 @@ pub enum OpenError {
         /// Number of segment files in it.
         segments: usize,
     },
-    /// Both copies of one version of the metadata are unreadable. A crash can tear only one copy, so the file
-    /// is damaged. The copies may have contained the newest term and vote.
+    /// Both copies of one version of the metadata are unreadable. A crash can interrupt the write of only one
+    /// copy, so the cause is corruption. The copies may have contained the newest term and vote.
     #[error(
         "{}: both copies in slots {} and {} are damaged (first copy: {first}; second copy: {second}), so the newest term \
          and vote may be lost; {ADVICE}",
@@ -268,8 +268,8 @@ pub enum OpenError {
         /// The stored term.
         current_term: Term,
     },
-    /// Entries between the newest intact snapshot and the log are lost. They were compacted because a newer
-    /// snapshot contained them, but that snapshot is missing or damaged.
+    /// Entries between the newest intact snapshot and the log are lost. The log removed these entries because
+    /// a newer snapshot covered them, but that snapshot is now missing or damaged.
     #[error(
         "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor} (expected {base} or \
          later), so the entries between them are lost; restore the newer snapshot that covered them, or else {ADVICE}",

@@ -12,7 +12,7 @@ const METADATA: &str = "meta";
 const SEGMENT_SUFFIX: &str = ".seg";
 const SPARE: &str = "spare";
 /// Suffix of a file that is being created. The file gets its final name when its contents are durable.
-/// Opening removes all files with this suffix.
+/// Opening the log removes all files with this suffix.
 const UNFINISHED_SUFFIX: &str = ".tmp";
 
 /// The folder of one log in a file system.

@@ -9,7 +9,7 @@ use raft_core::LogIndex;
 
 use crate::batch::BatchKind;
 
-/// A batch, and the range of its entries that are in the log.
+/// The location of a batch on disk, and the range of its entries that are still in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     /// First entry.
@@ -48,8 +48,8 @@ impl Change {
 ///
 /// Invariant (original place): a fill (a batch that repairs entries) does not change the positions. The
 /// position of an entry is the batch that first contained the entry, even after a fill has replaced the
-/// entry. So the positions stay sorted, and a segment stays until all entries first written to it are
-/// compacted.
+/// entry. So the positions stay sorted, and the log keeps a segment until all entries originally written to
+/// it are compacted.
 #[derive(Debug)]
 pub(crate) struct Index {
     base: LogIndex,
@@ -98,8 +98,8 @@ impl Index {
     }
 
     /// Finds the newest batch that contains entry `index`. In the returned position, `last` is the last entry
-    /// to read from this batch, because a fill may replace later entries. Returns `None` if the entry is not
-    /// in the log.
+    /// to read from this batch. It can be before the end of the batch, if a repair (one of `fills`) has
+    /// replaced the entries that follow. Returns `None` if the entry is not in the log.
     pub(crate) fn find(&self, index: LogIndex) -> Option<Position> {
         let at = self.positions.partition_point(|position| position.last < index);
         let original = self.positions.get(at).filter(|position| position.first <= index)?;
@@ -124,7 +124,8 @@ impl Index {
         end.checked_sub(1).map(|at| self.positions[at].last)
     }
 
-    /// Removes the entries of the oldest segment, whose number is `segment`. Returns the new base.
+    /// Removes the entries of the oldest segment, whose number is `segment`. Returns the new base, the index
+    /// before the first remaining entry.
     pub(crate) fn forget_oldest(&mut self, segment: u64) -> LogIndex {
         let end = self.positions.partition_point(|position| position.segment <= segment);
         if let Some(last) = self.positions.drain(..end).next_back() {

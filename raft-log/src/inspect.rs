@@ -1,9 +1,9 @@
 //! Reads the files of a log without opening the log. An inspection works even if the log is damaged or
 //! another process uses it.
 //!
-//! An inspection runs the same recovery code as opening. Opening refuses a log if recovery cannot determine
-//! the index and term of every entry. In that case, an inspection reports the reason, and starts another
-//! recovery after the damage. The entries that one recovery finds are a *part* of the log.
+//! An inspection runs the same recovery code as `open`. `open` fails if recovery cannot determine the index
+//! and term of every entry. In that case, an inspection reports the reason, and restarts recovery after the
+//! damaged bytes. The entries that one recovery pass finds are a *part* of the log.
 //!
 //! Invariant (look only): an inspection changes no file, and takes no lock. It does not map files into
 //! memory, because another process may change them.
@@ -48,10 +48,10 @@ pub struct Inspection<F: Fs> {
     /// The damaged entries whose index and term are known, in ascending order. A node gets them again from
     /// other nodes.
     pub damage: Vec<DamagedEntries>,
-    /// The incomplete write at the end of the log, which the next opening removes.
+    /// The incomplete write at the end of the log, which the next call of `open` removes.
     pub torn_tail: Option<TornTail>,
-    /// The reasons why opening refuses the log. Each reason names a place where entries are lost. Opening can
-    /// also refuse the log because of the metadata or a snapshot. This list omits those reasons.
+    /// The errors in the segments that make `open` fail. Each error says where entries are lost. `open` can
+    /// also fail because of the metadata or a snapshot, but those errors are not listed here.
     pub refusals: Vec<OpenError>,
     parts: Vec<Part<F>>,
 }
@@ -82,7 +82,7 @@ pub struct DamagedEntries {
     pub reason: StoreError,
 }
 
-/// Contiguous entries that one recovery has found.
+/// A contiguous range of entries, found by one recovery pass.
 struct Part<F: Fs> {
     first: LogIndex,
     last: LogIndex,
@@ -132,8 +132,8 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
         }
         match Segment::open(&folder, node_id, sequence, false) {
             Ok((segment, owner)) => {
-                // Only bytes that are published as durable can be read. An inspection never writes, so it can
-                // publish the whole file.
+                // A segment serves reads only up to the offset passed to `publish`, and forbids writes before
+                // it. An inspection never writes, so it can make the whole file readable.
                 segment.publish(segment.capacity);
                 node_id = Some(owner);
                 segments.push(Arc::new(segment));
@@ -172,7 +172,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
 }
 
 impl<F: Fs> Inspection<F> {
-    /// Reads contiguous segments. `is_end` tells whether they are the last segments of the log.
+    /// Reads contiguous segments. `is_end` is true if they are the last segments of the log.
     fn read(
         &mut self,
         folder: &Folder<ReadOnly<F>>,
@@ -186,8 +186,8 @@ impl<F: Fs> Inspection<F> {
             self.add(recovery);
             offset = skip_damage(&mut segments, self.node_id, refusal.as_ref())?;
             let is_new = |refusal: &OpenError| match refusal {
-                // If later segments exist, `refusals` already contains the reason for the gap. At the end of
-                // the log, another process may have created the missing segment during the inspection.
+                // `inspect` has already reported any gap before a later segment. If the last segment seems to
+                // be missing, check again: another process may have just created it.
                 OpenError::MissingSegment { path } => is_end && folder.open(path).is_err(),
                 _ => true,
             };
@@ -196,7 +196,7 @@ impl<F: Fs> Inspection<F> {
         Ok(())
     }
 
-    /// Adds what a recovery has found.
+    /// Adds the results of one recovery pass to the inspection.
     fn add(&mut self, mut recovery: Recovery<ReadOnly<F>>) {
         for segment in &mut self.segments {
             if let Some((first, last)) = recovery.index.entries_in(segment.sequence) {
@@ -247,8 +247,9 @@ impl<F: Fs> Part<F> {
 }
 
 /// Finds the place at which reading can continue after recovery has failed with `refusal`: the next intact
-/// batch header after the damage, or the next segment. Removes the segments before that place, and returns
-/// its offset in the first remaining segment. If there was no damage, no segment remains.
+/// batch header after the damage, or the next segment. Drops all earlier segments from `segments`, and
+/// returns the offset at which to continue in the first remaining one. Unless `refusal` is
+/// `OpenError::Damaged`, empties `segments`.
 fn skip_damage<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
     node_id: NodeId,

@@ -27,26 +27,28 @@
 //! raft-core. *Opening* is the work of [`open`], which includes crash recovery.
 //!
 //! # Guarantees
-//! * Every write that the log has reported as durable survives any crash. A prefix of the writes that are not
-//!   reported yet may survive as well. After a crash, the log never returns an older term or vote than the
-//!   last one that it reported durable.
-//! * Once a later batch or mark records a batch as durable, opening never mistakes damage to that batch for a
-//!   torn tail. Opening reports the damaged entries that it finds. A read of a damaged entry fails, and the
-//!   error names segment, offset, index, the value found and the value expected. Damaged data is never
-//!   returned.
+//! * Every write that the log has reported as durable survives any crash. Later writes may survive too, but
+//!   only in order and without gaps. After a crash, the log never returns an older term or vote than the last
+//!   one that it reported durable.
+//! * Recovery never mistakes a damaged batch for a torn tail if a later batch or mark records that the batch
+//!   was durable. Recovery reports the damaged entries that it finds. A read of a damaged entry fails, and
+//!   the error contains the segment, the offset, the index, the value found and the value expected. Damaged
+//!   data is never returned.
 //! * A damaged entry keeps its index and term. The core gets the entry from another node and writes it again
-//!   (a *fill*). Opening refuses a log if the terms of its damaged entries are unknown. Opening also fails if
-//!   a segment file is missing, a segment header is damaged, or both copies of a term and vote are damaged.
+//!   (a *fill*). `open` fails if it cannot determine the terms of the damaged entries. It also fails if a
+//!   segment file is missing, a segment header is damaged, or both copies of the stored term and vote are
+//!   damaged.
 //! * A full disk does not stop the log. The log needs new disk space only for the next segment, and it
 //!   creates this segment in advance. If there is no space for this segment, the log reports
 //!   [`LogEvent::Full`](raft_core::storage::LogEvent::Full) and continues to write to the segments that it
 //!   has. When these segments are full, writes wait until the disk has space again.
-//! * File systems like Btrfs and ZFS need new space even to overwrite a file, and so does any file system if
-//!   the file is sparse. If the disk has no space for such a write, the log repeats the whole write until it
-//!   succeeds.
-//! * The log writes a mark after it has been idle for [`LogOptions::idle_mark`]. If a crash comes before this
-//!   mark, opening cannot distinguish damage to the newest batches from a torn tail.
-//! * If opening refuses a log, the files of the log are unchanged.
+//! * File systems like Btrfs and ZFS need new space even to overwrite a file. A write to a sparse file can
+//!   need new space on any file system. If the disk has no space for such a write, the log repeats the whole
+//!   write until it succeeds.
+//! * The log writes a mark (an empty batch that records earlier batches as durable) after it has been idle
+//!   for [`LogOptions::idle_mark`]. If the node crashes before the mark is written, recovery cannot
+//!   distinguish damage to the newest batches from an incomplete write.
+//! * If `open` rejects a log as invalid, it leaves the files unchanged.
 //! * After any disk error except a full disk, the log stops. It reports no further write as durable, and
 //!   never retries a sync.
 //!
@@ -54,9 +56,9 @@
 //! Call [`create`] once for a new node, then [`open`].
 //!
 //! [`SegmentedLog`] does its work inside [`SegmentedLog::step`], so that a simulator can run it without
-//! threads. [`LogThread`] runs the log on three threads. The first writes entries and marks. The second
-//! reads. The third creates the next segment in advance, and removes old segments. [`LogReader`] reads
-//! entries on any thread. [`inspect`] reads a log without opening it, even if it is damaged or in use.
+//! threads. [`LogThread`] runs the log on three threads. The first thread handles writes, and the second
+//! handles reads. The third creates the next segment in advance, and removes old segments. [`LogReader`]
+//! reads entries on any thread. [`inspect`] reads a log without opening it, even if it is damaged or in use.
 //!
 //! ```
 //! use std::sync::{Arc, mpsc};

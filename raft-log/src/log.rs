@@ -18,8 +18,8 @@ use crate::writer::Writer;
 
 /// A [`LogStore`] on segment files. [`open`](crate::open) returns it.
 ///
-/// The queues have no bound, because the core limits the bytes that are not durable yet, and the number of
-/// reads in progress.
+/// The queues are unbounded, because raft-core already limits the number of unsynced bytes and of reads in
+/// flight.
 pub struct SegmentedLog<F: Fs> {
     writer: Writer<F>,
     reader: LogReader<F>,
@@ -34,7 +34,8 @@ pub struct SegmentedLog<F: Fs> {
 impl<F: Fs> SegmentedLog<F> {
     pub(crate) fn new(writer: Writer<F>, node_id: NodeId, sink: Sink<LogEvent>) -> Self {
         let reader = LogReader::new(node_id, writer.durable.clone(), writer.stats.clone());
-        // If opening has reset the log, compaction removes the segments that were written before the reset.
+        // If `open` has reset the log to a snapshot, the segments from before the reset are obsolete. With
+        // this initial value, the first compaction removes them.
         let compact_through = writer.span.base().index;
         let (writes, reads) = (VecDeque::new(), VecDeque::new());
         Self { writer, reader, writes, reads, compact_through, poisoned: false, sink }
@@ -61,8 +62,8 @@ impl<F: Fs> SegmentedLog<F> {
         !self.poisoned && self.writer.is_waiting()
     }
 
-    /// Writes a mark, which records that all earlier batches are durable. With the mark, damage to these
-    /// batches cannot be mistaken for a torn tail.
+    /// Writes a *mark*: an empty batch that records that all earlier batches are durable. With the mark,
+    /// recovery cannot mistake damage to these batches for an incomplete write.
     ///
     /// Call this when the log is idle or about to close. A mark costs one page and one sync, or nothing if
     /// the newest batch is already a mark.
@@ -80,17 +81,19 @@ impl<F: Fs> SegmentedLog<F> {
         }
     }
 
-    /// Whether another mark is useless, because it would record nothing new or because the log has stopped.
+    /// Whether `mark` has nothing to do: all earlier batches are already recorded as durable, or the log has
+    /// failed.
     pub(crate) const fn is_marked(&self) -> bool {
         self.poisoned || self.writer.tail.is_marked()
     }
 
-    /// Removes a compacted segment, or else writes a part of the file for the next segment. Returns `false`
-    /// if nothing is left to do, or if the disk is full. So call this again after a pause, even after `false`.
+    /// Removes a compacted segment. If there is none, writes a part of the file for the next segment. Returns
+    /// `false` if nothing is left to do, or if the disk is full. Disk space may become free later, so call
+    /// this again after a pause even if it returns `false`.
     ///
     /// [`LogThread`](crate::LogThread) calls this on a separate thread. Without these calls, the log never
-    /// removes compacted segments. A write that does not fit into the current segment must then also wait
-    /// until the next segment is created.
+    /// removes compacted segments. It also creates each new segment on demand, which delays the write that
+    /// needs the segment.
     pub fn prepare(&mut self) -> bool {
         self.writer.tail.background().step()
     }

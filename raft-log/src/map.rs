@@ -3,11 +3,11 @@
 //! Invariant (immutable prefix): the durable bytes at the start of a segment never change. Other processes do
 //! not change them either, because this process holds the lock of the folder.
 //! [`Segment`](crate::segment::Segment) is the only caller of [`Map::view`] and the only writer of the file.
-//! It asserts that views cover only durable bytes, and that writes never touch them. The file of a removed
-//! segment is used again only if no view of it is left.
+//! `Segment` asserts that views cover only durable bytes, and that writes never touch durable bytes. The file
+//! of a removed segment is used again only if no view of it is left.
 //!
-//! Two risks remain. Another program may ignore the lock and change or truncate the file. And the kernel may
-//! drop a mapped page that was already loaded, and fail to read it again. In this case, SIGBUS ends the
+//! Two risks remain. Another program may ignore the lock and change or truncate the file. Also, the kernel
+//! may evict a mapped page and then fail to read it back from the disk. In this case, SIGBUS ends the
 //! process. If a page cannot be read during [`Map::view`], that method returns an error, and there is no
 //! SIGBUS.
 #![allow(unsafe_code, reason = "a mapped file can only be read through a raw pointer")]
@@ -50,8 +50,8 @@ impl Map {
         if length == 0 {
             return Ok(Bytes::new());
         }
-        // Load the pages now. An unreadable page causes an error here, but would cause a SIGBUS at the first
-        // access.
+        // Load the pages now, so that an unreadable page causes an error here instead of a SIGBUS at the
+        // first access.
         self.0.advise_range(Advice::PopulateRead, start, length)?;
         Ok(Bytes::from_owner(View { map: self.0.clone(), start, length }))
     }

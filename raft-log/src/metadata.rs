@@ -6,14 +6,14 @@
 //! slot  12 slot number u32 | 16 generation u64 | 24 node id u64 | 32 current term u64
 //!       40 voted for u64 (0: no vote) | 48 cluster id known u64 (0 or 1) | 56 cluster id u128 | zeros
 //! ```
-//! Each update is a new generation `g`. The log writes the update to slot `g % 2`, syncs, writes it to slot
-//! `g % 2 + 2`, and syncs again. A crash therefore leaves at least one intact copy in each pair of slots. A
-//! generation that was reported durable survives damage to one of its copies.
+//! Each update gets the next *generation* number `g`. The log writes the update to slot `g % 2`, syncs,
+//! writes it to slot `g % 2 + 2`, and syncs again. A crash therefore leaves at least one intact copy in each
+//! pair of slots. A generation that was reported durable survives damage to one of its copies.
 //!
 //! Invariant (two copies): a generation is reported durable only when both of its copies are synced. If both
 //! copies of a pair are unreadable, the cause is damage and not a crash. The pair may have contained the
-//! newest vote, so opening fails. With an older term and vote, a node could vote twice in one term.
-//! `[Raft §5.4.1]`
+//! newest vote, so `open` fails. If the node fell back to an older term and vote, it could vote twice in one
+//! term. `[Raft §5.4.1]`
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +42,8 @@ pub(crate) struct Slot {
 type Slots = Vec<Result<Slot, PageFault>>;
 
 impl Slot {
-    /// The two slots of this generation, in the order of writing.
+    /// The numbers of the two slots that store the copies of this update, in the order in which they are
+    /// written.
     const fn numbers(&self) -> [usize; 2] {
         let first = (self.generation % 2) as usize;
         [first, first + 2]
@@ -151,8 +152,8 @@ impl<F: Fs> Metadata<F> {
         self.newest.hard_state
     }
 
-    /// Rewrites each slot that is damaged or older than the other copy of its pair. Returns whether it has
-    /// rewritten a slot.
+    /// Rewrites each slot that is damaged or older than its duplicate (each update is stored in two slots).
+    /// Returns whether it has rewritten a slot.
     pub(crate) fn repair(&self, repairs: &Repairs) -> Result<bool, IoFailure> {
         for (number, slot) in &repairs.0 {
             self.write(*number, slot)?;
@@ -185,7 +186,8 @@ pub(crate) const SYNCS_PER_STORE: u64 = 2;
 #[derive(Debug, Default)]
 pub(crate) struct Repairs(Vec<(usize, Slot)>);
 
-/// Finds the newest generation, and the slots to rewrite so that both copies of each pair are equal again.
+/// Returns the slot with the newest update, and the slots that need repair. After the repair, slot 0 matches
+/// slot 2, and slot 1 matches slot 3.
 pub(crate) fn judge(slots: &[Result<Slot, PageFault>], path: &Path) -> Result<(Slot, Repairs), OpenError> {
     let mut better = Vec::with_capacity(2);
     let mut repairs = Repairs::default();

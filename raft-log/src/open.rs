@@ -129,7 +129,7 @@ pub fn open<F: Fs>(
         None => (recovery.configurations()?, recovery.damaged.iter().copied().collect()),
     };
 
-    // All checks have passed. From here on, opening changes the folder.
+    // All checks have passed. From here on, this function may modify the files.
     let unfinished = listing.unfinished;
     let changes = Changes { folder, lock, options, repairs, unfinished, reset_to, sink: sink.clone() };
     let (writer, report) = changes.make(metadata, recovery)?;
@@ -140,7 +140,8 @@ pub fn open<F: Fs>(
         runs: writer.span.runs().to_vec(),
         configurations,
         damaged,
-        // Recovery knows index and term of every damaged entry. Otherwise it would have refused the log.
+        // Elections can compare logs by the last entry, as usual: recovery succeeds only if it knows the
+        // index and term of every entry, even a damaged one.
         floor: VoteFloor::LastEntry,
     };
     Ok((SegmentedLog::new(writer, node_id, sink), Opened { node_id, recovered, report }))
@@ -181,7 +182,7 @@ fn judge<F: Fs>(
     Ok((span.entry(floor.index) != Some(floor)).then_some(floor))
 }
 
-/// The changes that opening makes after all checks have passed.
+/// The changes that `open` makes to the files after all checks have passed.
 struct Changes<'a, F: Fs> {
     folder: Folder<F>,
     lock: Arc<F::Lock>,
@@ -228,9 +229,9 @@ impl<F: Fs> Changes<'_, F> {
         Ok((writer, report))
     }
 
-    /// Removes unfinished files. If the last segment was never used, turns it back into the spare file. The
-    /// log cannot keep that segment as it is: if an earlier sync of the folder failed, the segment's name may
-    /// not be durable.
+    /// Removes unfinished files. If the last segment was never used, turns it back into the spare file (the
+    /// preallocated file for the next segment). The log cannot keep that segment as it is: if an earlier sync
+    /// of the folder failed, the segment's name may not be durable.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
         if let Some(unused) = &recovery.unused {
             let unused = self.folder.open_or_create(unused.path.clone())?;
@@ -269,9 +270,9 @@ impl<F: Fs> Changes<'_, F> {
     }
 }
 
-/// Zeroes the first page of each batch in the discarded torn tail. The caller must write a mark first. One of
-/// these batches may contain the only record that an earlier, damaged batch was durable. The mark preserves
-/// that information.
+/// Zeroes the first page of each batch that recovery discarded as an incomplete write. A discarded header may
+/// be the only evidence that an earlier, damaged batch was durable. So the caller must first write a mark, an
+/// empty batch that records all earlier batches as durable.
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
     for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {

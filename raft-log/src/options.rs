@@ -26,8 +26,8 @@ pub struct LogOptions {
     /// gets a larger segment.
     ///
     /// The log always creates one segment in advance, so it needs at least twice this size on the disk. With
-    /// smaller segments, compaction frees disk space sooner and opening is faster, because it reads the whole
-    /// last segment. With larger segments, there are fewer files.
+    /// smaller segments, compaction frees disk space sooner and the log opens faster, because `open` reads
+    /// the whole last segment. With larger segments, there are fewer files.
     pub segment_bytes: u64,
     /// The size of a group commit, in bytes of entries. Default 4 MiB. A group commit takes queued writes
     /// until they reach this size. The log never splits a write between groups, so the group can be larger.
@@ -36,10 +36,11 @@ pub struct LogOptions {
     /// How much of the log is verified at opening. Default [`Verify::Tail`].
     pub verify: Verify,
     /// A [`LogThread`](crate::LogThread) that has been idle for this long writes a
-    /// [mark](crate::SegmentedLog::mark). Default 20 ms. The thread writes one mark per idle period. With
-    /// [`Duration::MAX`], it writes a mark only when the log closes.
+    /// [mark](crate::SegmentedLog::mark), an empty batch that records all earlier batches as durable. Default
+    /// 20 ms. The thread writes one mark per idle period. With [`Duration::MAX`], it writes a mark only when
+    /// the log closes.
     ///
-    /// If the node crashes before the mark is written, opening cannot distinguish damage to the newest
+    /// If the node crashes before the mark is written, recovery cannot distinguish damage to the newest
     /// batches from an incomplete write. If `idle_mark` is shorter than the pauses between writes, each write
     /// costs a second sync.
     pub idle_mark: Duration,
@@ -52,8 +53,8 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// Size of a segment that has space for a batch of `batch_bytes`, a multiple of the page size. The size
-    /// includes the header page and the reserved pages at the end.
+    /// Size of a segment that can hold a batch of `batch_bytes`. `batch_bytes` must be a multiple of the page
+    /// size. The result includes the header page and the reserved pages at the end.
     pub(crate) fn capacity_for(&self, batch_bytes: u64) -> u64 {
         page_multiple(self.segment_bytes).max(FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64)
     }

@@ -25,11 +25,11 @@ pub(crate) const fn page_multiple(bytes: u64) -> u64 {
     bytes.next_multiple_of(PAGE as u64)
 }
 
-/// Why a page is not the expected stamped page.
+/// Why a segment header or a metadata slot is invalid. Each of them occupies one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PageFault {
-    /// The page is a stamped page of another kind, or not a stamped page.
+    /// The page does not start with the expected magic number.
     #[error("page starts with {found} (expected {expected})")]
     Magic {
         /// The first eight bytes of the page.
@@ -81,7 +81,7 @@ impl fmt::Debug for Magic {
     }
 }
 
-/// A stamped page that is being built or was just read.
+/// A page with a magic number, a format version and a checksum: a segment header or a metadata slot.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Page([u8; PAGE]);
 

@@ -29,7 +29,7 @@ impl<F: Fs> Clone for LogReader<F> {
     }
 }
 
-/// The blocks that a read has found so far, and how many more bytes the answer may have.
+/// The blocks that a read has found so far, and the remaining byte budget (`room`).
 struct Answer {
     blocks: Vec<Block>,
     room: usize,

@@ -13,20 +13,22 @@
 //! | above the watermark, in the last segment | torn tail: remove it | nothing records that it was durable |
 //! | invalid contents with a valid checksum | refuse the log | neither a crash nor damage causes this |
 //!
-//! Damaged entries keep their indexes and terms, and the core gets them again from other nodes. If the header
-//! or table of a batch is damaged, the next intact header shows which entries the batch had, see
-//! [`Recovery::bridge`]. If that header does not determine their terms, recovery refuses the log.
+//! Damaged entries keep their indexes and terms, and the node fetches them again from other nodes. If the
+//! header or table of a batch is damaged, the next intact header shows which entries the batch had, see
+//! [`Recovery::bridge`]. If that header does not determine the terms of these entries, recovery refuses the
+//! log.
 //!
 //! Recovery checks all payloads in the last segment that has batches. It checks older payloads only with
 //! `Verify::All`, or if their block contains a configuration.
 //!
 //! Two kinds of damage look exactly like a torn tail:
 //!
-//! * Damage to the newest batches. These batches are above the watermark until another batch or a mark (a
-//!   batch without entries) follows. The log writes a mark when it is opened, closed or idle. So opening can
-//!   mistake such damage for a torn tail only after a crash within
+//! * Damage to the newest batches. Nothing on disk records these batches as durable until another batch or a
+//!   mark (a batch without entries) follows. The log writes a mark when it is opened, closed or idle. So
+//!   recovery can mistake such damage for a torn tail only after a crash within
 //!   [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write.
-//! * Damage to a batch and to all later batches, because only later batches record that a batch was durable.
+//! * Damage to a batch and to all later batches. Only later batches record that a batch was durable, so this
+//!   damage also destroys the evidence.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -72,8 +74,8 @@ pub(crate) struct Recovery<F: Fs> {
     /// Offset of the next batch in the segment that recovery is reading. After recovery, the offset is in the
     /// last segment.
     pub(crate) offset: u64,
-    /// Offsets of the intact batch headers in the torn tail. Opening overwrites these headers, so that no
-    /// later recovery accepts them.
+    /// Offsets of the intact batch headers in the incomplete write at the end of the log. `open` overwrites
+    /// these headers, so that no later recovery accepts them.
     pub(crate) dirty_pages: Vec<u64>,
     /// The last segment file, if the log has created it but has never written a batch to it.
     pub(crate) unused: Option<Arc<Segment<F>>>,
@@ -215,8 +217,9 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Removes the last segment from the list if it was created but never used. The log writes to a segment
-    /// only after the final batch (the seal) of the previous segment is durable.
+    /// Removes the last segment from the list if it was created but never used. The segment counts as used if
+    /// it has a batch header, or if the previous segment is sealed (ends with its closing batch). The log
+    /// always seals a segment durably before it writes to the next one.
     fn set_aside_unused(&mut self) -> Result<(), IoFailure> {
         let Some(before_last) = self.segments.len().checked_sub(2) else { return Ok(()) };
         let last = &self.segments[before_last + 1];
@@ -312,15 +315,15 @@ impl<F: Fs> Recovery<F> {
     /// Infers index and term of the entries in damaged batches. `next` is the first readable header after
     /// these batches. Its *base* is the entry that directly precedes the entries of `next`.
     ///
-    /// * If the log contains the base, no entry is missing, because two logs with the same entry are equal up
-    ///   to that entry. `[Raft §5.3, Log Matching]` In this case, the damaged batches must have truncated any
-    ///   entries after the base.
+    /// * If the log recovered so far contains the base, no entry is missing. Two logs that share an entry are
+    ///   identical up to that entry. `[Raft §5.3, Log Matching]` Recovery drops any entries after the base,
+    ///   because a damaged batch must have truncated them.
     /// * If the base is after the end of the log, the entries up to the base are missing. Their terms are
-    ///   known if they all have the term of the base. That is certain in two cases: the last recovered entry
-    ///   has the term of the base, or `next` records it as the last entry before that term. In any other
-    ///   case, a damaged batch may have replaced the last recovered entry.
-    /// * If neither rule applies, the damaged batches may have truncated unknown entries, so recovery refuses
-    ///   the log.
+    ///   known if they all have the term of the base. Recovery can prove this in two cases. Either the last
+    ///   recovered entry already has that term, or `next` records that the term starts directly after the
+    ///   last recovered entry. In any other case, a damaged batch may have replaced the last recovered entry.
+    /// * In all remaining cases, recovery fails, because it cannot determine which entries the damaged
+    ///   batches truncated.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
         let (last, base) = (self.span.last(), next.base);
@@ -339,14 +342,14 @@ impl<F: Fs> Recovery<F> {
         self.damaged.extend((first.0..=base.index.0).map(LogIndex));
         let segment = self.segments.iter().find(|segment| segment.path == lost.path);
         let segment = segment.expect("the damage is in one of these segments").sequence;
-        // A read of these entries finds the damaged header or table at this position, and reports it.
+        // Point the index at the damaged batch, so that a read of these entries reports the damage.
         let position = Position { first, last: base.index, segment, offset: lost.offset, table_bytes: 0 };
         let change = Change { kind: BatchKind::Append, base: last.index, position: Some(position) };
         self.index.apply(change);
         Ok(())
     }
 
-    /// Reads the payloads of a batch. Without `check`, it reads only blocks that contain a configuration.
+    /// Reads the payloads of a batch. If `check` is false, reads only blocks that contain a configuration.
     fn payloads(&self, segment: &Segment<F>, batch: &Scanned, check: bool) -> Result<Payloads, OpenError> {
         let mut payloads = Payloads::default();
         for block in &batch.blocks {
@@ -419,12 +422,12 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Truncates or resets the log to the base of a batch, depending on the kind of the batch.
+    /// Truncates or resets the log, as the kind of the batch requires, so that the log ends at `header.base`:
+    /// the entry before the batch's first entry.
     fn move_to_base(&mut self, header: &BatchHeader) -> Result<(), BatchFault> {
         let base = header.base;
-        // The log starts at the base of its first batch, because earlier batches were compacted. If a
-        // truncation removes entries before the start of the log, no entry remains. The log then starts at
-        // the base of the truncating batch.
+        // The recovered log starts empty at `base` in three cases: this is the first batch left after
+        // compaction, the batch is a reset, or the batch truncates to a point before the start of the log.
         let starts_here = self.link.is_none()
             || header.kind == BatchKind::Reset
             || header.kind == BatchKind::Truncate && base.index < self.span.base().index;

@@ -1,4 +1,4 @@
-//! What opening found and repaired, for the operator.
+//! What `open` found and repaired, for the operator.
 
 use std::path::PathBuf;
 
@@ -12,13 +12,13 @@ use crate::batch::BatchFault;
 pub struct Opened {
     /// The node for which this folder was created.
     pub node_id: NodeId,
-    /// The state that the core starts with.
+    /// The state from which the Raft node starts.
     pub recovered: Recovered,
-    /// What opening found and repaired.
+    /// What `open` found and repaired.
     pub report: RecoveryReport,
 }
 
-/// What opening found in the files, and what it repaired.
+/// What `open` found in the files, and what it repaired.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoveryReport {
@@ -28,23 +28,24 @@ pub struct RecoveryReport {
     pub batches: u64,
     /// The sequence number of the last batch that the files record as durable.
     pub watermark: u64,
-    /// Number of entries in the log that are damaged. The core gets them again from other nodes.
+    /// Number of entries in the log that are damaged. The node fetches them again from other nodes.
     pub damaged: usize,
-    /// The incomplete write that opening removed from the end of the log.
+    /// The incomplete write that `open` removed from the end of the log.
     pub torn_tail: Option<TornTail>,
-    /// Whether a copy of term and vote was torn or damaged. Opening has repaired it from the other copy.
+    /// Whether one of the two stored copies of the term and vote was torn or damaged. `open` has repaired it
+    /// from the other copy.
     pub metadata_repaired: bool,
-    /// The last entry of the newest snapshot, if the log did not contain that entry. Opening has then removed
-    /// all entries, and the log starts after the snapshot.
+    /// The last entry of the newest snapshot, if the log did not contain that entry. In that case, `open` has
+    /// removed all entries, and the log starts after the snapshot.
     pub reset_to: Option<EntryId>,
-    /// The temporary files of an earlier run, which opening has removed.
+    /// The temporary files that an earlier process left behind and that `open` has removed.
     pub removed: Vec<PathBuf>,
 }
 
-/// An incomplete write at the end of the log, which opening has removed.
+/// An incomplete write at the end of the log, which `open` has removed.
 ///
 /// Damage to the newest batches looks like an incomplete write if no [mark](crate::SegmentedLog::mark)
-/// follows them. Without a mark, nothing on disk records that these batches were durable. Opening can mistake
+/// follows them. A mark is an empty batch that records the earlier batches as durable. Recovery can mistake
 /// damage for an incomplete write only after a crash within
 /// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. The leader then sends the lost entries
 /// again. In a cluster of one node, these entries are lost permanently.
@@ -54,7 +55,7 @@ pub struct TornTail {
     pub path: PathBuf,
     /// Where the log ends now, in bytes from the start of the file.
     pub offset: u64,
-    /// Number of intact batch headers in the torn tail. Opening has overwritten their pages.
+    /// Number of intact batch headers in the torn tail. `open` has overwritten their pages.
     pub pages: usize,
     /// The last entry that is left in the log.
     pub after: EntryId,

@@ -21,7 +21,8 @@ pub(crate) struct Scanned {
     pub(crate) blocks: Vec<BatchBlock>,
 }
 
-/// A summary of all intact batch headers in a segment, including those of a torn tail.
+/// A summary of all intact batch headers in a segment, including those of an incomplete write at the end of
+/// the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Remains {
     /// The highest batch sequence number that any intact header records as durable.

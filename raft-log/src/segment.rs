@@ -61,8 +61,8 @@ impl<F: Fs> Segment<F> {
     }
 
     /// Opens a segment of this folder and checks its header. Does not change its contents. Returns the
-    /// segment, and the node that has created it. If `node_id` is given, the segment of another node is an
-    /// error.
+    /// segment, and the node that has created it. If `node_id` is given, fails if another node created the
+    /// segment.
     ///
     /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the
     /// page cache. The page cache may contain bytes that an earlier process wrote but never synced. After a
@@ -119,7 +119,7 @@ impl<F: Fs> Segment<F> {
     /// Writes whole pages after the last durable batch.
     ///
     /// # Panics
-    /// If the range starts before the durable end: see [`crate::map`].
+    /// If the range starts before `durable_end`. Durable bytes must never change, see [`crate::map`].
     pub(crate) fn write(&self, pages: &[u8], offset: u64) -> Result<(), IoFailure> {
         let end = offset + pages.len() as u64;
         assert!(self.durable_end() <= offset && end <= self.capacity, "durable bytes never change");
@@ -151,7 +151,7 @@ impl<F: Fs> Segment<F> {
     /// Returns durable bytes, from the memory map if there is one.
     ///
     /// # Panics
-    /// If the range reaches past the durable end: see [`crate::map`].
+    /// If the range reaches past `durable_end`. Only durable bytes are safe to map, see [`crate::map`].
     pub(crate) fn view(&self, offset: u64, length: u64) -> Result<Bytes, IoFailure> {
         assert!(offset + length <= self.durable_end(), "only durable bytes are read");
         let failure = IoFailure::on(Action::Read, &self.path);

@@ -1,5 +1,5 @@
-//! Records index and term of all entries in the log. The writer checks new entries against this record, and
-//! recovery reports the record to the core.
+//! Tracks the index and term of every entry in the log. The writer uses them to validate new entries, and
+//! recovery passes them to the Raft node at startup.
 
 #[cfg(test)]
 mod tests;
@@ -48,16 +48,18 @@ impl Span {
         Some(EntryId::new(self.runs[started - 1].term, index))
     }
 
-    /// The last entry with an earlier term than `entry`, or `None` if that entry is before the base.
+    /// The last entry whose term is lower than `entry.term`, or `None` if no such entry exists at or after
+    /// `base`.
     pub(crate) fn before_term(&self, entry: EntryId) -> Option<EntryId> {
         let run = self.runs.partition_point(|run| run.first <= entry.index).checked_sub(1)?;
         self.entry(self.runs[run].first.prev()).filter(|before| before.term < entry.term)
     }
 
-    /// Compares a block with the span, and returns an entry of the block that is not in the span. `runs` and
-    /// `last` describe this block. `None` if the span contains the whole block. This method checks only the
-    /// first entry of each term and the last entry. These checks are enough, because two logs with the same
-    /// entry are equal up to that entry. `[Raft §5.3, Log Matching]`
+    /// Checks that the span contains all entries of a block. `runs` lists where each term of the block
+    /// starts, and `last` is the block's last entry. Returns an entry that is not in the span, or `None` if
+    /// all entries match. This method checks only the first entry of each term and the last entry. These
+    /// checks are enough, because two logs that share an entry are identical up to that entry.
+    /// `[Raft §5.3, Log Matching]`
     pub(crate) fn first_other(&self, runs: &[TermRun], last: EntryId) -> Option<EntryId> {
         let starts = runs.iter().map(|run| EntryId::new(run.term, run.first));
         starts.chain([last]).find(|&id| id.index <= self.base.index || self.entry(id.index) != Some(id))
@@ -68,8 +70,8 @@ impl Span {
         first.index == self.last.index.next() && first.term >= self.last.term
     }
 
-    /// Adds entries that [follow](Self::is_followed_by) the last one. `runs` and `last` describe the block
-    /// that contains these entries.
+    /// Adds entries that [follow](Self::is_followed_by) the last one. `runs` lists where each term starts
+    /// among the new entries, and `last` is the last new entry.
     pub(crate) fn append(&mut self, runs: &[TermRun], last: EntryId) {
         for run in runs {
             if self.runs.last().is_none_or(|newest| newest.term < run.term) {

@@ -23,8 +23,9 @@ use crate::segment::Segment;
 /// The log writes a new spare file in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The zeros that one write adds to the spare file. The buffer is small, because Linux caches the data of a
-/// write as one unit. The larger the unit, the longer it later takes to sync one changed page in it.
+/// The zeros that one write adds to the spare file. The buffer is small, because Linux can cache the data of
+/// one write as a single multi-page unit. Syncing one changed page later takes longer if the page belongs to
+/// a large unit.
 static ZEROS: [u8; 64 << 10] = [0; _];
 
 /// The file that becomes the next segment.
@@ -57,7 +58,7 @@ impl<F: Fs> Spare<F> {
         Ok(Self { file: Created { path, file }, length })
     }
 
-    /// Gives the file the name of the spare file. If another spare file exists, it is replaced.
+    /// Renames this recycled segment file to `spare`. Replaces any existing file with that name.
     pub(crate) fn promote(self, folder: &Folder<F>) -> Result<Self, IoFailure> {
         Self::recycle(folder, self.file, folder.spare_path(), self.length)
     }
@@ -70,8 +71,8 @@ impl<F: Fs> Spare<F> {
         self.length
     }
 
-    /// Extends the file by at most one piece, but not past `length`. Each piece has its own sync, so that a
-    /// concurrent sync of entries waits for at most one piece to reach the disk.
+    /// Extends the file by at most `PIECE_BYTES`, but not past `length`, and syncs it. Syncing in small
+    /// pieces limits how long a concurrent sync of log entries must wait for the disk.
     pub(crate) fn extend(&mut self, length: u64) -> Result<(), IoFailure> {
         let bytes = (length - self.length).min(PIECE_BYTES as u64);
         for done in (0..bytes).step_by(ZEROS.len()) {

@@ -7,8 +7,8 @@ use raft_core::metrics::{Counter, Histogram};
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct LogStats {
-    /// The duration of each sync of a segment. The number of syncs is one for each group commit, one for each
-    /// mark, and two more for each full segment.
+    /// The duration of each sync of a segment. The log syncs once per group commit, once per mark (see
+    /// `marks`), and up to twice more when a segment becomes full.
     pub syncs: Histogram,
     /// Syncs of the metadata file: two for each new term or vote.
     pub metadata_syncs: Counter,
@@ -28,8 +28,8 @@ pub struct LogStats {
     pub segments_created: Counter,
     /// How often a write had to wait because the file for the next segment was not ready.
     pub unprepared_segments: Counter,
-    /// Failed attempts to create a segment in advance, except on a full disk. If this is not 0, check the
-    /// disk. If the segment still cannot be created when the log needs it, the log stops.
+    /// Failed attempts to create a segment in advance. Failures due to a full disk are not counted. If this
+    /// is not 0, check the disk. If the segment still cannot be created when the log needs it, the log stops.
     pub failed_preparations: Counter,
     /// Segment files removed by compaction.
     pub segments_removed: Counter,

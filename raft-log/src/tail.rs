@@ -6,8 +6,9 @@
 //!
 //! Invariant (sealed): the last batch of a full segment is its *seal*, an empty batch with the flag `sealed`.
 //! Before the log writes the seal, all other batches of the segment and the file of the next segment are
-//! durable. So invalid bytes before a seal are always damage, and a seal without a next segment means that a
-//! segment was lost. Only the last segment can have a torn tail.
+//! durable. So invalid bytes before a seal are always corruption, never an incomplete write. If the last
+//! segment in the folder has a seal, the segment after it was lost. Only the last segment can end in an
+//! incomplete write (a torn tail).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,8 +26,9 @@ use crate::page::PAGE;
 use crate::segment::{FIRST_BATCH, Segment};
 use crate::stats::LogStats;
 
-/// Number of pages at the end of a segment that are reserved for a mark and for the seal. So the log can
-/// write a mark when it opens or closes, even if the segment and the disk are full.
+/// Number of pages at the end of a segment that are reserved for two empty batches: a *mark*, which records
+/// earlier batches as durable, and the *seal*, which closes the segment. So the log can write a mark when it
+/// opens or closes, even if the segment and the disk are full.
 pub(crate) const RESERVED_PAGES: u64 = 2;
 
 /// The log warns about a sync that takes at least this long.
@@ -68,7 +70,8 @@ pub(crate) struct Tail<F: Fs> {
     /// The encoded batches that are not durable yet.
     buffer: Vec<u8>,
     changes: Vec<Change>,
-    /// The next segment. Set while the seal of the current segment is encoded but not durable yet.
+    /// The next segment. Set while the batch that closes the current segment (the seal) is encoded but not
+    /// durable yet.
     next: Option<Segment<F>>,
 }
 
@@ -106,8 +109,8 @@ impl<F: Fs> Tail<F> {
     /// the disk is full and the batch must wait.
     pub(crate) fn frame(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
         let bytes = draft.disk_bytes();
-        // A reset without entries may use the page that is reserved for a mark, because opening may have to
-        // write a reset, and must succeed on a full disk.
+        // `open` may have to reset the log, and must succeed on a full disk. So a reset without entries may
+        // use one of the two pages reserved at the end of the segment.
         let is_reset = draft.kind == BatchKind::Reset && draft.blocks.is_empty();
         let reserved = if is_reset { 1 } else { RESERVED_PAGES };
         let fits = self.end() + bytes + reserved * PAGE as u64 <= self.segment.capacity;
@@ -118,9 +121,10 @@ impl<F: Fs> Tail<F> {
         Ok(true)
     }
 
-    /// Encodes a mark into the buffer. A mark records that all earlier batches are durable. Does nothing if
-    /// the segment has no page left for the mark. Only another mark or a reset without entries can have taken
-    /// that page. In both cases, no entry is left that a mark would need to record as durable.
+    /// Encodes a mark into the buffer. A mark is an empty batch that records that all earlier batches are
+    /// durable. Does nothing if the segment has no page left for the mark. Skipping the mark is safe, because
+    /// only two kinds of batch can use the page reserved for it. An earlier mark already covers all entries,
+    /// and an empty reset leaves no entries to cover.
     pub(crate) fn frame_mark(&mut self) {
         if self.end() + 2 * PAGE as u64 <= self.segment.capacity {
             self.encode(&self.mark(false));
@@ -177,7 +181,7 @@ impl<F: Fs> Tail<F> {
         self.stats.entries.add(self.changes.iter().filter_map(Change::entries).sum());
     }
 
-    /// Whether another mark would record nothing new.
+    /// Whether the newest batch is a mark (an empty batch) that records all earlier batches as durable.
     pub(crate) const fn is_marked(&self) -> bool {
         self.marked
     }
@@ -187,8 +191,8 @@ impl<F: Fs> Tail<F> {
         self.offset + self.buffer.len() as u64
     }
 
-    /// Seals the segment and continues in the next one, which has space for a batch of `bytes`. Returns
-    /// `false` if the disk is full.
+    /// Ends the current segment with a closing batch (the seal), and switches to a new segment that has space
+    /// for a batch of `bytes`. Returns `false` if the disk is full.
     fn rotate(&mut self, bytes: u64) -> Result<bool, IoFailure> {
         if self.next.is_none() {
             if !self.commit()? {

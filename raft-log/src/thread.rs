@@ -1,6 +1,6 @@
-//! Runs the log on three threads. The first writes. The second reads, so that a slow read does not delay a
-//! write. The third creates the next segment in advance and removes old segments, so that this work does not
-//! delay writes either.
+//! Runs the log on three threads. The first thread handles writes. The second handles reads, so that a slow
+//! read does not delay a write. The third creates the next segment in advance and removes old segments, so
+//! that this work does not delay writes either.
 //!
 //! Writes that arrive during a sync wait in the channel, and then share the next sync (group commit).
 
@@ -33,12 +33,12 @@ enum Command {
 
 /// A [`SegmentedLog`] that runs on its own threads. These threads also call the event sink.
 ///
-/// The channels have no bound, because a full channel would make the caller wait for the disk, which
-/// [`LogStore`] forbids. The channels still stay short: the core limits the bytes that are not durable yet,
-/// and the number of reads in progress.
+/// The channels are unbounded, because a full channel would make the caller wait for the disk, which
+/// [`LogStore`] forbids. The channels still stay short: raft-core limits the number of unsynced bytes and of
+/// reads in flight.
 ///
-/// When a `LogThread` is dropped, it finishes the queued work, writes a mark, and waits for its threads to
-/// end.
+/// When a `LogThread` is dropped, it finishes the queued work, records on disk that all batches are durable
+/// (`SegmentedLog::mark`), and waits for its threads to end.
 #[derive(Debug)]
 pub struct LogThread {
     /// `None` only while the `LogThread` is being dropped.
@@ -119,8 +119,9 @@ impl LogStore for LogThread {
     }
 }
 
-/// Sends a command to a thread. The send fails only if the thread has ended. That thread has then already
-/// reported [`LogEvent::Failed`], and the contract of [`LogStore`] allows the command to get no answer.
+/// Sends a command to a thread. The send fails only if the thread has ended. In that case, the thread has
+/// already reported [`LogEvent::Failed`]. After that event, the [`LogStore`] contract allows the log to
+/// ignore commands.
 fn send<T>(channel: Option<&Sender<T>>, message: T) {
     if channel.is_some_and(|channel| channel.send(message).is_err()) {
         tracing::debug!("ignored a command, because the log has stopped");
@@ -139,7 +140,7 @@ impl Drop for LogThread {
     }
 }
 
-/// Commits one group after another until the channel is closed and empty.
+/// The loop of the writer thread: runs group commits until the channel is closed and empty.
 fn write_all<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
     while wait(&mut log, queue) {
         loop {
@@ -154,7 +155,7 @@ fn write_all<F: Fs>(mut log: SegmentedLog<F>, queue: &Receiver<Command>) {
 
 /// Waits for the next command. If the disk is full, waits at most [`RETRY_PAUSE`]. Returns `false` once the
 /// channel is closed. If no command arrives within [`LogOptions::idle_mark`](crate::LogOptions::idle_mark),
-/// writes a mark and continues to wait.
+/// calls `SegmentedLog::mark` to record that all batches are durable, and returns `true`.
 fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
     if log.is_waiting() {
         let command = queue.recv_timeout(RETRY_PAUSE);
@@ -170,7 +171,8 @@ fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
             }
             Err(RecvTimeoutError::Disconnected) => return false,
             Err(RecvTimeoutError::Timeout) => {
-                // On a full disk, the mark waits for room like any other write.
+                // Return instead of blocking on the channel: if the disk is full, the caller must retry this
+                // write like any other.
                 log.mark();
                 return true;
             }

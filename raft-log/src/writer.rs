@@ -9,8 +9,8 @@
 //! So after a crash, the durable writes are always a prefix of the queue. If several hard states have no
 //! entries between them, the log stores only the last one.
 //!
-//! If the disk is full, the unwritten part of a group waits. Later writes wait as well, because writes must
-//! stay in their order.
+//! If the disk is full, the rest of the current group commit waits for disk space. Later writes wait as well,
+//! because writes must become durable in order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(crate) struct Writer<F: Fs> {
     pub(crate) stats: Arc<LogStats>,
     pub(crate) metadata: Metadata<F>,
     pub(crate) tail: Tail<F>,
-    /// Index and term of the entries that the log has after all writes of the group.
+    /// The index and term of every entry in the log, including the effects of the pending writes in `group`.
     pub(crate) span: Span,
     pub(crate) group_bytes: usize,
     /// The writes that share the next sync.
@@ -49,14 +49,15 @@ pub(crate) struct Group {
     drafts: VecDeque<Draft>,
     /// The group's size, to compare with `group_bytes`: the bytes of all entries, plus one page per batch.
     bytes: usize,
-    /// The writes in the group, each with the value that `written` must reach before the write is complete.
+    /// The writes in the group, each with a batch count. A write is complete once `written` has reached its
+    /// count and those batches are synced.
     writes: VecDeque<(WriteId, u64)>,
-    /// Number of batches from `drafts` that were encoded since the log was opened.
+    /// Total number of batches taken from `drafts` and encoded since the log was opened.
     written: u64,
 }
 
 impl<F: Fs> Writer<F> {
-    /// Whether the log must commit the current group first, so that `write` joins the next group.
+    /// Whether `write` must wait for the next group commit instead of joining the current one.
     pub(crate) fn must_commit_before(&self, write: &Write) -> bool {
         let full = self.group.bytes >= self.group_bytes;
         !self.group.drafts.is_empty()
@@ -128,7 +129,7 @@ impl<F: Fs> Writer<F> {
         self.group.hard_state.is_some() || !self.group.drafts.is_empty() || !self.tail.is_durable()
     }
 
-    /// The hard state after all writes of the group.
+    /// The hard state that the log will have once the current group commit is done.
     fn hard_state(&self) -> HardState {
         self.group.hard_state.unwrap_or(self.metadata.hard_state())
     }
@@ -147,7 +148,8 @@ impl<F: Fs> Writer<F> {
         Ok(())
     }
 
-    /// Adds a batch that replaces entries of the log. Ignores entries that were compacted in the meantime.
+    /// Adds a batch that repairs damaged entries with the copies in `block`. Ignores entries that were
+    /// compacted in the meantime.
     fn fill(&mut self, block: Block) -> Result<(), WriteError> {
         let first = block.first_index().max(self.span.base().index.next());
         if first > block.last_index() {

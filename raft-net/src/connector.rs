@@ -49,7 +49,7 @@ pub struct Accepted {
     pub stream: BoxStream,
     /// A description of the remote end, for logs.
     pub remote: String,
-    /// Whether the remote end may use the node.
+    /// Whether the remote end is authorized to use this node.
     pub access: Access,
 }
 
@@ -60,26 +60,27 @@ impl Accepted {
     }
 }
 
-/// Whether the remote end (the *caller*) may use the node. If a TLS certificate is required, access is
-/// decided during the handshake. So check access only after the first bytes have been read from the stream.
+/// Whether the remote end (the *caller*) is authorized to use this node. If a TLS certificate is required,
+/// access is decided during the handshake. So check access only after the first bytes have been read from the
+/// stream.
 #[derive(Clone, Debug, Default)]
 pub struct Access(Option<Arc<AtomicBool>>);
 
 impl Access {
-    /// Creates an `Access` that refuses the caller until [`grant`](Self::grant) is called.
+    /// Creates an `Access` that refuses the remote end until [`grant`](Self::grant) is called.
     #[must_use]
     pub fn refused() -> Self {
         Self(Some(Arc::default()))
     }
 
-    /// Grants access to the caller. All clones of this value see the change.
+    /// Grants access to the remote end. All clones of this value see the change.
     pub fn grant(&self) {
         if let Some(granted) = &self.0 {
             granted.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether the caller may use the node.
+    /// Whether the remote end is authorized to use this node.
     #[must_use]
     pub fn is_granted(&self) -> bool {
         self.0.as_ref().is_none_or(|granted| granted.load(Ordering::Relaxed))

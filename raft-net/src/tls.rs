@@ -1,7 +1,7 @@
 //! Encrypts connections with TLS, and checks the certificates of both ends.
 //!
-//! All certificates come from one certificate authority (CA). The certificate of a node contains the DNS name
-//! [`NODE_NAME`], which certificates of clients must not contain. So a client cannot pretend to be a node.
+//! All certificates come from one certificate authority (CA). Every node certificate contains the DNS name
+//! [`NODE_NAME`]. Client certificates must not contain this name, so that a client cannot impersonate a node.
 //! The connecting side verifies `NODE_NAME` instead of the node's host name. So a node can change its address
 //! without a new certificate.
 //!
@@ -96,13 +96,14 @@ impl Listener for TlsListener {
         let Accepted { stream, remote, .. } = self.inner.accept().await?;
         let handshake = TlsAcceptor::from(self.tls.for_accepting(self.callers)).accept(stream);
         let access = if self.callers == Callers::Certified { Access::refused() } else { Access::default() };
-        // The first read or write does the handshake. So a slow caller does not block the next `accept`.
+        // The first read or write performs the TLS handshake, so that a slow client does not block the next
+        // `accept`.
         let stream = Box::new(Accepting::new(handshake, self.callers, access.clone()));
         Ok(Accepted { stream, remote, access })
     }
 }
 
-/// Adds advice to the error of a handshake.
+/// Adds a troubleshooting hint to a TLS handshake error.
 fn explained(error: io::Error) -> io::Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return match error.kind() {

@@ -1,4 +1,4 @@
-//! The errors of this crate. Each message contains the place of the error, what was found, what was expected,
+//! The errors of this crate. Each message says where the error occurred, what was found, what was expected,
 //! and what to do.
 //!
 //! Opening returns an [`OpenError`]. [`SnapshotEvent::Failed`] contains a [`JobError`]. The `io::Error` of a
@@ -55,8 +55,8 @@ pub struct SyncFailedBefore;
 #[error("the store is closing")]
 pub(crate) struct Closing;
 
-/// Why a folder of snapshots cannot be opened. Opening has changed nothing, except that it may have created
-/// the folder and a lock file.
+/// Why a folder of snapshots cannot be opened. The failed call has changed nothing, except that it may have
+/// created the folder and a lock file.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -95,7 +95,7 @@ pub enum JobError {
         latest: EntryId,
     },
     /// The snapshot to publish has not been received completely since this process started. The leader must
-    /// offer the snapshot again.
+    /// start the transfer again.
     #[error(
         "snapshot of entry {last}: no transfer of it was finished since this process started; the leader must offer it again"
     )]
@@ -103,7 +103,7 @@ pub enum JobError {
         /// Last entry of the snapshot.
         last: EntryId,
     },
-    /// The view of the state machine could not be written to the file.
+    /// The state machine's `SnapshotView` could not be written to the file.
     #[error("{}: writing the view failed after {bytes} bytes: {source}; check the disk and the state machine", path.display())]
     View {
         /// The partial file.
@@ -113,7 +113,8 @@ pub enum JobError {
         /// The error of the disk or of the view.
         source: io::Error,
     },
-    /// The job panicked, probably in the view of the state machine. The store continues to work.
+    /// The job panicked, probably in the state machine's `SnapshotView::write_to`. The store continues to
+    /// work.
     #[error("snapshot of entry {last}: panic: {message}; report this bug")]
     Panicked {
         /// Last entry of the snapshot.
@@ -160,8 +161,8 @@ impl JobError {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TransferError {
-    /// The leader's snapshot offer has a chunk size or a chunk count that is out of range. The sender has a
-    /// bug, or is an incompatible program.
+    /// The leader's snapshot offer (the message that starts a transfer) has a chunk size or a chunk count
+    /// that is out of range. The sender has a bug, or is an incompatible program.
     #[error(
         "snapshot offer of entry {last}: {field} is {found} (expected {least} to {greatest}); check the program of the sender"
     )]

@@ -81,7 +81,8 @@ pub enum Flaw {
         /// The value that matches the rest of the file, or the nearest allowed value.
         expected: u64,
     },
-    /// All CRCs match, but the digest shows that the file differs from the one that was written or offered.
+    /// All CRCs match, but the digest shows that the file differs from the one that this node wrote or the
+    /// leader announced.
     #[error(
         "BLAKE3 digest is {} (expected {}); check the disk",
         Hash::from_bytes(*found), Hash::from_bytes(*expected)
@@ -89,7 +90,7 @@ pub enum Flaw {
     Digest {
         /// BLAKE3 of the bytes in the file.
         found: [u8; 32],
-        /// BLAKE3 that is stored in the file or was offered.
+        /// The expected BLAKE3 hash, for example from the file's trailer or from the leader's snapshot offer.
         expected: [u8; 32],
     },
     /// The file is intact, but its metadata does not match its file name or the leader's offer.
@@ -101,7 +102,7 @@ pub enum Flaw {
     Meta {
         /// Metadata in the file.
         found: Box<SnapshotMeta>,
-        /// Metadata according to the name or the offer.
+        /// Metadata according to the file name or the leader's snapshot offer.
         expected: Box<SnapshotMeta>,
     },
     /// The configuration in the file cannot be decoded.
@@ -110,7 +111,7 @@ pub enum Flaw {
          report a bug if there is none"
     )]
     Configuration {
-        /// Offset of the configuration in the content of the file, which excludes the page checksums.
+        /// Offset of the configuration in the file, not counting page checksums.
         offset: u64,
         /// Why the configuration cannot be decoded.
         source: ConfigurationError,

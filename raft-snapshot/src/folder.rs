@@ -4,8 +4,8 @@
 //! until all of them are dropped.
 //!
 //! Invariant (failed-sync): after a failed sync of the folder, the store never syncs the folder again. A
-//! later success would not prove that the file names are durable. The node stops, because the store cannot
-//! publish a snapshot without a sync.
+//! later success would not prove that the file names are durable. After such a failure, the node stops,
+//! because the store cannot publish a snapshot without a sync.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -4,8 +4,8 @@
 //! called. Later calls on the older sink return an error. No sink writes to a finished file, so a verified
 //! file never changes.
 //!
-//! Each method of a sink locks the [`Inbox`], and so does the worker. The methods that the driver calls never
-//! wait for this lock.
+//! Each method of a sink locks the [`Inbox`], and so does the worker. The `SnapshotStore` methods never take
+//! this lock, so they do not block the node during a transfer.
 
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ use raft_core::types::EntryId;
 use crate::error::TransferError;
 use crate::scan::Verified;
 
-/// The sink that may write, and the received file that waits for its publication.
+/// Tracks which `ChunkSink` may write, and holds a completely received file until it is published.
 #[derive(Debug)]
 pub(crate) struct Inbox<F> {
     /// The ticket (sequence number) of the sink that may write. Newer sinks have higher tickets, and the

@@ -63,7 +63,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
 }
 
 /// Returns how many bytes in `dir` the store can reclaim for the next snapshot. The result counts the partial
-/// file of a snapshot that is being created, and the snapshots before the newest one. Unreadable files do not
+/// file of a snapshot that is being created, and all snapshots except the newest one. Unreadable files do not
 /// count.
 pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
     let names = fs.read_dir(dir).unwrap_or_default();

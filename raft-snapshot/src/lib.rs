@@ -29,9 +29,8 @@
 //!           60 bytes
 //! ```
 //! All numbers are little-endian. If a file has a newer format, an unknown feature or a newer state version,
-//! opening the store fails with an error that asks for a newer program. Opening never reports such a file as
-//! damaged. Tests compare
-//! the layout with golden files.
+//! opening the store fails with an error that asks for a newer program. The store never reports such a file
+//! as damaged. Tests compare the layout with golden files.
 //!
 //! The digest in [`SnapshotInfo`](raft_core::snapshot::SnapshotInfo) identifies a file. It is the BLAKE3 hash
 //! of the whole file. The bytes of a file do not depend on a clock, node, cluster or random number. So every
@@ -40,10 +39,10 @@
 //!
 //! # Guarantees
 //!
-//! * **If opening the store fails, nothing changes.** To keep this guarantee when a log must open too, call
+//! * **If opening the store fails, nothing changes.** To keep this guarantee if you also open a log, call
 //!   [`SnapshotFiles::look`], then open the log, and then call [`Findings::mend`].
 //! * **Publication is atomic.** Before the store reports a snapshot as published, it reads the file back from
-//!   the disk and verifies it. The file and its name are also durable before the report. See `worker`.
+//!   the disk and verifies it. The store also syncs the file and its folder first. See `worker`.
 //! * **Data is verified before it is used**: at opening, before publication, while a state is restored, and
 //!   for each chunk that is sent. Errors name the file, the offset, the value found and the value expected.
 //! * **A crash or an error never loses a published snapshot.** The store keeps two snapshots, in case the

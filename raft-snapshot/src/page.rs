@@ -4,8 +4,9 @@
 //! ```text
 //! page n   content | CRC-32 of (last index u64, last term u64, n u64, content) u32
 //! ```
-//! All pages except the last have the same size. The checksum also covers the last entry of the snapshot and
-//! the number of the page. So a page from another snapshot or another offset fails the check.
+//! All pages except the last have the same size. The checksum also covers the index and term of the
+//! snapshot's last entry, and the number of the page. So a page from another snapshot or another offset fails
+//! the check.
 //!
 //! Invariant (page): every page has at least one byte of content.
 

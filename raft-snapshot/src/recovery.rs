@@ -1,12 +1,12 @@
 //! Opens a folder in two steps. The first step finds and verifies the newest snapshot. The second step
 //! renames damaged files and removes partial files that no transfer can resume.
 //!
-//! Opening syncs the newest snapshot and its name, then reads and verifies the whole file. If the snapshot is
-//! damaged, opening tries the next older one. It reads no snapshot that is older than the one it accepts.
+//! The first step syncs the newest snapshot and the folder, then reads and verifies the whole file. If the
+//! snapshot is damaged, the store tries the next older one, and stops at the first intact snapshot.
 //!
 //! Invariant (look, then mend): the first step changes nothing. The caller starts the second step only after
-//! everything else is open too, for example the log. So if opening fails, the folder is unchanged. If opening
-//! crashes, the next opening finds the same snapshots.
+//! it has opened its other storage, such as the log. So if opening fails, the folder is unchanged. If the
+//! process crashes while opening the store, the next attempt finds the same snapshots.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use crate::store::SnapshotFiles;
 const ADVICE: &str = "an older snapshot and the log, or another node, can replace a damaged snapshot; otherwise the log does \
     not open. Never replace the whole folder by an older copy, which lacks votes and acknowledged entries";
 
-/// What opening found and did.
+/// What the store found and cleaned up when it was opened.
 #[derive(Debug, Default)]
 pub struct OpenReport {
     /// The newest intact snapshot. `None` if there is none.
@@ -39,7 +39,7 @@ pub struct OpenReport {
     /// Partial files of received snapshots. A later transfer of the same file resumes from the chunks already
     /// received.
     pub resumable: Vec<PathBuf>,
-    /// Partial files that opening removed, because no transfer can resume them.
+    /// Partial files that the store removed, because no transfer can resume them.
     pub removed: Vec<PathBuf>,
     /// Files that could not be renamed or removed. The store still works. Check the permissions of the
     /// folder.
@@ -84,7 +84,8 @@ pub struct Findings<F: Fs> {
     options: Options,
     names: Vec<Name>,
     latest: Option<Verified<F::File>>,
-    /// Last entries of the newest intact snapshot and of all older ones, ascending.
+    /// The id of the last entry of each snapshot, in ascending order, up to and including the newest intact
+    /// snapshot.
     published: Vec<EntryId>,
     damaged: Vec<Damaged>,
 }
@@ -132,9 +133,9 @@ impl<F: Fs> Findings<F> {
         self.damaged
     }
 
-    /// Renames damaged snapshots, removes useless partial files, and returns the open store. The store
-    /// reports the result of each job to `events`. The returned [`OpenReport`] lists the files that could not
-    /// be renamed or removed.
+    /// Renames damaged snapshots, removes partial files that no transfer can resume, and returns the open
+    /// store. The store reports the result of each job to `events`. The returned [`OpenReport`] lists the
+    /// files that could not be renamed or removed.
     pub fn mend(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
         let Self { folder, options, names, latest, published, damaged } = self;
         let found = latest.as_ref().map(|snapshot| snapshot.info.clone());
@@ -181,8 +182,8 @@ fn examine<F: Fs>(
 }
 
 impl OpenReport {
-    /// Renames damaged snapshots. This method does not sync the folder, so a crash may undo the renames. The
-    /// next opening then finds the damaged snapshots again.
+    /// Renames damaged snapshots. This method does not sync the folder, so a crash may undo the renames. That
+    /// is harmless: the store detects the damage again when it is next opened.
     fn set_aside<F: Fs>(&mut self, folder: &Folder<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {
             let mut aside = found.reason.path.clone().into_os_string();

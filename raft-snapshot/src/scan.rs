@@ -1,7 +1,7 @@
 //! Reads a file once, from start to end, verifies all of it, and returns the body.
 //!
-//! Opening, publication, transfers and restoring a state all use this scan, so that they agree on which files
-//! are valid.
+//! The store uses this scan when it opens, and when it publishes, receives or restores a snapshot. So all
+//! these operations agree on which files are valid.
 
 use std::io;
 use std::ops::Range;

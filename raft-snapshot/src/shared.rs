@@ -68,7 +68,8 @@ impl<F: Fs> Shared<F> {
         read.map_err(|flaw| flaw.of(path).into())
     }
 
-    /// Locks the inbox. Blocks while a sink method runs, or while the worker publishes a received file.
+    /// Locks the state of incoming transfers. Blocks while a `ChunkSink` method runs, or while the worker
+    /// publishes a received file.
     pub(crate) fn inbox(&self) -> MutexGuard<'_, Inbox<F::File>> {
         lock(&self.inbox)
     }

@@ -33,8 +33,8 @@ use crate::writer::PIECE_BYTES;
 /// most 2 MiB.
 const MAX_CHUNKS: u64 = 1 << 24;
 
-/// Receives the file of one snapshot offer. The sink does no disk I/O until [`have`](ChunkSink::have) is
-/// called.
+/// Receives the file of one snapshot that the leader has offered. The sink does no disk I/O until
+/// [`have`](ChunkSink::have) is called.
 pub(crate) struct FileSink<F: Fs> {
     shared: Arc<Shared<F>>,
     info: SnapshotInfo,
@@ -45,7 +45,7 @@ pub(crate) struct FileSink<F: Fs> {
 
 /// The progress of a sink.
 enum Stage<F> {
-    /// Waits for the call of `have`.
+    /// The transfer has not started: `ChunkSink::have` has not been called yet.
     Offered,
     /// Receives chunks.
     Receiving { file: F, held: ChunkSet },
@@ -68,14 +68,15 @@ impl<F: Fs> FileSink<F> {
         self.shared.folder.path_of(Name::Receiving(self.last(), self.info.digest))
     }
 
-    /// Removes the file after an error. If the disk is full, also makes room for the next attempt.
+    /// Removes the file after an error. If the disk is full, also frees disk space for the next attempt.
     fn abandon(&mut self, inbox: &mut Inbox<F::File>, error: &io::Error) {
         self.stage = Stage::Failed;
         self.shared.folder.discard(&self.part());
         if !is_full(error) {
             return;
         }
-        // The node has accepted another offer, so it does not publish an earlier file any more.
+        // Remove any file that an earlier transfer completed. The node has since accepted the current
+        // transfer, so it will never publish that file.
         if let Some(Received { part, .. }) = inbox.finished.take() {
             self.shared.folder.discard(&part);
         }
@@ -84,8 +85,8 @@ impl<F: Fs> FileSink<F> {
         }
     }
 
-    /// Removes the partial files of other transfers, except for a finished file that waits for its
-    /// publication.
+    /// Removes the partial files of other transfers, except for a finished file that is waiting to be
+    /// published.
     fn remove_other_parts(&self, finished: Option<&Path>) -> Result<(), FsError> {
         for name in self.shared.folder.names()? {
             let path = self.shared.folder.path_of(name);
@@ -104,7 +105,8 @@ impl<F: Fs> FileSink<F> {
                 folder.remove(&folder.path_of(name))?;
             }
         }
-        // File systems with a journal reuse the space only after the removal is durable.
+        // Sync, because journaling file systems reuse the space of a removed file only after the removal is
+        // durable.
         folder.sync()
     }
 
@@ -166,7 +168,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             return Err(TransferError::Chunk { number, found, expected, chunks }.into());
         }
         let mut written = file.write_all_at(bytes, offset);
-        // One sync of the whole file would delay the log, which syncs to the same disk.
+        // Sync every `PIECE_BYTES`. One large sync at the end would stall the log, which uses the same disk.
         if offset % PIECE_BYTES + bytes.len() as u64 >= PIECE_BYTES {
             written = written.and_then(|()| file.sync_data());
         }
@@ -199,9 +201,9 @@ impl<F: Fs> ChunkSink for FileSink<F> {
 /// Finds the chunks that a partial file already has. The file has a chunk if all pages that the chunk
 /// overlaps are valid.
 ///
-/// A chunk of zeros is always requested again, because unwritten parts of the file are zeros. In one of 2³²
-/// cases, a page of zeros has a valid checksum. If the sink accepted such a page, it would never request the
-/// missing chunk.
+/// A chunk of zeros is always requested again, because unwritten parts of the file are zeros. The checksum
+/// alone is not enough: with a probability of 1 in 2³², a page of zeros has a valid checksum. If the sink
+/// accepted such a page, it would never request the missing chunk.
 fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<ChunkSet, Flaw> {
     let mut held = ChunkSet::default();
     let Some(pages) = unless_damaged(pages_of(file, info, options))? else { return Ok(held) };
@@ -215,8 +217,8 @@ fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Resu
     Ok(held)
 }
 
-/// The pages of a partial file, according to its preamble. Without a valid preamble, this function assumes
-/// the page size of this node.
+/// The page layout of a partial file, according to its preamble. Without a valid preamble, this function
+/// assumes the page size of this node.
 fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<Pages, Flaw> {
     match unless_damaged(Layout::read(file, info.length, options.state_version))? {
         Some(layout) => Ok(layout.pages),

@@ -1,5 +1,6 @@
-//! The store without threads. Its methods queue jobs, and [`SnapshotFiles::step`] does them. In production, a
-//! thread calls `step`, see [`SnapshotThread`](crate::SnapshotThread). A simulator calls `step` directly.
+//! The store without threads. Its methods queue jobs, and [`SnapshotFiles::step`] runs them. In production,
+//! [`SnapshotThread`](crate::SnapshotThread) runs the jobs on a thread instead. A simulator calls `step`
+//! directly.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -51,8 +52,8 @@ impl<F: Fs> SnapshotFiles<F> {
     }
 
     /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This function
-    /// creates only the folder and its lock file. Call [`Findings::mend`] after everything else is open, for
-    /// example the log.
+    /// creates only the folder and its lock file. Call [`Findings::mend`] after you have opened your other
+    /// storage, such as the log.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -73,7 +74,7 @@ impl<F: Fs> SnapshotFiles<F> {
         Self { shared, worker, jobs: VecDeque::new() }
     }
 
-    /// Does the oldest waiting job and reports its result. Returns `false` if no job waits.
+    /// Runs the oldest queued job and reports its result. Returns `false` if the queue is empty.
     pub fn step(&mut self) -> bool {
         let job = self.jobs.pop_front();
         let found = job.is_some();

@@ -29,7 +29,7 @@ pub struct SnapshotThread<F: Fs> {
 }
 
 impl<F: Fs> SnapshotThread<F> {
-    /// Starts the thread. The thread first does the jobs that already wait in `files`.
+    /// Starts the thread. The thread first runs the jobs already queued in `files`.
     ///
     /// # Errors
     /// The operating system cannot start a thread.

@@ -1,15 +1,15 @@
-//! Does the jobs of the store, one at a time: creates and publishes snapshots, and removes old ones.
+//! Runs the jobs of the store, one at a time: creates and publishes snapshots, and removes old ones.
 //!
 //! A publication has these steps, in this order:
 //! 1. Write the partial file and sync it.
 //! 2. Read the file back from the disk and verify all of it.
-//! 3. Give the file its final name and sync the folder. From now on, opening finds the snapshot.
+//! 3. Give the file its final name and sync the folder. From now on, the snapshot survives a restart.
 //! 4. Make the file the newest snapshot of the store, and send the `Created` or `Published` event.
 //! 5. Remove all snapshots except the newest two. The removal is not synced. If a crash undoes the removal of
 //!    a file, a later job removes it again.
 //!
-//! Invariant (never-less): the store removes a published snapshot only after two newer ones are durable. On a
-//! full disk, one newer snapshot is enough.
+//! Invariant (never-less): the store removes a published snapshot only after two newer ones are durable. If
+//! disk space is low, one newer snapshot is enough.
 
 use std::any::Any;
 use std::io::Write;
@@ -60,19 +60,19 @@ impl Job {
     }
 }
 
-/// Does the jobs of one store.
+/// Runs the jobs of one store.
 pub(crate) struct Worker<F: Fs> {
     pub(crate) shared: Arc<Shared<F>>,
     pub(crate) events: Sink<SnapshotEvent>,
     /// Set when the store is closing. The current job then stops soon, and the waiting jobs fail.
     pub(crate) closing: Arc<AtomicBool>,
-    /// Last entries of the published snapshots, ascending. Older snapshots may be damaged, because opening
-    /// verifies only the newest one.
+    /// The id of the last entry of each published snapshot, in ascending order. Older snapshots may be
+    /// damaged, because the store verifies only the newest one at startup.
     pub(crate) published: Vec<EntryId>,
 }
 
 impl<F: Fs> Worker<F> {
-    /// Does `job`, reports its result, and removes old snapshots.
+    /// Runs `job`, reports its result, and removes old snapshots.
     pub(crate) fn run(&mut self, mut job: Job) {
         let last = job.last();
         let outcome = catch_unwind(AssertUnwindSafe(|| self.carry_out(&mut job)))
@@ -118,9 +118,9 @@ impl<F: Fs> Worker<F> {
         let had_parts = self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, view);
         if written.as_ref().is_err_and(JobError::is_full) && (had_parts || self.published.len() > 1) {
-            // The disk has no space for a third snapshot, so remove the older published one. Sync the folder,
-            // because journaling file systems reuse the space of a removed file only after the removal is
-            // durable.
+            // The disk is full, so remove all published snapshots except the newest, and retry. Sync the
+            // folder, because journaling file systems reuse the space of a removed file only after the
+            // removal is durable.
             self.shared.folder.remove(&part)?;
             self.keep(1);
             self.shared.folder.sync()?;
@@ -174,9 +174,9 @@ impl<F: Fs> Worker<F> {
         Ok(info)
     }
 
-    /// Removes old snapshots. Keeps the newest two, or only the newest one if the disk has no space for two
-    /// more snapshots of that size. Otherwise the older snapshot could keep the disk so full that the server
-    /// refuses writes permanently. Also removes partial files that no transfer can continue.
+    /// Removes old snapshots. Normally keeps the newest two. Keeps only the newest if the free disk space is
+    /// less than twice its size. On such a disk, a second snapshot could leave so little space that the
+    /// server refuses writes permanently. Also removes partial files that no transfer can continue.
     fn retire(&mut self) {
         let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);
@@ -184,11 +184,11 @@ impl<F: Fs> Worker<F> {
         self.remove_parts_through(self.shared.last());
     }
 
-    /// Removes the unpublished files of transfers that are not newer than a snapshot that ends at `covered`.
-    /// Returns whether there was such a file.
+    /// Removes received files, partial or complete, that are unpublished and obsolete. A file is obsolete if
+    /// its last entry is not newer than `covered`. Returns whether there was such a file.
     fn remove_parts_through(&self, covered: EntryId) -> bool {
         let is_useless = |last: EntryId| last.index <= covered.index || last.term < covered.term;
-        // A removed file occupies its space until it is closed.
+        // Close the received file first, because a removed file occupies disk space until it is closed.
         drop(self.shared.inbox().finished.take_if(|received| is_useless(received.snapshot.info.meta.last)));
         let folder = &self.shared.folder;
         let mut names = folder.names().unwrap_or_default();

@@ -22,7 +22,7 @@ use crate::page;
 /// Bytes that the writer writes between two syncs.
 pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 
-/// The longest pause after a piece.
+/// The maximum time for which the writer pauses after each sync.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// A file that is being written. The caller writes the header, then the body, through [`Write`].

@@ -47,7 +47,8 @@ impl Location {
         std::path::absolute(&dir).with_context(|| format!("folder {}", dir.display()))
     }
 
-    /// Returns ` --dir DIR` if the user gave this option. Messages append it to the commands they suggest.
+    /// Returns ` --dir DIR` if the user gave this option. xtask appends the result to the commands that it
+    /// suggests to the user.
     pub(crate) fn flag(&self) -> String {
         self.dir.as_ref().map_or_else(String::new, |dir| format!(" --dir {}", quoted(&dir.to_string_lossy())))
     }
@@ -143,8 +144,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Plans a cluster of `count` nodes (n1, n2, …) in `dir`, with client ports from `base_port`
-    /// on.
+    /// Describes, without starting it, a cluster of `count` nodes (n1, n2, …) in `dir`, with client ports
+    /// starting at `base_port`.
     pub(crate) fn plan(dir: &Path, count: u16, base_port: u16, bin_dir: &Path) -> Self {
         let nodes = (0..count).map(|number| Node::plan(dir, number + 1, base_port + number)).collect();
         Self { served: false, bin_dir: bin_dir.to_owned(), nodes }
@@ -214,7 +215,7 @@ impl Cluster {
         join(&self.nodes, |node| &node.peer_address)
     }
 
-    /// Whether the process of any node runs.
+    /// Whether the process of any node is running.
     pub(crate) fn any_running(&self) -> bool {
         self.nodes.iter().any(Node::is_running)
     }

@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::workspace;
 
-/// Creates a cargo command in the workspace root. Removes the variables that an outer `cargo run`
-/// has set, because build scripts that read them would run again.
+/// Creates a cargo command in the workspace root. Removes the environment variables set by the `cargo run`
+/// that started xtask. Otherwise cargo would rerun the build scripts that read these variables.
 pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command {
     let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(program);

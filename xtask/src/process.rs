@@ -25,7 +25,7 @@ pub(crate) struct Process {
 /// The fields of `/proc/PID/stat` that this program needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stat {
-    /// `R`, `S`, `T` (stopped), `Z` (ended, but not yet collected by its parent), …
+    /// `R`, `S`, `T` (stopped), `Z` (zombie), …
     state: char,
     /// User and system time of all threads, in clock ticks.
     cpu_ticks: u64,
@@ -68,13 +68,13 @@ impl Process {
         self.stat().is_some_and(|stat| stat.state == 'T')
     }
 
-    /// The CPU time that all threads of the process have used. `None` if the process does not run.
+    /// The CPU time that all threads of the process have used. `None` if the process is not running.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
         let ticks = self.stat()?.cpu_ticks;
         Some(Duration::from_micros(ticks * 1_000_000 / rustix::param::clock_ticks_per_second()))
     }
 
-    /// Sends a signal. Returns `false` if the process does not run.
+    /// Sends a signal. Returns `false` if the process is not running.
     ///
     /// # Errors
     /// The kernel rejects the signal, for example because the process belongs to another user.
@@ -117,7 +117,7 @@ impl Process {
         Ok(Ending::Killed)
     }
 
-    /// Sends SIGKILL and waits until the process has ended. Returns `false` if it did not run.
+    /// Sends SIGKILL and waits until the process has ended. Returns `false` if it was not running.
     ///
     /// # Errors
     /// The same as for [`signal`](Self::signal).

@@ -1,4 +1,5 @@
-//! Reads the catalogues of seeded bugs. Each bug breaks one rule, and a check must detect it.
+//! Reads the catalogues of seeded bugs: deliberate bugs that test the simulator's checks. Each bug breaks one
+//! rule, and a check must detect it.
 //!
 //! Each crate in [`CRATES`] has a catalogue. `raft-core/tests/seeded-bugs.txt` describes the format. [`copy`]
 //! builds a copy of these crates that contains all bugs. An environment variable enables one of these bugs.
@@ -31,7 +32,7 @@ pub(crate) struct Bug {
     pub(crate) edits: Vec<Edit>,
 }
 
-/// A change of one place in the source. The search for this place ignores white space.
+/// A search-and-replace edit at one place in the source. The search ignores white space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Edit {
     /// The line of the edit in the catalogue, counted from 1.

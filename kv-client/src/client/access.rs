@@ -12,9 +12,9 @@ impl Client {
     /// the client must be logged in as a user with the role `root`.
     ///
     /// # Errors
-    /// [`Refusal::Access`](crate::protocol::Refusal::Access) in [`Cause::Refused`]: the change is
-    /// not possible, or the user may not make it. For other errors, see [`Error`]. The client does
-    /// not repeat a change that may have been made.
+    /// [`Refusal::Access`](crate::protocol::Refusal::Access) in [`Cause::Refused`]: the change is not
+    /// possible, or the user may not make it. For other errors, see [`Error`]. The client does not retry if
+    /// an attempt may already have taken effect.
     pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
         change.check().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
         let mut trial = self.trial();

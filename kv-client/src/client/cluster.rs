@@ -61,7 +61,7 @@ impl Cluster {
         Self { options, connector, view: Mutex::new(view), found: Notify::new() }
     }
 
-    /// Returns a cluster with the same endpoints and options, but with its own connections.
+    /// Returns a new `Cluster` with the same endpoints and options, which opens its own connections.
     pub(super) fn with_own_connections(&self) -> Self {
         let nodes = self.endpoints().iter().map(|node| Node::new(node.address())).collect();
         let own = Self::of(nodes, self.options.clone(), Arc::clone(&self.connector));
@@ -69,7 +69,8 @@ impl Cluster {
         own
     }
 
-    /// Adds the nodes that only `other` knows. The two lists share no connections.
+    /// Adds the nodes of `other` that are missing from this list. Only their addresses are copied, not their
+    /// connections.
     pub(super) fn add_nodes_of(&self, other: &Self) {
         let nodes = other.nodes();
         let mut view = self.view();
@@ -93,9 +94,9 @@ impl Cluster {
         &*self.connector
     }
 
-    /// Chooses the node for the next attempt. The returned flag is true if the node is known to
-    /// serve requests. If the flag is false, the attempt is a part of the search for a node that
-    /// serves requests. Returns `None` when the time limit is reached.
+    /// Chooses the node for the next attempt. The returned flag is true if the node is `View::serving`, the
+    /// node that currently gets the client's requests. The flag is false if the node is only a guess, made
+    /// while the client searches for a working node. Returns `None` when the time limit is reached.
     pub(super) async fn choose(&self, round: &mut Round, limit: Limit) -> Option<(Arc<Node>, bool)> {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.
@@ -145,8 +146,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until the client knows a node that serves requests. Ignores a node that did not answer
-    /// this caller in time.
+    /// Waits until any caller has found a node that serves requests. Keeps waiting if this caller's own
+    /// request has already timed out on that node, as recorded in `round`.
     pub(super) async fn found(&self, round: &Round) {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.
@@ -171,8 +172,8 @@ impl Cluster {
         self.view().search.failed(failure);
     }
 
-    /// Returns the error that best explains why the search has found no node yet. Returns `None` if
-    /// a node serves requests.
+    /// Returns the error that best explains why the search has found no node yet. Returns `None` if no search
+    /// is in progress.
     pub(super) fn trouble(&self) -> Option<NodeError> {
         let view = self.view();
         if view.serving.is_some() { None } else { view.search.cause().cloned() }
@@ -207,7 +208,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether the node is in the client's list. Unlisted nodes get only status requests.
+    /// Whether the node is in the client's list of nodes. The client contacts an unlisted node only for
+    /// `Client::status`.
     pub(super) fn lists(&self, node: &Node) -> bool {
         self.view().lists(node)
     }

@@ -13,8 +13,8 @@ impl Client {
     /// Sends a request to the leader on behalf of `user`. Returns the answer and the reply's tail
     /// (its raw payload). Only a node of the cluster may send requests for other users.
     ///
-    /// The client does not repeat a write without a session tag if an attempt may have been
-    /// applied. The store could otherwise apply the write twice.
+    /// The store can detect a duplicate write only by its session tag. A write without a tag is therefore not
+    /// retried once an attempt may have been applied.
     ///
     /// # Errors
     /// See [`Error`].
@@ -29,8 +29,9 @@ impl Client {
         trial.once = matches!(body, Body::Write { tag: None } | Body::ChangeAccess(_));
         let response = self.perform(&mut trial, body, tail, |answer, tail| Ok((answer, tail))).await?;
         match response.value.0 {
-            // An earlier attempt may have been applied. Passing on `SessionUnknown` would make the
-            // original client repeat the write in a new session, so the call fails instead.
+            // An earlier attempt may have been applied. Passing on `SessionUnknown` would make the original
+            // client repeat the write in a new session, which could apply it twice. So the call fails
+            // instead.
             Answer::Applied(Outcome::SessionUnknown { session }) if trial.maybe_applied => {
                 Err(trial.fail(Cause::SessionLost { session }))
             }

@@ -1,4 +1,4 @@
-//! Changes of the members and of the leader.
+//! Membership changes and leadership transfers.
 
 use bytes::Bytes;
 
@@ -32,8 +32,8 @@ impl Client {
             Ok(response) => return Ok(Some(response.index)),
             Err(error) => error,
         };
-        // An attempt without an answer may have taken effect. The leader then refuses the retry,
-        // because nothing is left to change. Such a refusal counts as success.
+        // An earlier attempt may have taken effect although its reply was lost. The leader then refuses the
+        // retry, because nothing is left to change. That refusal is treated as success.
         match refusal(&error).filter(|_| trial.maybe_applied) {
             Some(Refusal::MembersUnchanged(
                 ChangeRefusal::Unchanged

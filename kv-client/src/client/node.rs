@@ -16,8 +16,8 @@ use crate::protocol::{ClientHello, ProtocolRange};
 pub(super) struct Node {
     address: String,
     link: Mutex<Link>,
-    /// The start of the first failed request since the node last served a request. `None` if no
-    /// request has failed since then.
+    /// When the current streak of failed requests began. `None` if no request has failed since the node last
+    /// served one.
     in_vain_since: Mutex<Option<Instant>>,
 }
 
@@ -68,7 +68,7 @@ impl Node {
         matches!(&*self.link(), Link::Open(open) if open.is_open())
     }
 
-    /// Whether an open connection has identified this node as node `id`.
+    /// Whether a connection is open, and the node has reported this `id` in the handshake.
     pub(super) fn has_id(&self, id: u64) -> bool {
         matches!(&*self.link(), Link::Open(open) if open.is_open() && open.welcome().node_id == id)
     }
@@ -79,7 +79,8 @@ impl Node {
     pub(super) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> Dialed {
         let mut dialing = match &mut *self.link() {
             Link::Open(open) if open.is_open() => return Ok(Arc::clone(open)),
-            // Joins the running attempt, unless a shutdown of its tokio runtime has closed the channel.
+            // Another caller is already connecting, so this caller waits for that result. If the channel is
+            // closed, the connecting task has died with its tokio runtime, and the next arm starts a new one.
             Link::Dialing(dialing) if dialing.has_changed().is_ok() => dialing.clone(),
             idle => {
                 let (sender, receiver) = watch::channel(None);

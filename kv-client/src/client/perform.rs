@@ -85,7 +85,7 @@ impl Client {
             if let Some(error) = error {
                 return Err(error);
             }
-            // Each attempt starts a read from the beginning, so a slow read needs a longer attempt.
+            // A retry restarts a read from scratch, so a slow read needs a longer timeout to ever finish.
             if !is_write && began.elapsed() >= attempt_timeout / 2 {
                 attempt_timeout = attempt_timeout.saturating_mul(2);
             }
@@ -94,9 +94,10 @@ impl Client {
     }
 
     /// Whether one attempt may use the whole time limit of the call, instead of `attempt_timeout`. True for a
-    /// write that cannot be retried, because giving up early would only leave its result unknown. With
-    /// `endpoints_only`, attempts stay short: a follower that finds no leader to forward to answers "not
-    /// applied" when the attempt ends. The call then still has time to try another node.
+    /// write that cannot be retried, because giving up early would only leave its result unknown. Always
+    /// false with `endpoints_only`, where followers forward writes. A follower without a leader holds the
+    /// write until the attempt times out, and then answers "not applied". A short attempt leaves time to try
+    /// another node.
     fn stays(&self, trial: &Trial) -> bool {
         trial.once && !self.cluster.options().endpoints_only
     }
@@ -174,8 +175,8 @@ async fn ask(
         }
         Err(refusal) => {
             let (sent, problem) = (refusal.may_be_applied(), Problem::Refused(refusal));
-            // If the request was forwarded for another user, only that user's login has ended. The
-            // login of this connection stays valid.
+            // An invalid login normally makes the client reconnect and log in again. For a request forwarded
+            // on behalf of `user`, only that user's login is invalid, so the connection is kept.
             if problem.needs_login() && user.is_none() {
                 connection.log_out();
             }
@@ -186,12 +187,13 @@ async fn ask(
 
 /// Whether the client may repeat a request that may already have taken effect.
 const fn may_be_repeated(body: &Body) -> bool {
-    // A repeated transfer without a chosen successor would move leadership again.
+    // Retrying a leadership transfer that names no target could move leadership a second time.
     !matches!(body, Body::MoveLeader { to: None })
 }
 
-/// Whether retrying is useless, because every node would refuse the request. `ask_endpoints` still
-/// retries a serializable read after `RevisionNotReached`, because the node may only be behind.
+/// Whether retrying is useless, because every node would refuse the request. Serializable reads are an
+/// exception: `ask_endpoints` retries them after `RevisionNotReached`, because another node may be more up to
+/// date.
 pub(super) const fn is_final(problem: &Problem) -> bool {
     match problem {
         Problem::Refused(Refusal::MembersUnchanged(
@@ -206,7 +208,7 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
                 | Refusal::NotSupportedYet { .. }
                 | Refusal::Compacted { .. }
                 | Refusal::Access(_)
-                // The leader knows all revisions, so the requested revision does not exist.
+                // A revision that the leader has not reached does not exist on any node.
                 | Refusal::RevisionNotReached { .. }
         ),
         // All nodes of a cluster accept the same credentials.

@@ -35,21 +35,21 @@ impl Client {
         Scan::new(self.clone(), self.pinned(query))
     }
 
-    /// Waits for changes of a key.
+    /// Creates a watch for the changes of a key.
     #[must_use]
     pub fn watch(&self, key: impl AsRef<[u8]>) -> Watch {
         Watch::new(self, WatchQuery::key(key.as_ref()))
     }
 
-    /// Waits for changes of all keys that start with `prefix`. An empty prefix means all keys.
+    /// Creates a watch for the changes of all keys that start with `prefix`. An empty prefix means all keys.
     #[must_use]
     pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Watch {
         let prefix = prefix.as_ref();
         self.watch_range(prefix, prefix_end(prefix))
     }
 
-    /// Waits for changes of the keys from `start` to `end` (exclusive). An empty `end` means the
-    /// end of the store.
+    /// Creates a watch for the changes of the keys from `start` to `end` (exclusive). An empty `end` means
+    /// the end of the store.
     #[must_use]
     pub fn watch_range(&self, start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Watch {
         let (start, end) = (start.as_ref().to_vec(), end.as_ref().to_vec());

@@ -1,4 +1,5 @@
-//! The search for a node that serves requests. The client searches while it knows no such node.
+//! Searches for a node that can serve the client's requests, usually the leader. The search runs when the
+//! client starts, and whenever the client gives up on the node that it was using.
 //!
 //! All callers of a client share one search, which consists of rounds. In a round, one caller tries
 //! each node once, and the other callers wait. During an outage, a client with many callers
@@ -15,11 +16,11 @@ use super::node::Node;
 use crate::error::{NodeError, Problem};
 use crate::protocol::Refusal;
 
-/// The time between the starts of the first and the second round, before randomisation. The time
-/// doubles with each further round.
+/// The initial backoff between two search rounds, measured from start to start and before jitter. The backoff
+/// doubles with each round.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
 
-/// The maximum time between the starts of two rounds, before randomisation.
+/// The maximum backoff between two search rounds, before jitter.
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state of the search, which all callers of a client share.
@@ -28,7 +29,8 @@ pub(super) struct Search {
     rounds: u32,
     /// The earliest start of the next round, or `None` if the round can start at once.
     begins_at: Option<Instant>,
-    /// The first node of the next round, as an index modulo the number of nodes.
+    /// The index of the node that the next round tries first. The index wraps around at the end of the node
+    /// list.
     first: usize,
     /// The last error of each node.
     failures: Vec<NodeError>,
@@ -39,7 +41,7 @@ pub(super) struct Search {
 pub(super) struct Round {
     /// The nodes that the caller has tried in its current round. `None` while it is not running a round.
     asked: Option<Vec<Arc<Node>>>,
-    /// The node that another node has named as leader.
+    /// The leader according to the latest redirect.
     hinted: Option<Arc<Node>>,
     /// A node that did not answer this call in time. Other callers may still use it.
     left: Option<Arc<Node>>,
@@ -51,8 +53,8 @@ impl Search {
         Self { first, ..Self::default() }
     }
 
-    /// Returns the next node that the caller should try. Starts a new round if the caller is not in
-    /// the middle of one.
+    /// Returns the next node that the caller should try. Starts a new round (one pass over all nodes) if the
+    /// caller is not in the middle of one.
     ///
     /// # Errors
     /// It is too early for a new round. The error value is the time at which the round may start.
@@ -81,8 +83,7 @@ impl Search {
     /// Returns the error that explains best why no node serves requests.
     pub(super) fn cause(&self) -> Option<&NodeError> {
         self.failures.iter().max_by_key(|failure| match &failure.problem {
-            // A follower's refusal only names the leader, so the error of the leader itself
-            // explains more.
+            // A follower's redirect ranks lowest, because it does not say what is wrong with the leader.
             Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => 0,
             // The refusal of a node that answers is more useful than a failed connection.
             Problem::Refused(_) => 2,
@@ -92,7 +93,7 @@ impl Search {
 }
 
 impl Round {
-    /// Records that another node has named `node` as leader.
+    /// Records that a redirect has named `node` as the leader.
     pub(super) fn hint(&mut self, node: Arc<Node>) {
         self.hinted = Some(node);
     }
@@ -112,8 +113,8 @@ impl Round {
         self.left.as_ref().is_some_and(|left| Arc::ptr_eq(left, node))
     }
 
-    /// Returns the next node of the caller's round, or `None` if the round has ended. The node that
-    /// another node has named as leader comes first. The node that did not answer this call in time
+    /// Returns the next node that the caller has not tried in this round, or `None` if the round has ended.
+    /// The target of a redirect (`hinted`) comes first. The node on which this call has timed out (`left`)
     /// comes last.
     fn next(&mut self, nodes: &[Arc<Node>], first: usize) -> Option<Arc<Node>> {
         let asked = self.asked.take()?;

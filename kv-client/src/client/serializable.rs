@@ -49,7 +49,7 @@ impl Client {
                     }
                     Err(failed) => failed.problem,
                 };
-                // Another node may have already applied the requested revision.
+                // `RevisionNotReached` is not final here, because another node may already have the revision.
                 let is_behind = matches!(problem, Problem::Refused(Refusal::RevisionNotReached { .. }));
                 let logs_in = self.cluster.logs_in_again(&problem, &mut trial.has_logged_in);
                 if is_final(&problem) && !is_behind && !logs_in {

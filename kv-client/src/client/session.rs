@@ -1,9 +1,9 @@
 //! The client's state of a session. With a session, the store applies each write exactly once.
 //! `[Ongaro §6.3]`
 //!
-//! Invariant (window): A new write's sequence number is less than the lowest one in flight plus the
-//! window size. The server refuses writes outside of this sliding window. The client delays a new
-//! write until it fits, so this refusal never occurs, in whatever order replies arrive.
+//! Invariant (window): A new write's sequence number is less than the lowest one in flight plus the window
+//! size. The server refuses writes outside of this sliding window. The client delays a new write until it
+//! fits, so the server never has to refuse one, even if replies arrive out of order.
 
 #[cfg(test)]
 mod tests;
@@ -33,9 +33,9 @@ struct Window {
     ended: VecDeque<bool>,
 }
 
-/// A write in a session. The write ends when this value is dropped, with or without a result. When
-/// all earlier writes have also ended, new tags have a `lowest_unacknowledged` above this write's
-/// sequence number. The store then refuses late copies of this write.
+/// A write in a session. The write ends when this value is dropped, with or without a result. Once all
+/// earlier writes have also ended, later requests acknowledge this write through
+/// `SessionTag::lowest_unacknowledged`. From then on, the store refuses delayed duplicates of this write.
 #[derive(Debug)]
 pub(super) struct SessionWrite {
     session: Arc<Session>,
@@ -53,7 +53,8 @@ impl Session {
         self.id
     }
 
-    /// Waits until the window has room, and starts a write. The call can be cancelled safely.
+    /// Waits until the next sequence number fits into the window, and starts a write. This method is
+    /// cancel-safe.
     pub(super) async fn begin(self: &Arc<Self>) -> SessionWrite {
         let sequence = self.when(|window| (window.ended.len() < self.most).then(|| window.begin())).await;
         let (sequence, lowest_unacknowledged) = sequence;

@@ -62,7 +62,7 @@ impl Sessions {
         left
     }
 
-    /// Removes a session that the cluster no longer knows. The next write opens a new session.
+    /// Discards a session that the cluster has removed. The next write opens a new session.
     fn forget(&self, lost: &Arc<Session>) {
         let mut present = self.present();
         if matches!(&*present, Present::Open(session) if Arc::ptr_eq(session, lost)) {
@@ -113,8 +113,8 @@ impl Client {
         if let Some(session) = self.sessions.open()? {
             return Ok(session);
         }
-        // The client has not sent the write yet. The write is therefore not applied, even if the
-        // result of opening the session is unknown.
+        // Any failure to open the session is reported as "not applied", even if its own outcome is unknown,
+        // because the caller's write has not been sent yet.
         let opened = self.open_session(Trial::within(write.limit)).await.map_err(|error| match error {
             Error::NotApplied(cause) | Error::Unknown(cause) => write.fail(cause),
             other => other,
@@ -163,7 +163,7 @@ impl Client {
 }
 
 fn encode(command: &Command<'_>) -> Result<Bytes, CommandError> {
-    // Most commands fit, so their buffer never grows.
+    // Most commands fit into 512 bytes, so the buffer is rarely reallocated.
     let mut bytes = Vec::with_capacity(512);
     command.encode(&mut bytes)?;
     Ok(bytes.into())

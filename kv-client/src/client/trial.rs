@@ -13,10 +13,10 @@ use crate::command::UserId;
 use crate::error::{Cause, Error, NodeError};
 use crate::limit::Limit;
 
-/// The length of the first pause, before randomisation. The length doubles with each further pause.
+/// The initial backoff between two attempts, before jitter. The backoff doubles with each pause.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
 
-/// The length of the longest pause, before randomisation.
+/// The maximum backoff between two attempts, before jitter.
 const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
@@ -32,8 +32,8 @@ pub(super) struct Trial {
     pub(super) is_read_only: bool,
     /// Whether an attempt may have been applied.
     pub(super) maybe_applied: bool,
-    /// Whether an attempt has failed at the node that serves the client's other requests. After
-    /// each further failure of this kind, the call pauses before it retries.
+    /// Whether this call has already failed once on the node that serves the client's other requests. The
+    /// first of these failures is retried at once, and later ones after a backoff.
     pub(super) failed_before: bool,
     /// Whether the call has logged in again, because its first login was no longer valid.
     pub(super) has_logged_in: bool,
@@ -76,8 +76,8 @@ impl Trial {
         is_cut_short
     }
 
-    /// Pauses before the next attempt. The pauses of a call become longer. The length of a pause is
-    /// random, so that callers do not repeat their requests at the same time.
+    /// Sleeps before the next attempt, with exponential backoff. Random jitter keeps callers from retrying at
+    /// the same time.
     pub(super) async fn pause(&mut self) {
         let nominal = SHORTEST_PAUSE.saturating_mul(1 << self.pauses.min(8)).min(LONGEST_PAUSE);
         self.pauses += 1;

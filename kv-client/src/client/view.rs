@@ -59,7 +59,7 @@ pub(super) fn members(answer: Answer, _tail: Bytes) -> Result<Vec<Member>, Probl
     }
 }
 
-/// Converts the answer to a change of the members.
+/// Converts the answer to a membership change.
 pub(super) fn members_changed(answer: Answer, _tail: Bytes) -> Result<(), Problem> {
     match answer {
         Answer::MembersChanged => Ok(()),

@@ -31,25 +31,27 @@ const POLL: Duration = Duration::from_secs(10);
 /// The longest pause before a watch retries, after it has tried every node without success.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of watches and abandoned requests on one [`Line`]. A connection carries at most
-/// 1024 requests, and the client also needs room to request the members.
+/// The maximum number of requests on one [`Line`]: one for each watch, plus those that dropped watches have
+/// left in flight. The value is below a connection's limit of 1024, so that the client can still request the
+/// list of members.
 const PLACES: usize = 1000;
 
 /// The connections of all watches.
 #[derive(Debug, Default)]
 pub(super) struct Lines(Mutex<Vec<Weak<Line>>>);
 
-/// A set of connections, with at most one connection to each node. Each watch holds one reference.
+/// A set of connections, at most one to each node, that a group of watches shares. Each watch holds one
+/// `Arc<Line>`, so the reference count is the number of watches.
 #[derive(Debug)]
 struct Line {
     cluster: Arc<Cluster>,
-    /// The time limits of the requests of dropped watches, oldest first. The client cannot cancel a
-    /// request, so the request can occupy the connection until its limit.
+    /// The deadlines of the requests that dropped watches have left in flight, oldest first. A request cannot
+    /// be cancelled, so it counts towards `PLACES` until its deadline.
     abandoned: Mutex<VecDeque<Limit>>,
 }
 
 impl Lines {
-    /// Returns a line with room for another watch. Creates a new line if all are full.
+    /// Returns a `Line` that can take another watch. Creates a new `Line` if all are full.
     fn join(&self, cluster: &Cluster) -> Arc<Line> {
         let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         lines.retain(|line| line.strong_count() > 0);
@@ -64,7 +66,8 @@ impl Lines {
 }
 
 impl Line {
-    /// Whether the line has room for the new watch that holds this reference.
+    /// Whether this `Line` can take one more watch. The reference count already includes the new watch,
+    /// through `self`.
     fn has_room(self: &Arc<Self>) -> bool {
         let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
         while abandoned.pop_front_if(|limit| limit.is_over()).is_some() {}
@@ -76,7 +79,8 @@ impl Line {
 pub(crate) struct Watcher {
     client: Client,
     line: Arc<Line>,
-    /// The nodes that the client uses for its other calls.
+    /// The node list of the client that created this watch. The watch learns about new members from this
+    /// list.
     known: Weak<Cluster>,
     /// The number of failed requests. Modulo the number of nodes, it is the index of the node to ask next.
     turn: usize,

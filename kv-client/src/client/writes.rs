@@ -67,8 +67,7 @@ impl Client {
     /// existing key keeps its lease.
     ///
     /// # Errors
-    /// [`Rejection::ConditionFailed`] if the key has another value. For other errors, see
-    /// [`Error`].
+    /// [`Rejection::ConditionFailed`] if the key has a different value. For other errors, see [`Error`].
     pub async fn compare_and_swap(
         &self,
         key: impl AsRef<[u8]>,

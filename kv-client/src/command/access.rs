@@ -1,4 +1,4 @@
-//! Users, roles, and the changes of both.
+//! Users and roles, and the commands that change them.
 //!
 //! A user can log in, and has roles. A role permits its users to read or write ranges of keys. The
 //! role [`ROOT`] permits everything.
@@ -21,8 +21,8 @@ pub const MAX_PASSWORD_BYTES: usize = 1024;
 
 /// Identifies the user of a request in the log.
 ///
-/// The id of a user is the index of the log entry that has set the password. So a user has a new id
-/// after each change of the password, and the old id gives no access any more.
+/// The id of a user is the index of the log entry that set the user's password. Changing the password
+/// therefore gives the user a new id, and invalidates the old id.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UserId(pub u64);
 
@@ -273,7 +273,7 @@ pub enum AccessError {
 }
 
 impl AccessError {
-    /// All errors. The position of an error is its number in an encoded outcome.
+    /// All variants. An encoded `Outcome` stores an error as its index in this array.
     pub(super) const ALL: [Self; 14] = [
         Self::NoUser,
         Self::LoggedOut,

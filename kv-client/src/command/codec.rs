@@ -202,8 +202,9 @@ impl<'a> Command<'a> {
         Ok(command)
     }
 
-    /// The lowest cluster version that supports the command. In a cluster with a lower version, the server
-    /// refuses the command. Each new kind of command or operation needs a new cluster version.
+    /// The lowest cluster version (the format version that all members support) that allows this command. In
+    /// a cluster with a lower version, the server refuses the command. Each new kind of command or operation
+    /// needs a new cluster version.
     #[must_use]
     pub const fn needed_version(&self) -> u32 {
         1

@@ -56,8 +56,8 @@ pub struct Envelope {
     /// The user who has sent the request.
     pub user: UserId,
     /// The cluster time in microseconds when the leader proposed the entry. The cluster time is the
-    /// clock for sessions and leases. The store uses the greatest time of all applied entries, so
-    /// this clock never goes back.
+    /// replicated clock by which sessions and leases expire. The store uses the highest timestamp of all
+    /// applied entries, so this clock never goes backwards.
     pub cluster_time_micros: u64,
 }
 

@@ -16,10 +16,10 @@ use crate::layout::Reader;
 
 /// The outcome of a command.
 ///
-/// The store keeps the outcome in the session of the command. If the same request arrives again, it
-/// gets the same outcome. The store does not keep [`SessionUnknown`](Self::SessionUnknown),
-/// [`SequenceStale`](Self::SequenceStale), [`Malformed`](Self::Malformed) and
-/// [`Access`](Self::Access), because it has not executed requests with these outcomes.
+/// The store caches the outcome in the client's session, so a retry of the request gets the same outcome. The
+/// store does not cache [`SessionUnknown`](Self::SessionUnknown), [`SequenceStale`](Self::SequenceStale),
+/// [`Malformed`](Self::Malformed) and [`Access`](Self::Access), because it has not executed requests with
+/// these outcomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Outcome {
@@ -30,8 +30,8 @@ pub enum Outcome {
         /// Whether all comparisons held.
         succeeded: bool,
         /// Whether the results are missing, because they were longer than
-        /// [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES). The results are also missing in the reply
-        /// to a repeated request if they were too long to be kept in the session.
+        /// [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES). The reply to a retry also lacks the results if they
+        /// were too long for the session's reply cache.
         dropped: bool,
     },
     /// Code 2: a session was opened.
@@ -77,8 +77,8 @@ pub enum Outcome {
         /// The id of the session.
         session: u64,
     },
-    /// Code 11: the request is a delayed copy, whose sequence number is below `lowest`. The client
-    /// no longer waits for the reply, and the store has not applied this copy.
+    /// Code 11: the request is a delayed duplicate, whose sequence number is below `lowest`. The client no
+    /// longer waits for the reply, and the store has not applied this copy.
     SequenceStale {
         /// The lowest unacknowledged sequence number of the session.
         lowest: u64,

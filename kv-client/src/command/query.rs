@@ -42,9 +42,10 @@ pub struct RangeQuery {
     /// the store.
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
-    /// The page starts after this key, in the requested order. With an empty `after`, the page
-    /// starts with the first key of the range. Unless the order is by key, the page is empty if the key
-    /// `after` does not exist. So read all pages of such an order at one revision.
+    /// The page starts after this key, in the requested order. With an empty `after`, the page starts with
+    /// the first key of the range. When sorting by anything other than the key, `after` must be an existing
+    /// key, or the page is empty. In that case, read all pages at the same `revision`, so that the key cannot
+    /// disappear between pages.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// The query reads the state at this revision. The value 0 means the newest revision.
@@ -57,9 +58,9 @@ pub struct RangeQuery {
     pub order: Order,
     /// Whether to return only the keys, with empty values.
     pub keys_only: bool,
-    /// Whether the reply contains the number of all keys from the start of the page to the end of
-    /// the range. Counting takes O(log n) at the newest revision, and up to O(n) at an earlier one.
-    /// If `order` is not the default, the reply contains the number of all keys in the range.
+    /// Whether the reply includes a count of the keys from the start of the page to the end of the range.
+    /// Counting takes O(log n) at the newest revision, and up to O(n) at an earlier one. If `order` is not
+    /// the default, the count covers the whole range instead.
     pub total: bool,
     /// The reply contains only keys whose revisions are within these bounds.
     pub bounds: RevisionBounds,
@@ -137,7 +138,8 @@ impl Query {
 
 /// Checks that none of the three keys of a range query is too long.
 pub(crate) fn check_range(start: &[u8], end: &[u8], after: &[u8]) -> Result<(), CommandError> {
-    // The bound directly after a key is that key plus a zero byte.
+    // `start` and `end` may be one byte longer than a key, because the bound directly after a key is that key
+    // plus a zero byte.
     limit(Field::Start, start.len(), 0, MAX_KEY_BYTES + 1)?;
     limit(Field::End, end.len(), 0, MAX_KEY_BYTES + 1)?;
     limit(Field::After, after.len(), 0, MAX_KEY_BYTES)

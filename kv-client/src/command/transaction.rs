@@ -13,10 +13,10 @@ use super::{CommandError, KeyMeta, KeyRange, Keys, Query, RangeQuery};
 /// transaction, even the comparisons of nested transactions. A read sees the changes of earlier
 /// operations in the same transaction.
 ///
-/// Invariant (one change a key): the operations that run together change each key at most once. A
-/// delete followed by a put of the same key is invalid too.
-/// [`Command::parse`](super::Command::parse) refuses transactions that change a key twice, so the
-/// success of an operation never depends on an earlier operation of the same transaction.
+/// Invariant (one change a key): whichever branches run, a transaction changes each key at most once. A
+/// delete followed by a put of the same key is invalid too. [`Command::parse`](super::Command::parse) refuses
+/// transactions that change a key twice, so the success of an operation never depends on an earlier operation
+/// of the same transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction<'a> {
     /// The comparisons. If the list is empty, the operations in `then` run.
@@ -189,7 +189,8 @@ impl<'a> Transaction<'a> {
         })
     }
 
-    /// Checks that no branch changes a key twice; see the invariant (one change a key) on `Transaction`.
+    /// Checks that neither `then` nor `or_else` changes a key twice, as the invariant on `Transaction`
+    /// requires.
     pub(super) fn check_changes(&self) -> Result<(), CommandError> {
         for operations in [&self.then, &self.or_else] {
             // A single operation changes each key at most once, so it needs no check.

@@ -24,12 +24,13 @@ const READ_BYTES: usize = 64 * 1024;
 /// until the driver has sent some bytes.
 const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 
-/// The maximum silence of a node while a reply is outstanding. After this time plus one round trip, the
-/// driver treats the node as failed. A working node sends a frame at least every [`SIGN_OF_LIFE`].
+/// How long a node may send nothing while a reply is outstanding. After this time plus one round trip, the
+/// driver treats the node as failed. A healthy node sends a reply or a keep-alive at least once per
+/// [`SIGN_OF_LIFE`].
 const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
-/// The driver tells the node a time limit that is 10% shorter than the caller's, so that the answer
-/// can arrive before the caller stops waiting. This constant caps the reduction.
+/// The timeout that the driver sends to the node is 10% shorter than the caller's, so that the answer can
+/// arrive before the caller stops waiting. This constant caps the reduction.
 const MOST_MARGIN: Duration = Duration::from_millis(100);
 
 /// The bytes that were read and not decoded yet.
@@ -44,7 +45,7 @@ impl Incoming {
         self.decoder.decode(&mut self.buffer).map_err(Problem::Frame)
     }
 
-    /// Makes room for the next read.
+    /// Grows the buffer if it has no capacity left for the next read.
     pub(super) fn make_room(&mut self) {
         if self.buffer.capacity() == self.buffer.len() {
             self.buffer.reserve(READ_BYTES);
@@ -70,7 +71,7 @@ pub(super) struct Driver {
     next_id: u64,
     /// The maximum time without any bytes from the node while a reply is outstanding.
     patience: Duration,
-    /// The time by which the node must send something, or count as failed. `None` while no reply is
+    /// The deadline for the next bytes from the node, used to detect a hung node. `None` while no reply is
     /// outstanding.
     silent_until: Option<Instant>,
     /// Whether the node has missed `silent_until` once, and is in a short grace period. If the node
@@ -116,8 +117,8 @@ impl Driver {
         }
     }
 
-    /// Serves the connection until it fails. The driver handles expired time limits first. The
-    /// driver takes all new requests before it writes, so that these requests share one write.
+    /// Serves the connection until it fails. Each iteration handles timeouts first. It also collects all new
+    /// requests before it writes, so that they are batched into one write.
     async fn serve(&mut self) -> Result<(), Problem> {
         let mut handed_over = Vec::new();
         loop {
@@ -245,7 +246,8 @@ impl Driver {
         if mem::replace(&mut self.is_doubted, true) {
             return Err(Problem::Silent(self.patience));
         }
-        // The silence may only mean that this process was suspended, so the node gets a little more time.
+        // The silence may only mean that the client's own process was suspended, so the node gets one grace
+        // period.
         self.silent_until = Some(now + SIGN_OF_LIFE);
         Ok(())
     }
@@ -279,8 +281,8 @@ impl Caller {
     }
 }
 
-/// Returns the time limit that the node gets, in milliseconds. The result is never 0, because 0
-/// means the default limit of the node.
+/// Returns the timeout to send to the node, in milliseconds: the caller's remaining time minus a margin. The
+/// result is never 0, because 0 selects the node's default timeout.
 fn told(left: Duration) -> u32 {
     let told = left - (left / 10).min(MOST_MARGIN);
     u32::try_from(told.as_millis()).unwrap_or(u32::MAX).max(1)

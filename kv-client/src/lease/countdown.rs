@@ -1,16 +1,17 @@
-//! Counts the time that is left of a lease, including the time for which the machine was suspended.
+//! Tracks the remaining time of a lease. Time that the machine spends suspended counts as elapsed.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// The time between two readings of the clocks. A timer alone would not notice a suspension.
+/// How often a waiting task rechecks the remaining time. One long sleep would end too late, because timers
+/// stop while the machine is suspended.
 const CHECK: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Countdown {
     pub(super) ttl: Duration,
-    /// The start on the clock of tokio, which tests can pause.
+    /// The start of the countdown. It uses tokio's clock, which tests can pause.
     began: Instant,
     /// The value of [`suspended`] at the start.
     suspended: Duration,
@@ -52,7 +53,7 @@ fn suspended() -> Duration {
     Duration::try_from(all - awake).unwrap_or_default()
 }
 
-/// Other systems do not have `CLOCK_BOOTTIME`.
+/// Always zero: measuring the suspended time needs Linux's `CLOCK_BOOTTIME`.
 #[cfg(not(target_os = "linux"))]
 const fn suspended() -> Duration {
     Duration::ZERO

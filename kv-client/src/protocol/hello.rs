@@ -115,7 +115,7 @@ pub enum HelloRefusal {
         /// The maximum number of connections.
         most: u32,
     },
-    /// The node cannot check the credentials now, because it reaches no majority of the voters.
+    /// The node cannot check the credentials now, because it cannot reach a majority of the voters.
     #[error("node {name} cannot check the password now: {reason}")]
     NotReady {
         /// The name of the node.

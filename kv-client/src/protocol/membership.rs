@@ -1,5 +1,4 @@
-//! The messages for changes of the members and of the leader, and the reasons to refuse such
-//! changes.
+//! The messages for membership changes and leadership transfers, and the reasons why a leader refuses them.
 
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +49,7 @@ pub enum WishedRole {
     Promotable,
 }
 
-/// The reason why the leader has not changed the members.
+/// The reason why the leader has refused a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ChangeRefusal {
@@ -93,7 +92,7 @@ pub enum ChangeRefusal {
     /// Another member has the same name, or a name or an address is empty or too long.
     #[error("another member has that name, or a name or address is empty or longer than 65535 bytes")]
     BadText,
-    /// The new member's program is too old for the current cluster version.
+    /// The new member runs a release that does not support the cluster's current format version.
     #[error(
         "node {id:016x} supports at most cluster version {found}, but the cluster needs {needed}: upgrade the node first"
     )]

@@ -28,8 +28,8 @@ pub struct Reply {
 /// The answer to a request that was served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The command was applied, now or by an earlier copy of the request. The tail contains the
-    /// results of a transaction, see [`TransactionResult`](crate::command::TransactionResult).
+    /// The command was applied, now or by an earlier copy of the request. The reply's tail (its raw payload)
+    /// contains the results of a transaction, see [`TransactionResult`](crate::command::TransactionResult).
     Applied(Outcome),
     /// The answer to a query for one key. The tail contains the value. `None` means that the key
     /// does not exist.
@@ -44,16 +44,16 @@ pub enum Answer {
         /// 0 if the query does not request it.
         total: u64,
     },
-    /// Changes, in ascending order of revision and key. The tail contains their records, see
-    /// [`ChangeRecord`](crate::command::ChangeRecord).
+    /// The answer to a watch: changes in ascending order of revision and key. The reply's payload contains
+    /// their records, see [`ChangeRecord`](crate::command::ChangeRecord).
     Changes {
         /// The number of records.
         count: u32,
         /// The revision at which the watch's next query must start. The node has sent all requested
         /// changes before this revision.
         next: u64,
-        /// If only some changes of the revision `next` fit into the answer, the last key that was
-        /// sent. The watch's next query continues after this key. Otherwise the field is empty.
+        /// Normally empty. If only some changes of the revision `next` fit into the answer, this is the last
+        /// key that was sent. The watch's next query continues after this key.
         #[serde(with = "serde_bytes")]
         after: Vec<u8>,
     },
@@ -62,23 +62,22 @@ pub enum Answer {
         /// The time to live in milliseconds, from the moment when the client sent the request.
         ttl_ms: u64,
     },
-    /// Leases in ascending order of their ids. The tail contains a list of [`LeaseStatus`], encoded
-    /// by postcard. An empty list means that there are no more leases.
+    /// Leases in ascending order of their ids. The reply's tail (its raw payload) contains a list of
+    /// [`LeaseStatus`], encoded by postcard. An empty list means that there are no more leases.
     Leases,
     /// The answer to a status request. The tail contains a [`NodeStatus`](super::NodeStatus) as
     /// JSON.
     Status,
-    /// The members of the cluster, as this node knows them.
+    /// This node's view of the members of the cluster.
     Members(Vec<Member>),
-    /// The change of the members is complete. The field `index` of the reply contains the index of
-    /// the change's first log entry.
+    /// The membership change is complete. `Reply::index` is the index of the change's first log entry.
     MembersChanged,
     /// Leadership was transferred.
     LeaderMoved {
         /// The id of the new leader.
         to: u64,
     },
-    /// The status and the keys of one lease. The tail contains the keys in ascending order, each
+    /// The status and the keys of one lease. The reply's payload contains the keys in ascending order, each
     /// prefixed with its length (`u16`, little-endian).
     Lease {
         /// The lease.
@@ -95,8 +94,8 @@ pub enum Answer {
         /// The oldest revision that can be read.
         oldest: u64,
     },
-    /// The users and roles. The tail contains an [`AccessList`](crate::command::AccessList), encoded
-    /// by postcard.
+    /// The users and roles. The reply's payload contains an [`AccessList`](crate::command::AccessList),
+    /// encoded by postcard.
     Access,
 }
 
@@ -135,8 +134,8 @@ pub enum Refusal {
         /// The leader, or `None` if the node does not know the leader's client address.
         leader: Option<Leader>,
     },
-    /// The node knows no leader. An election is in progress, or no majority of the voters can reach
-    /// each other.
+    /// The node does not know of a leader. Either an election is in progress, or too few voters can reach
+    /// each other to form a majority.
     #[error("this node knows of no leader: check that a majority of the voters runs")]
     NoLeader,
     /// The node has reached its maximum number of waiting requests.
@@ -157,8 +156,7 @@ pub enum Refusal {
         /// The current revision of the node.
         found: u64,
     },
-    /// The history before a revision was removed, so the state at the requested revision is
-    /// unknown.
+    /// The requested revision can no longer be read, because compaction has removed it from the history.
     #[error("revision {wanted} was compacted (the oldest readable revision is {oldest})")]
     Compacted {
         /// The revision that the read needs.
@@ -175,14 +173,14 @@ pub enum Refusal {
     /// Leadership was not transferred.
     #[error("leadership was not moved: {0}")]
     LeaderNotMoved(MoveRefusal),
-    /// Too few voters have room on their disks, or the store has reached its quota. The write was
-    /// not applied. Deletes, reads and elections still work.
+    /// Too few voters have free disk space, or the store has reached its quota. The write was not applied.
+    /// Deletes, reads and elections still work.
     #[error(
         "no room: disks are full, or the store has reached its quota (see kvctl status); delete keys, which still works"
     )]
     NoRoom,
-    /// The command needs a newer cluster version, because some members may run a program that
-    /// cannot apply it.
+    /// The command needs a higher cluster version (the format version that all members support). Some members
+    /// may still run a release that cannot apply the command.
     #[error(
         "the command needs cluster version {needed}, and the cluster has {found}: upgrade the program of all members"
     )]
@@ -223,8 +221,8 @@ pub enum Reason {
     /// cluster.
     #[error("the node belongs to no cluster, so it has no state to read: ask a member (see kvctl status)")]
     NoCluster,
-    /// The node has applied no entries since its start, so its state can be older than before the
-    /// restart.
+    /// The node has not applied any entry since it restarted, so its state may be older than the state that
+    /// it served before the restart.
     #[error(
         "the node has applied no entry since it started: ask another node, or try again when it has a leader"
     )]

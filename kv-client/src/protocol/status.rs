@@ -1,8 +1,7 @@
-//! The status of a node, which is sent as JSON in the tail of a reply.
+//! The status of a node, which is sent as JSON in the payload of a reply.
 //!
-//! Ids and hashes are texts of hex digits, because JSON numbers are exact only up to 2⁵³. New
-//! versions may add fields. A reader ignores unknown fields, and uses 0 or an empty value for
-//! missing fields.
+//! Ids and hashes are hex strings, because JSON numbers are exact only up to 2⁵³. New versions may add
+//! fields. A reader ignores unknown fields, and uses 0 or an empty value for missing fields.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,8 +25,8 @@ pub struct NodeStatus {
     pub name: String,
     /// The version of the node's program.
     pub program_version: String,
-    /// The cluster version, which all members support. The cluster version determines which new
-    /// formats the nodes may use.
+    /// The format version that all members support. It determines which commands and data formats the nodes
+    /// may use.
     pub cluster_version: u32,
     /// The newest cluster version that the node supports.
     pub newest_version: u32,
@@ -59,7 +58,7 @@ pub struct NodeStatus {
     pub durations: BTreeMap<String, Durations>,
     /// The settings that must be the same on all members, keyed by the name of the command-line flag.
     pub shared_settings: BTreeMap<String, String>,
-    /// The members of the cluster, as this node knows them.
+    /// This node's view of the members of the cluster.
     pub members: Vec<MemberStatus>,
 }
 
@@ -85,9 +84,10 @@ pub mod times {
     pub const READ: &str = "read";
     /// The latency of a write, from the request to the answer.
     pub const WRITE: &str = "write";
-    /// The time that one sync of the node's log to disk takes.
+    /// The duration of one fsync of the node's log.
     pub const SYNC: &str = "sync";
-    /// How late the node's task woke up. The delays are long if the process gets too little CPU time.
+    /// The scheduling delay: how much later than planned the node's task woke up. The delays are long if the
+    /// process gets too little CPU time.
     pub const DELAY: &str = "delay";
     /// The first stage of a write on the leader: the wait in the node's queue.
     pub const QUEUE: &str = "queue";
@@ -196,7 +196,7 @@ pub struct StateHash {
     pub hash: String,
 }
 
-/// The status of a member, as one node knows it.
+/// The status of a member, as seen by the node that reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MemberStatus {

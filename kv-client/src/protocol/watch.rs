@@ -21,8 +21,8 @@ pub struct WatchQuery {
     /// The first revision whose changes the client requests. With 0, the watch starts after the
     /// current revision of the node that answers.
     pub revision: u64,
-    /// If the client has received only some changes of `revision`, the last key that it has
-    /// received. The answer continues after this key. Otherwise the field is empty.
+    /// Normally empty. If the client has received only some changes of `revision`, this is the last key that
+    /// it received. The answer continues after this key.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// Whether the changes contain the previous versions.

@@ -73,8 +73,9 @@ async fn without_a_leader_many_callers_send_as_few_requests_as_one() {
     all_succeed(writers).await;
     let asked = fake.seen().len() - before - refusals;
     assert!((CALLERS..CALLERS + 4).contains(&asked), "{asked} requests after the election");
-    // Each search round asks both nodes, so 10 refusals take five rounds, and the sixth round
-    // succeeds. The pauses between the rounds add up to at most 2 + 4 + 8 + 16 + 32 = 62 ms.
+    // The client searches for the leader in rounds. Each round asks both nodes, so 10 refusals take five
+    // rounds, and the sixth round succeeds. The pauses between the rounds add up to at most 2 + 4 + 8 + 16 +
+    // 32 = 62 ms.
     assert!(began.elapsed() <= Duration::from_millis(62), "{:?}", began.elapsed());
     assert_eq!(fake.state().store.value(b"n"), Some(CALLERS.to_string().as_bytes()));
 }

@@ -40,9 +40,9 @@ async fn callers_with_short_time_limits_leave_a_hung_leader_too() {
     }
 }
 
-/// The node `n0` answers no requests, for example because its disk hangs. The node still sends an
-/// empty frame every [`SIGN_OF_LIFE`](kv_client::protocol::SIGN_OF_LIFE). The client must still
-/// stop using this node.
+/// The node `n0` answers no requests, for example because its disk hangs. However, it keeps sending a
+/// keep-alive frame every [`SIGN_OF_LIFE`](kv_client::protocol::SIGN_OF_LIFE). The client must switch to
+/// another node despite these frames.
 #[tokio::test(start_paused = true)]
 async fn a_client_leaves_a_node_that_only_sends_signs_of_life() {
     for (limit, most) in [(500, 4), (1000, 2), (5000, 0)] {

@@ -508,7 +508,7 @@ fn a_signal_closes_every_session_of_a_benchmark() {
         "600",
     ]);
     let child = kvctl.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // Waits until each session has a write, so that no session is still being opened.
+    // Waits until all four sessions have sent a write, which proves that they have finished opening.
     let sessions = || bed.fake.tags().iter().map(|tag| tag.session).collect::<BTreeSet<_>>().len();
     let mut count = 0;
     while sessions() < 4 {

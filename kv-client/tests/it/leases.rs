@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::fake::{Action, Fake};
 
-/// The first request to grant the lease gets no answer, so the client retries. The store may have
-/// applied the first attempt, so the guard must count the time to live from that attempt.
+/// The first request to grant the lease gets no answer, so the client retries. The store may have applied the
+/// first attempt, so `Lease` must measure the time to live from the start of that first attempt.
 #[tokio::test(start_paused = true)]
 async fn the_loss_of_a_lease_is_reported_before_the_store_ends_it() {
     let fake = Fake::three();

@@ -1,5 +1,5 @@
-//! Tests changes of the members and of the leader. In these tests, answers are lost, or the leader
-//! refuses the change.
+//! Tests membership changes and leadership transfers. In these tests, answers are lost, or the leader refuses
+//! the change.
 
 use kv_client::protocol::{
     Answer, Body, ChangeRefusal, MemberChange, MoveRefusal, Reason, Refusal, WishedMember, WishedRole,

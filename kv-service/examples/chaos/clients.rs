@@ -1,7 +1,7 @@
-//! The clients of the run, and the state that they share.
+//! The clients of the chaos test, and the state that they share.
 //!
-//! `callers` read and write, `owners` renew leases, `contenders` take a lock, and `watchers` receive
-//! all changes.
+//! Each submodule implements one kind of client: `callers` read and write keys, `owners` renew leases,
+//! `contenders` compete for a lock, and `watchers` watch for changes.
 
 mod callers;
 mod contenders;
@@ -43,11 +43,11 @@ pub(crate) struct Shared {
     began: Instant,
     /// The client addresses of all nodes.
     addresses: Vec<String>,
-    /// How often each node was started. The judge uses the count to tell apart reads from before and after a
-    /// restart.
+    /// How many times each node has been started. Serializable reads record this count, so that the checks
+    /// can distinguish reads before a restart from reads after it.
     pub(crate) starts: Vec<AtomicU64>,
     pub(crate) changes: AtomicU64,
-    /// The highest revision that an answer has contained.
+    /// The highest revision that any client has seen in an answer.
     pub(crate) revision: AtomicU64,
     /// The revision through which each watcher has received all changes.
     watched: Vec<AtomicU64>,
@@ -113,14 +113,14 @@ impl Shared {
 
 /// The clients that run while the program injects faults.
 pub(crate) struct Clients {
-    /// The callers, owners and contenders, which end when the run is stopped.
+    /// The tasks of all clients except the watchers. These tasks end after `Shared::stop`.
     active: Vec<JoinHandle<Record>>,
     watchers: Vec<JoinHandle<Watched>>,
     shared: Arc<Shared>,
 }
 
 impl Clients {
-    /// Starts the given number of callers, and all other clients.
+    /// Starts `callers` clients that read and write, and the clients that use leases, the lock and watches.
     pub(crate) fn start(runtime: &Handle, callers: usize, seed: u64, shared: &Arc<Shared>) -> Self {
         let rng = |number: usize| Rng::new(seed ^ ((number as u64 + 1) << 32));
         let mut active = Vec::new();
@@ -153,7 +153,7 @@ impl Clients {
         Ok(record)
     }
 
-    /// Makes the last change of the run, and waits until all watchers have received this change.
+    /// Makes one final write, and waits until all watchers have received it.
     pub(crate) async fn finish(self, record: &mut Record) -> Result<()> {
         let mut recorder = Recorder::new(0, PATIENCE, &self.shared);
         let value = self.shared.next_id().to_string();
@@ -190,8 +190,8 @@ impl Recorder {
         self.call(encode(transaction), None).await
     }
 
-    /// Sends a command. If `reads` contains options, the command is sent as a read, and otherwise
-    /// as a transaction. Returns the revision and the result if the call was successful.
+    /// Sends a command: as a read if `reads` is `Some`, and as a transaction if it is `None`. Returns the
+    /// revision and the result if the call was successful.
     async fn call(
         &mut self,
         command: Vec<u8>,
@@ -206,7 +206,8 @@ impl Recorder {
         let done = perform(&self.client, &command, reads).await;
         let ended = self.shared.now();
         if is_serializable && source != process() {
-            // The node was restarted during the call, so the old or the new process may have answered.
+            // The node restarted during the read, so either its old or its new process may have answered. The
+            // read cannot be checked, and is not recorded.
             return None;
         }
         let outcome = match done {

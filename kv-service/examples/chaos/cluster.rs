@@ -267,7 +267,7 @@ impl Cluster {
         self.violation(&format!("the members did not reach the same state within {SETTLE_LIMIT:?}"))
     }
 
-    /// Waits until all leases have expired. The owners have stopped renewing them by now.
+    /// Waits until all leases have expired. The clients have stopped renewing them by now.
     pub(crate) fn end_leases(&mut self) -> Result<()> {
         let began = Instant::now();
         loop {

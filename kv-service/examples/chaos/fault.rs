@@ -1,4 +1,4 @@
-//! The kinds of faults, with the programs and rights that each kind needs.
+//! The kinds of faults, with the external programs and privileges that each kind needs.
 
 use std::env;
 use std::fmt::Write as _;
@@ -88,7 +88,7 @@ static GROUPS: [Group; 5] = [
 ];
 
 impl Group {
-    /// Lists the programs and rights that these faults need but this machine lacks. Empty if nothing is
+    /// Lists the programs and privileges that these faults need but this machine lacks. Empty if nothing is
     /// missing.
     fn missing(&self) -> String {
         let absent = self.tools.iter().filter(|(program, _)| !is_installed(program));
@@ -123,7 +123,7 @@ impl Fault {
 /// none is requested.
 ///
 /// # Errors
-/// The machine lacks a program or a right that a requested fault needs.
+/// The machine lacks a program or a privilege that a requested fault needs.
 pub(crate) fn choose(wished: &[&'static Fault]) -> Result<Vec<&'static Fault>> {
     for fault in wished {
         let missing = fault.group().missing();

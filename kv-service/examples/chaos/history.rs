@@ -14,8 +14,7 @@ use crate::record::{Changes, History, Pairs, Record, difference, patch};
 
 /// The maximum number of revisions that are read at the same time.
 const AT_ONCE: usize = 32;
-/// When the history of the store has this number of revisions, the program compacts about half of
-/// them.
+/// Once the store holds this many revisions, the test compacts about half of them.
 const MAX_REVISIONS: usize = 2000;
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -47,7 +46,7 @@ impl Historian {
             let kept = watched.min(self.history.len().saturating_sub(MAX_REVISIONS / 2));
             if self.history.len() >= self.oldest + MAX_REVISIONS && kept > self.oldest {
                 self.oldest = kept;
-                // If this compaction fails, the next compaction includes the same revisions.
+                // Errors are ignored, because the next compaction also covers these revisions.
                 _ = self.client.compact(self.oldest as u64).await;
             }
             tokio::time::sleep(PAUSE).await;

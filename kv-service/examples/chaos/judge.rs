@@ -1,4 +1,5 @@
-//! Decides whether the store has kept its guarantees. Each module checks one part of the record.
+//! Checks that the store has kept its guarantees during the chaos test. Each submodule checks one part of the
+//! `Record`, which holds everything that the clients observed.
 
 mod calls;
 mod leases;

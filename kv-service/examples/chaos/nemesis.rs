@@ -44,7 +44,7 @@ pub(crate) enum Target {
 }
 
 impl Nemesis {
-    /// Injects all `faults` in random order, and repeats such rounds until `time` has passed.
+    /// Injects each of `faults` once, in random order, and repeats this until `time` has passed.
     pub(crate) fn run(&mut self, faults: &[&'static Fault], time: Duration) -> Result<Vec<Injected>> {
         let (end, mut next, mut injected) = (Instant::now() + time, Vec::new(), Vec::new());
         while Instant::now() < end {

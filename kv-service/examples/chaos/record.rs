@@ -50,7 +50,8 @@ pub(crate) struct Call {
 pub(crate) enum Source {
     /// The whole cluster. The call is linearizable.
     Cluster,
-    /// One node, which answers a serializable read from its own state. `start` counts the node's starts.
+    /// One node, which answers a serializable read from its own state. `start` is the number of times that
+    /// the node has been started, so it changes with each restart.
     Process { node: usize, start: u64 },
 }
 

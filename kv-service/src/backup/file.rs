@@ -81,7 +81,7 @@ impl Backup {
         let mut store = Store::new();
         let mut state = Hashing { inner: (&mut file).take(hashed), hash: Sha256::new() };
         let restored = store.restore(&mut state);
-        // A failed restore has not read the rest of the state, but the hash must cover all bytes.
+        // If `restore` failed, it stopped reading early. Reads the rest, because the hash covers all bytes.
         io::copy(&mut state, &mut io::sink()).map_err(failed)?;
         let found = state.hash.finalize();
         let mut expected = [0; HASH_BYTES as usize];

@@ -28,13 +28,13 @@ use crate::store::Stats;
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
 
-/// The minimum number of revisions and log entries that a restored store skips. The lost cluster may have
-/// used revisions and log indexes after those in the backup. The new cluster must not use these numbers
-/// again. Otherwise, a watch would miss changes, and two clients could get the same session id, which is a
-/// log index.
+/// The minimum number of revisions and log entries that a restore skips when it continues the
+/// backup's numbering. The lost cluster may have used revisions and log indexes after those in the
+/// backup. The new cluster must not use these numbers again. Otherwise, a watch would miss changes,
+/// and two clients could get the same session id, which is a log index.
 const SKIPPED: u64 = 1_000_000_000;
 
-/// The term of the restored state.
+/// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
 
 /// The settings of the node that [`restore`] creates from a backup.
@@ -89,9 +89,9 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 /// Writes the term, the id of the new cluster, and the snapshot.
 fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    // A cluster that was restored earlier from the same backup may have used further revisions and log
-    // indexes. So the new revision is at least the Unix time in microseconds, which grows faster than the
-    // revision of any cluster.
+    // An earlier restore of the same backup may already have used the revisions and log indexes
+    // after `SKIPPED`. To avoid reusing them, the new revision is at least the Unix time in
+    // microseconds, which grows faster than the revision of any cluster.
     let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
     store.skip(SKIPPED.max(now.saturating_sub(store.stats().revision)));
     let stats = store.stats();

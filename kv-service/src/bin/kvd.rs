@@ -35,7 +35,8 @@ fn main() -> ExitCode {
     end_on_panic();
     let invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
     if !matches!(invocation.command, Command::Manual { .. }) {
-        // The files contain all values and the key that signs tokens, so only their owner may read them.
+        // The node's files contain all values and the key that signs tokens, so only their owner
+        // may read them.
         umask(Mode::RWXG | Mode::RWXO);
     }
     let done = match &invocation.command {
@@ -72,8 +73,7 @@ fn run(settings: Settings) -> ExitCode {
     }
 }
 
-/// Prints the settings, even if they are invalid. So the operator sees where an invalid setting
-/// comes from.
+/// Prints the settings even if they are invalid, so that the operator can see where a bad value comes from.
 fn config(invocation: &Invocation, settings: Settings) -> Result<ExitCode, Box<dyn Error>> {
     let config = Config::try_from(settings);
     io::stdout().write_all(invocation.effective(config.as_ref().ok()).as_bytes())?;
@@ -105,7 +105,7 @@ fn inspect(command: &InspectCommand) -> Result<ExitCode, Box<dyn Error>> {
     match inspected.and_then(|is_intact| Ok(out.flush().map(|()| is_intact)?)) {
         Ok(true) => Ok(ExitCode::SUCCESS),
         Ok(false) => Ok(EXIT_DAMAGED.into()),
-        // The program that reads the output has ended, so this is no error.
+        // The reader of the output (`head`, for example) has exited, which is not an error.
         Err(InspectError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(ExitCode::SUCCESS),
         Err(error) => Err(error.into()),
     }

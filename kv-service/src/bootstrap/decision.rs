@@ -1,10 +1,11 @@
 //! Decides whether a new node creates a cluster. The decision depends only on the data that is
 //! passed to it.
 //!
-//! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first configuration.
-//! That node is the founder: the node whose listed address is the first in sorted order. The founder waits
-//! until all listed nodes are connected. Each listed node must have reported its id, the same list, and that
-//! it belongs to no cluster. If a listed node belongs to a cluster, no node creates a new cluster.
+//! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first
+//! configuration. That node is the founder: the node whose listed address is the first in sorted
+//! order. The founder waits until all listed nodes are connected. Each listed node must have
+//! reported its id, must have the same list, and must not belong to a cluster yet. If a listed node
+//! belongs to a cluster, no node creates a new cluster.
 //!
 //! Nodes with different lists cannot create two clusters that have a node in common, because a
 //! founder waits until all listed nodes report the same list.
@@ -34,7 +35,7 @@ pub(crate) struct Introduction {
     pub(crate) cluster_id: Option<ClusterId>,
 }
 
-/// The state of the contact with a listed node.
+/// The state of the connection to a node in the `--join` list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Contact {
     /// The node has not answered yet, or its connection broke after an answer.
@@ -150,7 +151,7 @@ impl Introduction {
 }
 
 /// Decides whether the node `own` creates a cluster. `own.join` must be sorted. `contacts` contains
-/// the state of the contact with each other listed address.
+/// the state of the connection to every other address in `own.join`.
 pub(crate) fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
     match why_not(own, contacts) {
         Some(reason) => Decision::Wait(reason),
@@ -224,8 +225,8 @@ fn same_node(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option
     })
 }
 
-/// Returns a reason to wait if this node still needs the answer of a listed node. The founder needs the
-/// answers of all nodes. The other nodes need only the answer of the founder.
+/// Returns a reason to wait if this node still needs the answer of a listed node. The founder (the node that
+/// creates the cluster) needs the answers of all nodes. The other nodes need only the answer of the founder.
 fn out_of_reach(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Option<Reason> {
     let founder = founder(own);
     let founds = *founder == own.peer_address;
@@ -273,8 +274,8 @@ mod tests {
         Contact::Silent { why: "connection refused".to_owned() }
     }
 
-    /// Returns the decision of node `own`, if `others` are the contacts at the other two addresses
-    /// of the list.
+    /// Returns the decision of node `own`. `others` holds the state of its connections to the other
+    /// two nodes.
     fn decision(own: u64, others: [Contact; 2]) -> Decision {
         let own = node(own);
         let addresses = LIST.iter().filter(|address| **address != own.peer_address);

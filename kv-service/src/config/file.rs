@@ -52,7 +52,7 @@ pub enum FileError {
         /// The error message of the TOML parser.
         reason: String,
     },
-    /// The file contains a name, but no setting has this name.
+    /// The file contains an unknown setting.
     #[error("{place}: there is no setting {found}{}", Suggestion(.similar.as_deref()))]
     Unknown {
         /// The line that contains the name.
@@ -119,7 +119,7 @@ impl fmt::Display for Suggestion<'_> {
 pub(super) enum Kind {
     Boolean,
     Number,
-    /// A number of bytes, or a text with a unit.
+    /// A number of bytes, or a string with a unit.
     Size,
     Text,
     List,

@@ -11,8 +11,7 @@ use clap::{Args, FromArgMatches, ValueEnum};
 
 use super::{Address, ByteSize};
 
-/// The default data folder for a user without a home folder. The users of system services usually
-/// have no home folder.
+/// The default data folder for a user without a home folder. Service accounts usually have no home folder.
 const SERVICE_FOLDER: &str = "/var/lib/kvd";
 
 /// The settings of a node.

@@ -60,9 +60,8 @@ impl Invocation {
     /// in each line shows the origin of the value.
     ///
     /// `config` is the configuration that results from the settings, or `None` if the settings are invalid.
-    /// The values of unset addresses are derived from other settings, so the output contains them only as
-    /// comments. So the addresses are derived again when the user edits the output and uses it as a settings
-    /// file.
+    /// An address that the user has not set is derived from other settings, and appears commented out. If the
+    /// user edits the output and uses it as a settings file, the address is derived from the new values.
     ///
     /// # Panics
     /// Panics in debug builds if the subcommand is neither `kvd run` nor `kvd config`.

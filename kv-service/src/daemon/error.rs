@@ -5,7 +5,7 @@ use tokio::task::JoinError;
 
 use crate::replica::StartError;
 
-/// The reason why a node stopped although no operator or program requested this.
+/// The reason why a node failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
@@ -30,8 +30,7 @@ impl From<StartError> for RunError {
 }
 
 impl RunError {
-    /// Returns the error for a node that has stopped although no operator or program requested
-    /// this.
+    /// Returns the error for a node that has stopped unexpectedly.
     pub(super) fn of(ended: Result<Result<(), Halt>, JoinError>) -> Self {
         match ended {
             Ok(Ok(())) => Self::Ended,

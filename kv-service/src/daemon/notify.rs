@@ -22,7 +22,7 @@ use tokio::time::{MissedTickBehavior, interval};
 const ATTEMPTS: usize = 10;
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// A change of the node's state that systemd must know.
+/// A change of the node's state that is reported to systemd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     /// The ports are open, and the node answers requests.
@@ -60,8 +60,8 @@ impl Supervisor {
         });
     }
 
-    /// Sends `WATCHDOG=1` at intervals. `answers` sends a request to the node's loop, waits for the
-    /// answer, and returns `false` if the node has stopped.
+    /// Sends `WATCHDOG=1` at intervals. Before each message, the callback `answers` sends a request
+    /// to the node's loop, waits for the answer, and returns `false` if the node has stopped.
     pub(super) async fn keep_watchdog(&self, answers: impl AsyncFn() -> bool) -> Infallible {
         let Some(watchdog) = self.watchdog else { return pending().await };
         let mut ticks = interval(watchdog);

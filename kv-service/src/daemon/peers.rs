@@ -17,10 +17,9 @@ use crate::advice::LEFT_BEHIND;
 /// the start for long.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Refuses the start if the data folder belongs to another cluster than the listed nodes. If one of the
-/// listed nodes belongs to the same cluster as the folder, the node starts. Listed nodes without a cluster
-/// are ignored. So are nodes of an ancestor cluster: a cluster to which this node belonged before
-/// `kvd recover`.
+/// Fails if the data folder and the nodes in `--join` belong to different clusters. The check passes if at
+/// least one of these nodes belongs to the folder's cluster. It ignores nodes without a cluster, and nodes of
+/// the `ancestors`: the clusters to which this node belonged before `kvd recover`.
 pub(super) async fn refuse_other_cluster(
     dir: &Path,
     local: &Local,

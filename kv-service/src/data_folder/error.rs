@@ -35,7 +35,7 @@ pub enum FolderError {
     /// The snapshots cannot be opened.
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::OpenError),
-    /// The log cannot be opened, or begins after the newest valid snapshot.
+    /// The log cannot be opened, or there is a gap between the newest valid snapshot and the log.
     #[error("log: {source}{}{}", Besides(.damaged), Advice(is_loss(.source)))]
     Log {
         /// The reason why the log cannot be opened.
@@ -109,7 +109,7 @@ impl fmt::Display for Snapshots<'_> {
     }
 }
 
-/// The advice after the error message of the log, which is empty unless data is lost.
+/// The advice that follows an error message about the log. The advice is empty unless data is lost.
 struct Advice(bool);
 
 impl fmt::Display for Advice {

@@ -180,7 +180,8 @@ pub(super) async fn change_password(
     Ok(AuthUserChangePasswordResponse { header: change(call, changed).await? })
 }
 
-/// Returns the password of a request. Refuses a hashed password, because etcd uses another hash format.
+/// Returns the password of a request. Refuses a hashed password, because etcd uses a different hash
+/// format than `kvd`.
 fn plain(password: String, hashed: &str) -> Result<Secret, Status> {
     match hashed {
         "" => Ok(Secret(password)),
@@ -282,9 +283,9 @@ pub(super) async fn forbid(
     Ok(AuthRoleRevokePermissionResponse { header: change(call, forbidden).await? })
 }
 
-/// Converts the key range of an etcd permission to a start and an exclusive end. In etcd, an empty end means
-/// that the range is one key, and a single zero byte as the start or the end means that the range is
-/// unbounded on that side.
+/// Converts the key range of an etcd permission to a start and an exclusive end. In etcd, an empty
+/// end means that the range is one key. A single zero byte as the start or the end means that the
+/// range is unbounded on that side.
 fn range(key: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {
     match end {
         [] => (key.to_vec(), [key, &[0]].concat()),

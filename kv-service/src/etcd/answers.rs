@@ -76,7 +76,7 @@ struct Buffer {
 #[derive(Default)]
 struct State {
     bytes: Vec<u8>,
-    /// The earlier answers that were removed from `bytes`, but that the connection has not taken yet.
+    /// Answers that were moved out of `bytes` and are the next to be passed to the connection.
     ready: Bytes,
     /// Whether the answers are lines of JSON.
     has_lines: bool,
@@ -104,9 +104,9 @@ pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     [0, a, b, c, d]
 }
 
-/// Runs a handler as its own task, which ends when the returned future is dropped. A handler that calls
-/// [`Answers::room_soon`] needs its own task, because the connection stops polling a stream while the client
-/// does not read. Without the task, the timeout would never fire.
+/// Runs a handler as its own task, which ends when the returned future is dropped. A handler that
+/// calls [`Answers::room_soon`] needs its own task, because the connection stops polling a stream
+/// while the client does not read. Without the task, the timeout in `room_soon` would never fire.
 pub(super) fn in_task(
     handler: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> impl Future<Output = Result<(), Status>> {
@@ -119,7 +119,7 @@ impl Answers {
         Self(Arc::new(Buffer { encoding, unsent, state: Mutex::default() }))
     }
 
-    /// The counter for the unread bytes of this stream.
+    /// The counter for the bytes of this stream that the client has not read yet.
     pub(super) fn unsent(&self) -> Unsent {
         self.0.unsent.clone()
     }
@@ -182,8 +182,8 @@ impl Answers {
         Poll::Pending
     }
 
-    /// Removes and returns all collected answers, or only the next line of a JSON stream. Clients such as
-    /// etcd3gw parse each HTTP chunk as one message.
+    /// Removes and returns all collected answers, or only the next line of a JSON stream. Lines are returned
+    /// one at a time, because clients such as etcd3gw parse each HTTP chunk as one message.
     fn take(&self) -> Option<Bytes> {
         let mut state = self.state();
         if state.ready.is_empty() && !state.bytes.is_empty() {

@@ -37,7 +37,7 @@ impl Call {
         Self { api: Arc::clone(api), deadline: api.service.deadline(0), share: Share::none() }
     }
 
-    /// Sends a request that contains no command.
+    /// Sends a request without a `Command`, such as a read, to the service, and waits for the answer.
     pub(super) async fn ask(&mut self, body: Body) -> Result<Served, Status> {
         self.ask_as(self.api.user, body).await
     }
@@ -162,8 +162,7 @@ pub(super) fn results_too_long(revision: i64) -> Status {
     Status::new(Code::ResourceExhausted, text)
 }
 
-/// The error for an answer whose type does not match the request. The service never returns such an
-/// answer.
+/// The error for an answer whose type does not match the request. This error indicates a bug.
 pub(super) fn unexpected() -> Status {
     Status::new(Code::Internal, "the node's answer does not match the request: this is a bug")
 }

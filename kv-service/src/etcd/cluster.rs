@@ -25,8 +25,8 @@ pub(super) async fn list(mut call: Call, request: MemberListRequest) -> Result<M
     Ok(MemberListResponse { header: Some(header), members })
 }
 
-/// Adds a node to the cluster. Unlike with etcd, the new node must already run, because each node
-/// chooses its own id.
+/// Adds a node to the cluster. Unlike with etcd, the new node must already be running, because each
+/// node chooses its own id.
 pub(super) async fn add(mut call: Call, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
     let address = address(&request.peer_ur_ls)?;
     call.api.check_operator()?;
@@ -102,7 +102,7 @@ fn address(urls: &[String]) -> Result<&str, Status> {
 
 async fn change(call: &mut Call, change: MemberChange) -> Result<(ResponseHeader, Vec<Member>), Status> {
     call.ask(Body::ChangeMembers { changes: vec![change], force: false }).await?;
-    // If this node is a follower, it may not know the change yet.
+    // A follower may not have applied the change yet, so it catches up before it lists the members.
     call.catch_up().await?;
     members(call).await
 }
@@ -118,11 +118,12 @@ async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Statu
         client_ur_ls: vec![format!("{scheme}{}", member.client_address)],
         is_learner: !member.voter,
     };
-    // The responses of etcd to calls about members contain no revision.
+    // The revision is 0 to match etcd, whose membership responses contain no revision.
     Ok((ResponseHeader { revision: 0, ..served.header }, members.into_iter().map(member).collect()))
 }
 
-/// Returns the current properties of the member `wanted`, in the form that a membership change takes.
+/// Returns the current properties of the member `wanted` as a `WishedMember`, the input of a
+/// membership change.
 async fn wished(call: &mut Call, wanted: u64) -> Result<WishedMember, Status> {
     let (_, NodeStatus { members, .. }) = node_status(call).await?;
     let found = members.into_iter().find(|member| id(&member.node_id) == wanted);

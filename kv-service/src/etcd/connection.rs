@@ -34,10 +34,10 @@ pub(crate) enum Version {
 /// waiting lock.
 const MOST_CALLS: u32 = 1 << 14;
 
-/// The maximum number of bytes that a client can send on one connection before the node reads them.
+/// The HTTP/2 flow-control window of a connection, in bytes.
 const CONNECTION_WINDOW: u32 = 1 << 20;
 
-/// The maximum number of bytes that a client can send for one call before the node reads them.
+/// The HTTP/2 flow-control window of one call, in bytes.
 const CALL_WINDOW: u32 = 256 << 10;
 
 /// The maximum length of the headers of a request, in bytes.
@@ -115,7 +115,7 @@ pub(crate) async fn serve(
 struct Sniffed {
     first: FirstCall,
     stream: BoxStream,
-    /// The timer of the current write, or `None` if no write waits for the client.
+    /// The timer for a blocked write, or `None` if no write is blocked.
     stall: Option<Pin<Box<Sleep>>>,
 }
 

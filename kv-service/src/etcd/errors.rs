@@ -28,7 +28,7 @@ pub(super) fn too_many_requests() -> Status {
     Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
 }
 
-/// The error for a connection above the maximum number of clients.
+/// The error for a new connection when the node already serves the maximum number of clients.
 pub(super) fn too_many_clients() -> Status {
     Status::new(Code::Unavailable, "the node serves its maximum number of clients: use another node")
 }
@@ -133,7 +133,7 @@ pub(super) fn command(error: &CommandError) -> Status {
     }
 }
 
-/// Converts the outcome of a command that has failed without a change of the store.
+/// Converts the outcome of a failed command, which has not changed the store, to an etcd error.
 pub(super) fn outcome(outcome: Outcome) -> Status {
     match outcome {
         Outcome::KeyMissing => invalid("etcdserver: key not found"),

@@ -94,7 +94,8 @@ impl Exchange {
         self.encoding.stream(unsent, |answers| handler(self.api, requests, answers))
     }
 
-    /// Like [`stream`](Self::stream), but counts unread answers in the separate counter for watches.
+    /// Like [`stream`](Self::stream), but tracks the bytes that the client has not read in
+    /// `unsent_changes`, the separate counter for watches.
     pub(super) async fn watch<Q, F>(
         self,
         handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
@@ -106,7 +107,8 @@ impl Exchange {
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let unsent = self.api.unsent_changes.part();
         let mut response = self.encoding.stream(unsent, |answers| handler(self.api, requests, answers));
-        // JSON clients such as etcd3gw assume that the watch exists when the headers arrive.
+        // Delays the headers until the first answer is ready. JSON clients such as etcd3gw assume
+        // that the watch exists as soon as the headers arrive.
         if let (Encoding::Json, Outgoing::Stream(stream)) = (self.encoding, response.body_mut()) {
             _ = timeout_at(self.deadline, poll_fn(|context| stream.poll_answer(context))).await;
         }

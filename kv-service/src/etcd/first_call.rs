@@ -15,7 +15,7 @@ const PREFACE_BYTES: usize = 24;
 /// The length of the head of a frame, in bytes. `[RFC 9113 §4.1]`
 const HEAD_BYTES: usize = 9;
 
-/// The frame type HEADERS, followed by three flags of such a frame. `[RFC 9113 §6.2]`
+/// The type code of a HEADERS frame. The next three constants are its flags. `[RFC 9113 §6.2]`
 const HEADERS: u8 = 1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
@@ -27,8 +27,8 @@ const PRIORITY_BYTES: usize = 5;
 /// The position of `:authority` in the static table of headers. `[RFC 7541 Appendix A]`
 const AUTHORITY: usize = 1;
 
-/// The new authority `n` as an HPACK string: a length byte, then the text. The text is short, so that the
-/// node's HPACK table never evicts a header that the client's table still contains. `[RFC 7541 §4.4]`
+/// The replacement for `:authority`: the text "n" as an HPACK string, with its length byte. A longer text
+/// could make the node's HPACK table evict a header that the client still refers to. `[RFC 7541 §4.4]`
 const REPLACEMENT: &[u8] = b"\x01n";
 
 /// The maximum length of a frame with headers, in bytes. The HTTP library refuses longer frames.
@@ -38,17 +38,18 @@ const MAX_FRAME_BYTES: usize = 16 << 10;
 #[derive(Debug)]
 pub(super) struct FirstCall {
     bytes: BytesMut,
-    /// The position of the next frame in `bytes`, or `None` if the first call was already repaired.
+    /// The position of the next frame in `bytes`, or `None` if the search for the first call has ended.
     next: Option<usize>,
 }
 
 impl FirstCall {
-    /// Creates a buffer that repairs the first call. `bytes` are the bytes already read from the connection.
+    /// Creates a buffer that replaces the `:authority` header of the first call. `bytes` are the
+    /// bytes already read from the connection.
     pub(super) const fn within(bytes: BytesMut) -> Self {
         Self { bytes, next: Some(PREFACE_BYTES) }
     }
 
-    /// Creates a buffer that repairs nothing, for HTTP/1.1.
+    /// Creates a buffer that passes all bytes through unchanged, for HTTP/1.1.
     pub(super) const fn ignored(bytes: BytesMut) -> Self {
         Self { bytes, next: None }
     }
@@ -71,14 +72,15 @@ impl FirstCall {
         let length = self.ready().min(most);
         self.next = self.next.map(|next| next - length);
         if length == self.bytes.len() {
-            // Takes the whole buffer, because an empty remainder would keep the memory until the
-            // connection ends.
+            // Takes the whole buffer. After `split_to`, the empty remainder would keep the
+            // allocation alive until the connection ends.
             return mem::take(&mut self.bytes);
         }
         self.bytes.split_to(length)
     }
 
-    /// Repairs the first HEADERS frame once it is complete. Returns how many bytes the library may read.
+    /// Replaces `:authority` in the first HEADERS frame once that frame is complete. Returns how
+    /// many bytes the HTTP library may read.
     fn ready(&mut self) -> usize {
         while let Some(next) = self.next {
             let Some(&[a, b, c, kind, flags, ..]) = self.bytes.get(next..next + HEAD_BYTES) else {

@@ -29,7 +29,7 @@ pub(super) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Stat
     serde_json::from_value(value).map_err(wrong)
 }
 
-/// Removes all fields that are `null`, because they have the same meaning as missing fields.
+/// Removes all fields that are `null`, because `null` fields have the same meaning as missing fields.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {

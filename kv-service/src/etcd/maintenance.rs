@@ -44,7 +44,7 @@ pub(super) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
     })
 }
 
-/// Lists the alarms. Clients cannot raise or end an alarm, because the nodes do both automatically.
+/// Lists the alarms. Clients cannot raise or clear an alarm, because the nodes do both automatically.
 pub(super) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     if request.action() == AlarmAction::Activate {
         return Err(errors::invalid("only the nodes raise alarms"));

@@ -157,12 +157,12 @@ async fn win(
         let revision = header.revision.cast_unsigned() + 1;
         let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
         match next_changes(&call.api, &mut query).await {
-            // If the history was compacted, the loop searches for an older candidate again.
+            // `OutOfRange` means that the history was compacted. In that case, the loop simply retries.
             Err(status) if status.code != Code::OutOfRange => return Err(status),
             _ => {}
         }
     }
-    // The lease of the candidate may have expired while it waited, which deletes its key.
+    // Checks that the candidate's key still exists. Its lease may have expired during the wait.
     let own = Comparison::equal(&candidate.key, Target::CreateRevision(candidate.created));
     let served = Call::within(&call.api).run(Transaction::default().when(own)).await?;
     if !served.answer.succeeded {

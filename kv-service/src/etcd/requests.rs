@@ -1,11 +1,11 @@
 //! Reads the requests of a call from the body of an HTTP request.
 //!
 //! The node reserves memory for a long request as its bytes arrive, and refuses the request if no memory is
-//! free. It must not wait for memory instead: the unread bytes would fill the HTTP/2 window of the
-//! connection, so the requests that hold the memory could never become complete.
+//! free. Waiting for memory could deadlock. The waiting request's unread bytes would fill the connection's
+//! HTTP/2 window, and the requests that hold the memory could never finish arriving.
 //!
-//! A short request waits for memory once it is complete. The short requests of JSON streams use no reserved
-//! memory.
+//! A short request (at most `SHORT_BYTES`) is received in full first, and then waits for memory. In
+//! a JSON stream, short requests reserve no memory at all.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -57,7 +57,7 @@ pub(super) struct Requests<M> {
     budget: Budget,
     /// See [`Api::arriving`].
     arriving: Budget,
-    /// The shares of `budget` and of `arriving` for the long request that is arriving.
+    /// The memory reserved from `budget` and from `arriving` for a partly received long request.
     reserved: (Share, Share),
     /// The bytes that have arrived, but are not decoded yet.
     rest: BytesMut,
@@ -91,7 +91,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         if self.encoding == Encoding::Grpc
             && let Some(data) = self.arrived()
         {
-            // Most requests arrive completely in the first frame of the body.
+            // Fast path: most requests arrive completely in the first frame of the body.
             if let Some(length) = complete(&data)
                 && let Some(share) = self.budget.try_take(bytes(length))
             {
@@ -136,7 +136,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         }
     }
 
-    /// Reads the next gRPC message, whose rest must arrive within [`REST_TIMEOUT`].
+    /// Reads the next gRPC message. After its length prefix, the rest must arrive within [`REST_TIMEOUT`].
     async fn next_message(&mut self) -> Result<Option<(M, Share)>, Status> {
         let Some(length) = announced(&self.rest)? else { return Ok(None) };
         let rest = async {
@@ -149,13 +149,15 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         let share = self.share(length).await?;
         let message = self.rest.split_to(length).freeze();
         if length > SHORT_BYTES {
-            // Otherwise, an open stream would keep the large buffer after the share is released.
+            // Moves the remaining bytes to a new buffer. An open stream would otherwise keep the
+            // large buffer alive after its memory reservation (`share`) is released.
             self.rest = BytesMut::from(&self.rest[..]);
         }
         Ok(Some((self.decode(message.slice(PREFIX_BYTES..))?, share)))
     }
 
-    /// Reads the next request of a JSON stream. The rest of a long one must arrive within [`REST_TIMEOUT`].
+    /// Reads the next request of a JSON stream. Once a request exceeds `SHORT_BYTES`, the rest of
+    /// it must arrive within [`REST_TIMEOUT`].
     async fn next_text(&mut self) -> Result<Option<(M, Share)>, Status> {
         let is_long = self.rest.len() > SHORT_BYTES;
         let read = async {
@@ -244,7 +246,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         M::decode(message).map_err(|error| invalid(format!("the request is not valid: {error}")))
     }
 
-    /// Reserves memory for a request of which `length` bytes have arrived, unless it is still short.
+    /// Reserves memory for the `length` bytes of a request that have arrived, if they exceed `SHORT_BYTES`.
     fn reserve(&mut self, length: usize) -> Result<(), Status> {
         let (share, arriving) = &mut self.reserved;
         let fits = length <= SHORT_BYTES
@@ -253,7 +255,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
         fits.then_some(()).ok_or_else(too_many_requests)
     }
 
-    /// Returns the share for a complete request.
+    /// Returns the memory reservation for a fully received request.
     async fn share(&mut self, length: usize) -> Result<Share, Status> {
         if length <= SHORT_BYTES {
             return Ok(match self.budget.try_take(bytes(length)) {

@@ -32,7 +32,7 @@ impl Download {
         let permit = Arc::clone(&api.service.downloads).try_acquire_owned();
         let permit = permit.map_err(|_all_taken| too_many())?;
         let frozen = api.service.freeze(api.user).await.map_err(|refusal| errors::refused(&refusal))?;
-        // The permit moves into the thread, which keeps running even if the client cancels the call.
+        // The closure owns the permit, because its thread keeps running even if the client cancels the call.
         let measure = move || Ok((Contents::of(frozen)?, permit));
         let (contents, permit) = joined(spawn_blocking(measure).await).map_err(|error| failed(&error))?;
         let (sender, parts) = mpsc::channel(1);

@@ -40,7 +40,7 @@ pub(super) async fn answer(api: &Arc<Api>, path: &str) -> Response<Outgoing> {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
-    // After an upgrade of the node, the browser must load the new files.
+    // `no-cache` makes the browser load the new files after an upgrade of the node.
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     response
 }

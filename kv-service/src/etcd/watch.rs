@@ -34,19 +34,19 @@ use super::{Api, errors, kv};
 const WATCH_BYTES: usize = 4 << 10;
 
 /// The pause before the node repeats a failed read of the current revision, or checks again whether
-/// all watches have sent their changes.
+/// it can send a progress report.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// How long a new watch waits for a leader before its stream fails, if the stream requires a leader. The node
-/// waits because clients of etcd do not resume their watches after this error.
+/// does not fail at once, because etcd clients do not resume their watches after a "no leader" error.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The reason for the end of a watch whose user may not read the keys. Clients of etcd recognise the error by
-/// this exact text.
+/// The cancel reason for a watch whose user may not read the keys. Clients of etcd recognise the
+/// error by this exact text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// The reason for the refusal of a watch whose user must log in again. Clients of etcd log in again
-/// when they receive this text.
+/// The cancel reason for a watch whose user must log in again. Clients of etcd log in again when
+/// they receive this text.
 const LOGGED_OUT: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 
 /// The watch id in a response that refers to no watch or to all watches.
@@ -216,9 +216,9 @@ impl Watches {
         if !self.open.is_empty() {
             let waiting = self.open.values().map(|(_, place)| place.waiter());
             let Some(next) = self.api.service.unchanged_before(waiting) else { return };
-            // The revision of the report comes from the task that notifies watches. A watch may already have
-            // sent a later change. The report then waits, so that the client never sees the revision
-            // decrease.
+            // `next` comes from the task that notifies watches, which can lag behind them. If a
+            // watch has already sent revision `next` or later, the report is postponed, so that the
+            // client never sees the revision decrease.
             if self.open.values().any(|(_, place)| place.sent() >= next) {
                 return;
             }

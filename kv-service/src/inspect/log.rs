@@ -137,7 +137,7 @@ pub fn entries(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool,
 
 /// The contents of a log entry.
 enum Contents {
-    /// Nothing. A new leader appends such an entry at the start of its term.
+    /// The empty entry that a new leader appends at the start of its term.
     NoOp,
     /// A command, with its description as text.
     Command(Envelope, String),

@@ -1,5 +1,5 @@
-//! The rules for the end of leases. Only the leader measures the time, in memory, so most renewals
-//! need no log entry.
+//! The rules for lease expiry. Only the leader measures the time, in memory, so most renewals need
+//! no log entry.
 //!
 //! Invariant (no early end): a lease never ends before its time to live has passed since its last
 //! acknowledged renewal.
@@ -27,16 +27,16 @@ use raft_core::types::Term;
 
 use crate::store::{Lease, LeaseList, Store};
 
-/// The maximum number of leases that one entry ends.
+/// The maximum number of leases that one log entry expires.
 const ENDED_AT_ONCE: usize = 256;
 
-/// While the store contains a deadline, the leader writes the cluster time to the log at least this often. A
-/// new leader continues from the last written time, so an old time would delay the deadline.
+/// While the store contains a lease deadline, the leader writes the cluster time to the log at least this
+/// often. A new leader resumes the clock from the last written time, so a stale time would delay the expiry.
 const WRITE_TIME_EVERY: Duration = Duration::from_secs(5);
 
-/// The end of each lease, while this node leads. All times are cluster times in microseconds.
+/// The expiry time of each lease, while this node leads. All times are cluster times in microseconds.
 ///
-/// Invariant (one list): `leases` contains exactly the ids in `known`.
+/// Invariant (one list): the fields `leases` and `known` contain the same lease ids.
 #[derive(Debug, Default)]
 pub(crate) struct Times {
     /// The term in which this node leads.
@@ -46,7 +46,7 @@ pub(crate) struct Times {
     leases: HashMap<u64, Timed>,
     /// Sorted pairs of [`Timed::due`] and lease id. The first lease is the next one that needs a command.
     order: BTreeSet<(u64, u64)>,
-    /// The leases whose deadline or expiry the leader has proposed, while the proposal is in progress.
+    /// The leases with a proposal in flight that records their deadline or expires them.
     proposed: HashSet<u64>,
 }
 
@@ -74,8 +74,8 @@ pub(crate) enum Renewal {
 }
 
 impl Times {
-    /// Gives a lease its full time to live. `now` is the cluster time. The store must contain all
-    /// entries that were committed when the renewal arrived.
+    /// Resets a lease to its full time to live. `now` is the cluster time. The store must contain
+    /// all entries that were committed when the renewal arrived.
     ///
     /// The result is valid only if the node leads in `term` both before it reads the store and
     /// after this call.
@@ -132,13 +132,13 @@ impl Times {
         (writes_time || !deadlines.is_empty()).then_some(Command::SetDeadlines { term, deadlines })
     }
 
-    /// Whether the store contains a deadline.
+    /// Whether any lease has a deadline recorded in the store.
     fn has_deadline(&self) -> bool {
         self.leases.values().any(|timed| timed.lease.deadline != 0)
     }
 
     /// Updates the times after the leases in the store have changed. New leases get their full time
-    /// to live, unless the store contains their deadline.
+    /// to live, unless the store has a recorded deadline for them.
     fn follow(&mut self, leases: LeaseList, now: u64) {
         let known = std::mem::replace(&mut self.known, leases.clone());
         for (id, lease) in known.changes_to(&leases) {

@@ -79,7 +79,7 @@ impl Page {
         to.gauge("etcd_server_proposals_pending", "Entries that are not applied yet", waiting)
     }
 
-    /// Writes what only the leader knows about the other members.
+    /// Writes the metrics about the other members, such as their lag. Only the leader has this data.
     fn members(&self, to: &mut Writer<'_>) -> fmt::Result {
         let others = || self.status.members.iter().filter(|member| member.node_id != self.status.node_id);
         let name = |member: &MemberStatus| member.name.clone();

@@ -102,9 +102,9 @@ fn is_silence(problem: &Problem) -> bool {
     }
 }
 
-/// Returns the reason why the status `told` of another node prevents the recovery, or `None` if it does not.
-/// A node of another cluster, or without a cluster, does not prevent the recovery. Neither does a node that
-/// lists this node as a member and knows no other leader.
+/// Checks `told`, the status that another node has reported. Returns why it prevents the recovery, or `None`.
+/// The recovery can proceed if that node belongs to an unrelated cluster or to no cluster. It can also
+/// proceed if that node lists the survivor as a member and reports no leader other than the survivor.
 fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
     let by = format!("node {} ({}) at {}", told.name, told.node_id, told.client_address);
     let (own, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());
@@ -115,8 +115,8 @@ fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
     if cluster_id != old {
         return None;
     }
-    // A node that lacks entries may still have an old list of members, from before this node
-    // joined.
+    // The other node's member list is trusted only if its log is up to date. An old list may date
+    // from before the survivor joined.
     let is_current = told.log.commit_index >= report.last.index.0;
     if is_current && !told.members.iter().any(|member| member.node_id == own) {
         return Some(Alive::Unlisted { by });

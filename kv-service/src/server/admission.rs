@@ -3,8 +3,9 @@
 //! The memory is released when the node no longer needs the request. If not enough memory is free,
 //! the connection waits and reads nothing more from its client.
 //!
-//! Invariant (no hold and wait): a connection that waits for a share of the memory holds only shares of
-//! complete requests. Complete requests are always answered, so their shares are always released.
+//! Invariant (no hold and wait): while a connection waits for memory, it holds reservations only
+//! for fully received requests. Those requests are always answered and release their memory, so the
+//! wait cannot deadlock.
 
 use std::future::{Future, pending};
 use std::pin::Pin;
@@ -27,8 +28,7 @@ enum State {
     /// The length of the frame is known, but the budget does not have enough free memory for the
     /// frame yet.
     Waiting(Pin<Box<dyn Future<Output = Share> + Send>>),
-    /// The frame has its share, and can be read. The second field is the time at which the frame
-    /// got the share.
+    /// Memory is reserved for the frame, so it can be read. The second field is the time of the reservation.
     Admitted(Share, Instant),
 }
 
@@ -41,8 +41,8 @@ impl Admission {
     /// [`granted`](Self::granted).
     pub(crate) fn admits(&mut self, inbox: &[u8]) -> bool {
         if let State::Idle = self.state {
-            // Without a complete header, the frame needs no memory yet. If the frame is too long,
-            // the decoder refuses it because of its header.
+            // Two cases need no reservation: the header is still incomplete, or it announces an
+            // oversized frame, which the decoder refuses.
             let Some(bytes) = announced(inbox).filter(|bytes| *bytes <= LARGEST_FRAME) else { return true };
             let bytes = u32::try_from(bytes).expect("the limits are a few MiB");
             self.state = match self.budget.try_take(bytes) {
@@ -58,8 +58,8 @@ impl Admission {
         matches!(self.state, State::Waiting(_))
     }
 
-    /// Returns when the waiting frame has its share. Never returns if no frame waits. If the caller drops the
-    /// future, the frame keeps its place in the queue for memory.
+    /// Returns when memory has been reserved for the waiting frame. Never returns if no frame
+    /// waits. If the caller drops the future, the frame keeps its place in the queue for memory.
     pub(crate) async fn granted(&mut self) {
         match &mut self.state {
             State::Waiting(share) => self.state = State::Admitted(share.await, Instant::now()),
@@ -67,7 +67,7 @@ impl Admission {
         }
     }
 
-    /// The time at which the current frame got its share.
+    /// The time at which memory was reserved for the current frame.
     pub(crate) const fn since(&self) -> Option<Instant> {
         match self.state {
             State::Admitted(_, since) => Some(since),
@@ -75,14 +75,15 @@ impl Admission {
         }
     }
 
-    /// Restarts the time limit of the current frame, after the node itself has paused reading.
+    /// Restarts the timeout for receiving the current frame. Called when the node resumes reading,
+    /// because the pause was not the client's fault.
     pub(crate) fn begin_again(&mut self) {
         if let State::Admitted(_, since) = &mut self.state {
             *since = Instant::now();
         }
     }
 
-    /// Returns the share of the frame that was just decoded.
+    /// Returns the memory reservation of the frame that was just decoded.
     pub(crate) fn take(&mut self) -> Share {
         match std::mem::replace(&mut self.state, State::Idle) {
             State::Admitted(share, _) => share,

@@ -1,10 +1,10 @@
 //! The connection of one client. The task of the connection reads requests, passes them to the
 //! node, and writes the answers.
 //!
-//! The task submits the requests from each socket read as one batch, and writes all available answers as one
-//! batch. The task stops reading if too many requests wait, or if there is no memory for the next request. It
-//! also stops reading if too many bytes wait for a client that does not read. In these cases, only this
-//! client has to wait.
+//! The task submits the requests from each socket read as one batch, and writes all available
+//! answers as one batch. The task stops reading if too many requests wait, or if there is no memory
+//! for the next request. It also stops reading if too many unsent bytes are queued for the client.
+//! In these cases, only this client has to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,8 @@ pub(crate) struct Connection {
     /// The times of the last successful read and write.
     read_at: Instant,
     written_at: Instant,
-    /// Since when the waiting client has received nothing. After [`SIGN_OF_LIFE`], it gets an empty frame.
+    /// When the client began to wait without receiving anything. After [`SIGN_OF_LIFE`], the node
+    /// sends it an empty frame as a keep-alive.
     silent_since: Option<Instant>,
     /// Whether the previous iteration of the loop was ready to read from the client.
     reading: bool,
@@ -156,9 +157,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Submits the requests that have arrived, up to the maximum number of waiting requests.
+    /// Submits the requests that have arrived, up to the maximum number of requests in flight.
     async fn take_requests(&mut self) -> Result<(), ConnectionError> {
-        // A login ends when the token-signing secret changes, because the old secret may have been stolen.
+        // Logs the client out if the token-signing secret has changed, because the old secret may
+        // have been stolen.
         if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
             self.caller.user = UserId::NONE;
         }
@@ -191,7 +193,7 @@ impl Connection {
     fn prepare_to_read(&mut self) {
         self.inbox.reserve(READ_BYTES);
         if !self.reading {
-            // The node itself had paused reading, so the client's time limits start again.
+            // The node resumes reading. The pause was not the client's fault, so its timeouts restart.
             self.read_at = Instant::now();
             self.admission.begin_again();
         }
@@ -208,7 +210,7 @@ impl Connection {
         !self.closing && view.has_room() && !self.admission.is_waiting()
     }
 
-    /// The time of the next timeout: of a request, an incomplete frame or an incomplete write.
+    /// The time of the next keep-alive, or of the next timeout of a request, a partial frame or a write.
     fn due(&self, view: &View, reads: bool) -> Option<Instant> {
         let sign_at = self.silent_since.map(|since| since + SIGN_OF_LIFE);
         [view.wake_at, self.stalls_at(reads), self.frame_ends_at(reads), sign_at].into_iter().flatten().min()

@@ -52,7 +52,7 @@ impl ConnectionError {
     /// Whether the error is logged as a warning, because it indicates a misconfigured client or a bug.
     pub(crate) const fn is_strange(&self) -> bool {
         match self {
-            // A client that crashes leaves an incomplete frame.
+            // A truncated frame is normal when a client crashes, so it needs no warning.
             Self::Frame(FrameError::Truncated { .. }) => false,
             Self::NoHello(_)
             | Self::Left

@@ -48,7 +48,7 @@ pub(crate) enum Caller {
     Http { version: Version, stream: BoxStream, first: BytesMut },
 }
 
-/// Whether the maximum number of connections allows another connection.
+/// Whether the node can accept another connection without exceeding its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Room {
     /// The connection is accepted.

@@ -9,9 +9,8 @@ use raft_net::frame::{FrameLimits, HEADER_BYTES};
 /// Further connections are closed without an answer.
 pub(crate) const MAX_TURNED_AWAY: usize = 64;
 
-/// The maximum number of requests that wait on one connection. When a connection has this number of
-/// waiting requests, the node reads no more requests from the connection until it has answered one
-/// of them.
+/// The maximum number of unanswered requests on one connection. At this limit, the node stops
+/// reading from the connection until it has answered a request.
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 
 /// The size of the buffer for one read, in bytes. An idle connection keeps a buffer of about this
@@ -21,13 +20,13 @@ pub(crate) const READ_BYTES: usize = 64 << 10;
 /// The limits for the client's hello message.
 pub(crate) const HELLO_LIMITS: FrameLimits = FrameLimits { head_bytes: 4 << 10, tail_bytes: 0 };
 
-/// The limits for requests. The tail of a frame, which holds the command, can be twice as long as the
-/// protocol allows. So the node can read an oversized command and answer it with an error. If the tail is
-/// even longer, the connection is closed.
+/// The limits for request frames. The limit for the tail, which holds the command, is twice the
+/// protocol's limit. This lets the node read an oversized command and answer it with an error. If
+/// the tail is even longer, the node closes the connection.
 pub(crate) const REQUEST_LIMITS: FrameLimits =
     FrameLimits { head_bytes: FRAME_LIMITS.head_bytes, tail_bytes: 2 * FRAME_LIMITS.tail_bytes };
 
-/// The maximum length of a client's frame. The memory for requests is never smaller than this length.
+/// The maximum length of a client's frame. `--request-memory` must be at least this large.
 pub(crate) const LARGEST_FRAME: usize =
     HEADER_BYTES + REQUEST_LIMITS.head_bytes as usize + REQUEST_LIMITS.tail_bytes as usize;
 
@@ -37,8 +36,8 @@ pub(crate) const REPLY_LIMITS: FrameLimits = FRAME_LIMITS;
 /// The time limit for the client's hello message.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time without a read or written byte after which the node closes a connection, if a frame or
-/// a write is incomplete.
+/// The node closes a connection if a partly received frame or a pending write makes no progress for
+/// this long.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time in which a frame must arrive completely, after the node has reserved memory for it.

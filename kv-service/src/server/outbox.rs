@@ -6,8 +6,8 @@
 //! call.
 //!
 //! Invariant (bounded-outbox): if more than [`FULL`] bytes wait for a client that does not read, the node
-//! refuses that client's read requests with `Busy`. Writes are then answered without their results. All other
-//! answers are small, and the number of waiting requests is limited.
+//! refuses that client's read requests with `Busy`. Writes are still applied, but their answers omit long
+//! results. All other answers are small, and the number of waiting requests is limited.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -45,7 +45,7 @@ struct State {
 pub(crate) struct View {
     /// The number of requests that wait for an answer.
     pub(crate) waiting: usize,
-    /// Whether too many bytes wait because the client does not read.
+    /// Whether the unsent answers exceed `FULL` bytes, because the client is not reading them.
     pub(crate) full: bool,
     /// The time for the next call of [`Outbox::expire`]. If this time is `None`, no request waits.
     pub(crate) wake_at: Option<Instant>,
@@ -141,7 +141,8 @@ impl State {
 
     fn push(&mut self, id: u64, answered: Answered) {
         let Answered { revision, term, index, mut result, mut data } = answered;
-        // Short data always passes, because the number of requests in flight is limited.
+        // A full outbox drops only long data. Short answers use bounded memory, because the number
+        // of requests in flight is limited.
         if data.len() > KEPT_RESULT_BYTES && self.is_full() {
             data = Bytes::new();
             match &mut result {

@@ -33,7 +33,8 @@ pub(super) async fn take(
             return Ok(());
         }
     };
-    // Only a node may act for another user: it has authenticated that user before it forwards the request.
+    // Only another node (`UserId::CLUSTER`) may act on behalf of a user. That node has
+    // authenticated the user before forwarding the request.
     if caller.user == UserId::CLUSTER {
         caller.user = user.unwrap_or(UserId::CLUSTER);
     }

@@ -227,7 +227,8 @@ async fn next_frame(client: &mut (impl AsyncRead + Unpin)) -> Bytes {
     decoder.decode(&mut frame).expect("a frame").expect("all of it").head
 }
 
-/// Creates a read that requires a minimum revision. Tests pass 99 to make the read wait until it expires.
+/// Creates a read that requires a minimum revision. Tests pass 99, a revision that is never
+/// reached, to make the read time out.
 fn read(id: u64, min_revision: u64, deadline_ms: u32) -> Vec<u8> {
     let query = Query::Get { key: b"key".to_vec(), revision: 0 };
     let body = Body::Read { consistency: Consistency::Serializable, min_revision, query };
@@ -239,7 +240,7 @@ async fn reply(client: &mut (impl AsyncRead + Unpin)) -> Reply {
 }
 
 /// Returns the next reply, and the number of empty frames before it. The node sends empty frames as
-/// signs of life.
+/// keep-alives.
 async fn reply_after_signs(client: &mut (impl AsyncRead + Unpin)) -> (Reply, usize) {
     let mut signs = 0;
     loop {
@@ -267,7 +268,8 @@ async fn a_client_without_a_hello_message_is_disconnected() {
     about(began.elapsed(), HELLO_TIMEOUT);
 }
 
-/// The second run exceeds `MAX_IN_FLIGHT`: the node stops reading, but must still send signs of life.
+/// In the second iteration, the requests exceed `MAX_IN_FLIGHT`. The node stops reading, but must
+/// still send keep-alives.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_waits_receives_signs_of_life() {
     for requests in [1, MAX_IN_FLIGHT as u64 + 1] {
@@ -321,12 +323,12 @@ async fn a_client_that_sends_a_request_too_slowly_is_disconnected() {
     let node = Node::start().await;
     let (client, served) = node.connect().await;
     let (mut reader, mut writer) = split(client);
-    // The client reads the empty frames that the node sends as signs of life.
+    // The client reads the empty frames that the node sends as keep-alives.
     tokio::spawn(async move { copy(&mut reader, &mut sink()).await });
     let began = Instant::now();
     for byte in read(1, 0, 0) {
-        // The pause is shorter than [`STALL_TIMEOUT`]. Errors are ignored here, because the result
-        // of the connection is checked below.
+        // Each pause is shorter than [`STALL_TIMEOUT`], so the client is slow but never stalled.
+        // Errors are ignored here, because the result of the connection is checked below.
         drop(writer.write_all(&[byte]).await);
         sleep(STALL_TIMEOUT / 4).await;
     }

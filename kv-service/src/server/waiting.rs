@@ -17,7 +17,7 @@ pub(crate) struct Waiter {
     pub(crate) id: u64,
     /// The time at which the request expires.
     pub(crate) deadline: Instant,
-    /// The answer if the request expires.
+    /// The refusal that the client receives if the request times out.
     pub(crate) then: Refusal,
 }
 

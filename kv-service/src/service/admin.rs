@@ -94,6 +94,7 @@ impl Service {
             }
             Err(ProposeError::Change(error)) => {
                 // The request may be a retry whose first attempt has already removed this leader.
+                // If so, the answer must wait until the leader has stepped down.
                 self.left_if_removed().await;
                 Err(Refusal::MembersUnchanged(unchanged(error)))
             }
@@ -101,9 +102,9 @@ impl Service {
         }
     }
 
-    /// If this node is the leader but no longer a voter, waits until the node has stopped leading.
-    /// Such a leader first transfers leadership to another voter. If an operator stopped the node
-    /// before the transfer, the cluster would need an election.
+    /// If this node is the leader but no longer a voter, waits until it has transferred leadership
+    /// and stepped down. Without this wait, the operator could get the answer and stop the node
+    /// before the transfer, which would force an election.
     async fn left_if_removed(&self) {
         let votes = |members: &Arc<Configuration>| members.quorum().contains(self.parts.local.node_id);
         let has_left = |seen: &Observation| {
@@ -213,8 +214,8 @@ const fn unchanged(error: ChangeError) -> ChangeRefusal {
         ChangeError::Unchanged => ChangeRefusal::Unchanged,
         ChangeError::UnknownMember { id } => ChangeRefusal::UnknownMember { id: id.get() },
         ChangeError::NamedTwice { id } => ChangeRefusal::NamedTwice { id: id.get() },
-        // Clients cannot request the roles of joint consensus. So this error means that the client has asked
-        // to make a voter promotable.
+        // `ChangeError::Role` also covers the roles of joint consensus, but clients cannot request those. So
+        // the client must have requested the role `Promotable` for a member that is already a voter.
         ChangeError::Role { id, .. } => ChangeRefusal::VotesAlready { id: id.get() },
         ChangeError::NoVoter => ChangeRefusal::NoVoter,
         ChangeError::BadText { .. } => ChangeRefusal::BadText,

@@ -12,8 +12,7 @@ const ANONYMOUS: usize = 32 << 20;
 
 /// The limit for the memory that the requests of all clients use. All clones share the same limit.
 ///
-/// Short requests have a separate limit. So they never wait for memory that slowly arriving long requests
-/// have reserved.
+/// Short requests have a separate pool, so that long requests from slow clients cannot starve them.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     short: Arc<Semaphore>,
@@ -47,14 +46,14 @@ impl Budget {
         Self { short, long, anonymous, bytes }
     }
 
-    /// Returns the budget for a client that must log in first. The long requests of such a client
-    /// cannot delay the requests of clients that have logged in.
+    /// Returns the budget for a client that must log in first. Its long requests use a separate
+    /// pool, so they cannot delay clients that have logged in.
     pub(crate) fn before_login(&self) -> Self {
         Self { long: Arc::clone(&self.anonymous), ..self.clone() }
     }
 
-    /// Returns a separate budget that limits the incomplete requests of one connection: half of this
-    /// budget, but enough for any single request.
+    /// Returns a separate budget for the partly received requests of one connection. It is half as
+    /// large as this budget, but always large enough for a single request.
     pub(crate) fn for_one_connection(&self) -> Self {
         Self::new((self.bytes / 2).max(8 << 20))
     }
@@ -63,13 +62,13 @@ impl Budget {
         Arc::clone(if bytes <= SHORT { &self.short } else { &self.long })
     }
 
-    /// Returns a share if enough memory is free and no other connection waits.
+    /// Reserves `bytes` bytes, if enough memory is free and no other connection is waiting for memory.
     pub(crate) fn try_take(&self, bytes: u32) -> Option<Share> {
         self.part(bytes).try_acquire_many_owned(bytes).ok().map(|bytes| Share { bytes: Some(bytes) })
     }
 
-    /// Extends the share of a long request to `total` bytes, if enough memory is free and no other connection
-    /// waits. The share must have started as [`Share::none`].
+    /// Grows the reservation of a long request to `total` bytes, if enough memory is free and no
+    /// other connection waits. The share must have started as [`Share::none`].
     pub(crate) fn try_extend(&self, share: &mut Share, total: u32) -> bool {
         let reserved = share.bytes.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let missing = total.saturating_sub(u32::try_from(reserved).unwrap_or(u32::MAX));
@@ -81,7 +80,7 @@ impl Budget {
         true
     }
 
-    /// Waits for a share. Shares are granted in the order of the calls.
+    /// Waits until `bytes` bytes are free, and reserves them. Callers are served in FIFO order.
     pub(crate) async fn take(self, bytes: u32) -> Share {
         let bytes = self.part(bytes).acquire_many_owned(bytes).await;
         Share { bytes: Some(bytes.expect("the semaphore is never closed")) }

@@ -42,7 +42,7 @@ impl Outlet for Call {
     fn answer(&self, _call: CallId, mut answered: Answered) {
         answered.data = self.unsent.count(answered.data);
         if let Some(answer) = self.state().answer.take() {
-            // The caller may have stopped waiting.
+            // The send fails if the caller has stopped waiting, which is harmless.
             drop(answer.send(answered));
         }
     }

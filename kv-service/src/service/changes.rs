@@ -17,7 +17,7 @@ use super::reply::{Answered, Demand, Reply};
 use super::watches::Registration;
 use crate::store::{Changed, Position, Store};
 
-/// The first and the longest pause between two checks whether a client has resumed reading its answers.
+/// The initial and the maximum backoff while a watch waits for its client to read earlier answers.
 const LEAST_PAUSE: Duration = Duration::from_millis(20);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -50,7 +50,7 @@ impl Service {
         tokio::spawn(async move {
             let _until_answered = share;
             let now = Instant::now();
-            // The answer must be ready before the request expires.
+            // Waits for only 90% of the remaining time, so that the answer is sent before the timeout.
             let until = now + deadline.saturating_duration_since(now) * 9 / 10;
             let mut stopping = service.parts.stopping.clone();
             let answered = tokio::select! {
@@ -64,9 +64,9 @@ impl Service {
         });
     }
 
-    /// Returns a revision before which the watches `waiters` have sent all changes. Returns `None`
-    /// if one of these watches still has changes to send. The ids in `waiters` are those that
-    /// [`Outlet::waits`](super::Outlet::waits) has received.
+    /// Returns a revision such that the watches in `waiters` have sent all changes before it.
+    /// Returns `None` if one of them still has changes to send. `waiters` contains ids that were
+    /// passed to [`Outlet::waits`](super::Outlet::waits).
     pub(crate) fn unchanged_before(&self, waiters: impl Iterator<Item = u64>) -> Option<u64> {
         self.parts.shared.watches.unchanged_before(waiters)
     }
@@ -80,9 +80,9 @@ impl Service {
         until: Instant,
         reply: &Reply,
     ) -> Option<Answered> {
-        // The client library buffers the changes of a revision until it knows that the revision is complete.
-        // So a query that starts within a revision needs an answer at the end of that revision, even an empty
-        // one.
+        // A non-empty `after` means that the query resumes in the middle of a revision. The client
+        // library buffers that revision's changes until it learns that the revision is complete. So
+        // the node must answer at the end of the revision, even if no more changes match.
         let continues = !query.after.is_empty();
         let (mut pause, mut is_behind) = (LEAST_PAUSE, false);
         loop {
@@ -125,8 +125,8 @@ impl Service {
         }
     }
 
-    /// Waits for a change of the watched keys, but at most until the time `until`. Returns a
-    /// revision before which no watched key has changed.
+    /// Waits for a change of the watched keys, but at most until the time `until`. Returns the
+    /// first revision that may contain such a change.
     async fn wait(
         &self,
         registration: &mut Registration,
@@ -146,8 +146,8 @@ impl Service {
         }
     }
 
-    /// Reads the next changes, and answers the request with these changes. The node's task does both in one
-    /// step. So this answer counts towards the client's limit of unsent bytes before another watch reads.
+    /// Reads the next changes, and sends them as the answer. The node's task does both in one step,
+    /// so the answer is added to the client's unsent bytes before another watch checks their limit.
     async fn look_for_changes(
         self: &Arc<Self>,
         query: WatchQuery,
@@ -156,7 +156,7 @@ impl Service {
     ) -> Result<Look, Refusal> {
         let (done, looked) = oneshot::channel();
         let (service, reply) = (Arc::clone(self), reply.clone());
-        // A new watch starts after all writes that were acknowledged before its request.
+        // A new watch must start after all acknowledged writes, so its first read is linearizable.
         let starts = query.revision == 0;
         let consistency = if starts { Consistency::Linearizable } else { Consistency::Serializable };
         let look = move |state: Result<(&Store, _), ReadError>| {
@@ -164,7 +164,7 @@ impl Service {
                 Ok((store, _)) => service.changes(&query, user, store, &reply),
                 Err(error) => Err(service.read_refusal(error)),
             };
-            // The receiver may be dropped, because the watch has ended.
+            // The send fails if the watch has ended, which is harmless.
             drop(done.send(found));
         };
         self.parts.node.submit_read(consistency, look).await;

@@ -5,9 +5,9 @@
 //! If a write has a session tag, the follower retries it until the outcome is known, and the store applies
 //! this write only once.
 //!
-//! Invariant (own writes): the follower answers after it has applied the write itself, or shortly
-//! before the time limit. So the client normally sees its write on this node, even with a
-//! serializable read.
+//! Invariant (own writes): the follower delays its answer until it has applied the write locally,
+//! or until the request is about to time out. So the client normally sees its own write on this
+//! node, even with a serializable read.
 
 use std::sync::{Arc, PoisonError};
 
@@ -22,7 +22,7 @@ use super::request::{Request, Terms};
 use super::{Others, Service, own_credentials};
 
 impl Service {
-    /// Whether this node does not lead, so that another node must serve writes.
+    /// Whether this node is not the leader, in which case another node must serve writes.
     pub(super) fn follows(&self) -> bool {
         self.observed.borrow().role != RoleName::Leader
     }

@@ -26,8 +26,8 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The maximum number of leases in an answer.
 const MOST_LISTED: usize = 30_000;
 
-/// The maximum number of keys whose permissions a renewal checks, because a renewal runs on the
-/// node's task and must be short.
+/// The maximum number of a lease's keys for which a renewal checks the user's permission. A renewal
+/// must be quick, because it runs on the task that also runs Raft.
 const CHECKED_KEYS: usize = 100;
 
 impl Service {

@@ -44,7 +44,8 @@ const SAVE_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Logins {
     right: Checked,
-    /// Clients that keep sending an old password must not fill the queue for password checks.
+    /// The failed logins. They are cached so that clients that keep sending an old password do not
+    /// fill the queue for password checks.
     wrong: Checked,
     /// Allows one calculation of a password's hash at a time, so that wrong passwords cannot
     /// overload the node.
@@ -55,7 +56,8 @@ pub(super) struct Logins {
     is_up_to_date: AtomicBool,
 }
 
-/// A user, and a hash of a name and a password. A user gets a new id with each new password.
+/// A cache key: the user's id, and a hash of the name and password. A password change gives the
+/// user a new id, so old cache entries no longer match.
 type Login = (UserId, [u8; 32]);
 
 /// A bounded set of logins. A panic never leaves the set invalid, so a poisoned lock is safe to use.
@@ -135,12 +137,13 @@ impl Service {
     /// # Errors
     /// The credentials are wrong, or this node could not check whether a recent change has made them valid.
     pub(crate) async fn log_in(&self, credentials: &Credentials) -> Result<UserId, Refusal> {
-        // A node that cannot catch up uses the users it knows, so that an operator can still log in to it.
+        // If the node cannot catch up, it uses its local, possibly stale users, so that an operator
+        // can still log in.
         let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
         if let Some(user) = self.identify(&access, credentials).await? {
             return Ok(user);
         }
-        // The user may have been added by an entry that this node has not applied yet.
+        // The user may have been added by an entry that is not applied here yet. Catches up, and retries.
         if access.is_enabled() {
             self.catch_up().await?;
         }
@@ -177,12 +180,12 @@ impl Service {
         }
         let _waiting = self.logins.waiting.try_acquire().map_err(|_all_taken| Refusal::Busy)?;
         let turn = Arc::clone(&self.logins.turn).acquire_owned().await;
-        // Another client with the same password may have logged in during the wait.
+        // Checks the cache again, because another client may have sent the same login during the wait.
         if let Some(is_right) = self.logins.is_right(&login) {
             return Ok(is_right.then_some(user));
         }
         let (hash, password) = (hash.clone(), password.clone());
-        // The permit moves into the thread, which keeps running even if the client cancels the call.
+        // The closure owns the permit `turn`, because it keeps running even if the client cancels the call.
         let verified = tokio::task::spawn_blocking(move || (verify(&hash, &password), turn)).await;
         let (is_right, _turn) = verified.map_err(|_stopping| Refusal::Busy)?;
         let checked = if is_right { &self.logins.right } else { &self.logins.wrong };
@@ -190,8 +193,8 @@ impl Service {
         Ok(is_right.then_some(user))
     }
 
-    /// Refuses a request if it is already certain that the user may not send it. Requests for keys
-    /// pass, because the store checks them.
+    /// Refuses a request if it is already certain that the user may not send it. Permissions for
+    /// keys are not checked here, because the store checks them later.
     pub(super) fn admit(&self, user: UserId, body: &Body) -> Result<(), AccessError> {
         let access = self.access();
         if !access.is_enabled() {
@@ -202,7 +205,8 @@ impl Service {
             | Body::MoveLeader { .. }
             | Body::ChangeAccess(_)
             | Body::Hash { .. } => access.rights(user)?.everything(),
-            // The store checks these requests later. This node may not have applied a new user's entry yet.
+            // The store checks these requests later. A check here could wrongly refuse a new user
+            // whose log entry this node has not applied yet.
             Body::Write { .. } | Body::Read { .. } | Body::Watch(_) | Body::Lease { .. }
                 if user != UserId::NONE =>
             {
@@ -252,7 +256,7 @@ impl Service {
 }
 
 impl Logins {
-    /// Returns `None` if the password was not checked yet.
+    /// Returns the cached result of a password check, or `None` if this login is not in the cache.
     fn is_right(&self, login: &Login) -> Option<bool> {
         let is_right = self.right.contains(login);
         (is_right || self.wrong.contains(login)).then_some(is_right)
@@ -273,8 +277,7 @@ impl Checked {
     }
 }
 
-/// The credentials with which this node connects to others, or `None` if the cluster never had
-/// users.
+/// The credentials with which this node connects to other nodes, or `None` if the cluster never had users.
 pub(crate) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
     token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }

@@ -1,9 +1,9 @@
 //! Reads the store.
 //!
-//! Short reads run on the node's task. A long read waits for one of
-//! [`LONG_READS_AT_ONCE`](super::LONG_READS_AT_ONCE) permits, and then runs on another thread with
-//! a copy of the store. The service copies the store only after this wait, so waiting reads do not
-//! keep old versions of the store in memory.
+//! Short reads run on the node's task, which also runs Raft. A long read, which visits many keys,
+//! waits for one of [`LONG_READS_AT_ONCE`](super::LONG_READS_AT_ONCE) permits, and then runs on
+//! another thread with a copy of the store. The service copies the store only after this wait, so
+//! waiting reads do not keep old versions of the store in memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(super) struct Read {
     /// Whether a serializable read waits until the node has applied the requested revision.
     waits: bool,
     deadline: Instant,
-    /// The memory of the request, which is released after the read.
+    /// The memory reserved for the request, which is released after the read.
     _share: Share,
     reply: Reply,
     /// The permit for a long read, or `None` if the read has no permit yet.
@@ -116,8 +116,8 @@ impl Service {
         if revision < min_revision {
             let refusal = Refusal::RevisionNotReached { wanted: min_revision, found: revision };
             return match read.consistency {
-                // Such a read sees all acknowledged writes. So the revision is in the future, and the read
-                // fails instead of waiting.
+                // A linearizable or lease read already sees all acknowledged writes. The requested
+                // revision must therefore be in the future, so the read fails instead of waiting.
                 Consistency::Linearizable | Consistency::Lease => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable if !read.waits => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable => {
@@ -136,7 +136,8 @@ impl Service {
             let store = store.clone();
             tokio::task::spawn_blocking(move || {
                 read.reply.send(answered(read.subject.look_through(&store)));
-                // Without this use, the closure would not capture the permit and the memory share.
+                // Makes the closure capture all of `read`, so that its permit and its reserved
+                // memory are held until the read ends.
                 drop(read);
             });
         } else {
@@ -161,8 +162,8 @@ impl Service {
     }
 
     /// Waits for a permit for a long read, and then repeats the read. The first attempt has already
-    /// met the requested consistency, and the applied state only advances. So the repeated read can
-    /// be serializable.
+    /// met the requested consistency, and the applied state only advances. So the second attempt
+    /// can use `Serializable`, which only reads the local state.
     fn read_with_permit(self: &Arc<Self>, read: Read) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
@@ -263,7 +264,7 @@ impl Subject {
         }
     }
 
-    /// Reads the store. Returns `None` if the read would take too long for the node's task.
+    /// Reads the store. Returns `None` if the read would block the node's task for too long.
     fn look_up(&self, store: &Store) -> Option<(Answer, Bytes)> {
         match self {
             Self::Query(Query::Get { key, revision }) => Some(match store.get_at(key, *revision) {

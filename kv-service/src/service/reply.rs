@@ -46,7 +46,7 @@ pub(crate) trait Outlet: Send + Sync + 'static {
     /// passed.
     fn answer(&self, call: CallId, answered: Answered);
 
-    /// Changes the answer that the client gets when the time limit passes.
+    /// Sets the refusal that the client receives if the request times out.
     fn set_late_refusal(&self, call: CallId, refusal: Refusal);
 
     /// Records that a watch has sent all changes and waits for the next change. `waiter` is the id

@@ -22,12 +22,12 @@ pub(crate) struct Terms {
     /// The time at which the client stops waiting for the answer.
     pub(crate) deadline: Instant,
     pub(crate) caller: Caller,
-    /// The memory of the request. The node releases this memory when it no longer needs the
-    /// request.
+    /// The memory reserved for the request. The node releases this memory when it no longer needs
+    /// the request.
     pub(crate) share: Share,
 }
 
-/// The user of a client's login, and the client's options for its requests.
+/// The user that a client is logged in as, and the client's options for its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) user: UserId,
@@ -61,7 +61,7 @@ impl Request {
         Ok(Self { body, command, effect, needed_version, terms })
     }
 
-    /// The answer that the client gets if the time limit passes.
+    /// The refusal that the client receives if the request times out.
     pub(crate) fn late_refusal(&self) -> Refusal {
         let is_change = self.body.is_write() && self.effect != Effect::None;
         let late = Reason::DeadlinePassed;

@@ -27,7 +27,7 @@ use crate::metrics::{Page, Usage};
 use crate::retention::live_bytes;
 use crate::store::{Checkpoint, Store};
 
-/// The time limit for the status of each other member.
+/// The timeout for fetching the status of another member.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time limit for reading the store. The store is not available while another thread loads a
@@ -179,7 +179,7 @@ impl Service {
     }
 }
 
-/// Returns the reason why the node runs but cannot lead or vote, or `None` if it can do both.
+/// Returns why this running node cannot lead or cannot vote, or `None` if it can do both.
 fn ailment(raft: &raft_core::Status) -> Option<String> {
     if !raft.may_vote {
         return Some(format!("the end of its log is lost, so the node never votes again: {REPLACE}"));

@@ -16,11 +16,11 @@ const MOST_IN_PART: usize = MOST / 8;
 /// number of concurrent calls is limited.
 const COUNTED: usize = 16 << 10;
 
-/// The number of bytes that wait for a client. All clones share the same counter.
+/// The number of bytes of answers that a client has not read yet. All clones share the same counter.
 ///
 /// Invariant (bounded answers): the node's task compares the counter with the limit before each
-/// read of the store, and counts the answer directly after the read. So at most one answer exceeds
-/// the limit, even if the client sends many requests at once.
+/// read of the store, and adds the answer's length to the counter directly after the read. So at
+/// most one answer exceeds the limit, even if the client sends many requests at once.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unsent(Arc<Counter>);
 
@@ -28,7 +28,8 @@ pub(crate) struct Unsent(Arc<Counter>);
 struct Counter {
     bytes: AtomicUsize,
     fewer: Notify,
-    /// If this counter belongs to one stream: the counter of all the client's streams. Bytes count in both.
+    /// For the counter of a single stream, the parent counter that covers all streams of the
+    /// client. Bytes are added to both counters.
     whole: Option<Unsent>,
 }
 
@@ -46,7 +47,7 @@ impl Unsent {
         Self(Arc::new(Counter { whole: Some(self.clone()), ..Counter::default() }))
     }
 
-    /// Whether the node may read more from the store.
+    /// Whether the unsent bytes are within the limit, so that the node may serve more reads for this client.
     pub(crate) fn has_room(&self) -> bool {
         let bytes = self.0.bytes.load(Ordering::Relaxed);
         self.0.whole.as_ref().map_or(bytes <= MOST, |whole| bytes <= MOST_IN_PART && whole.has_room())
@@ -63,7 +64,7 @@ impl Unsent {
         }
     }
 
-    /// Counts the bytes of an answer until they are dropped.
+    /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Ignores short answers.
     pub(crate) fn count<T: AsRef<[u8]> + Into<Bytes> + Send + 'static>(&self, data: T) -> Bytes {
         if data.as_ref().len() < COUNTED {
             return data.into();
@@ -72,8 +73,9 @@ impl Unsent {
         self.counted(data)
     }
 
-    /// Counts bytes that the caller adds to a buffer. To decrease the counter again, the caller later passes
-    /// the buffer to [`counted`](Self::counted), or calls [`remove`](Self::remove).
+    /// Increases the counter by the `bytes` that the caller has appended to a buffer. To decrease
+    /// the counter again, the caller later passes the buffer to [`counted`](Self::counted), or
+    /// calls [`remove`](Self::remove).
     pub(crate) fn add(&self, bytes: usize) {
         self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.0.whole.iter().for_each(|whole| whole.add(bytes));

@@ -1,12 +1,12 @@
 //! Notifies the waiting watches when one of their keys changes.
 //!
 //! A watch reads its changes from the history of the store. When a watch has read all existing changes, it
-//! waits until this module notifies it. One task compares each new change with the registered watches. So a
-//! change needs processing time only for the watches that match it. A slow watch needs no queue, because its
-//! changes stay in the history.
+//! waits until this module notifies it. One task, the notifier (`Watches::keep`), matches each new change
+//! against the registered watches. So a change needs processing time only for the watches that match it. A
+//! slow watch needs no queue, because its changes stay in the history.
 //!
-//! Invariant (no missed change): a watch registers before it reads the store. So each change is
-//! either in the state that the watch reads, or the task compares it with the watch later.
+//! Invariant (no missed change): a watch registers before it reads the store. So for each change,
+//! either the watch sees it in that read, or the notifier matches it against the watch later.
 
 mod ranges;
 
@@ -24,14 +24,14 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::store::{Position, Store};
 use ranges::Ranges;
 
-/// The time without a waiting watch after which the task stops comparing changes.
+/// The notifier task (`Watches::keep`) goes idle after no watch has been waiting for this long.
 const IDLE: Duration = Duration::from_secs(5);
 
 /// The maximum time between two checks whether the node has a leader.
 const CHECK: Duration = Duration::from_millis(500);
 
 /// A node that has a leader can still be unable to apply entries, for example because its disk hangs. Such a
-/// node ends its watches after `STUCK` times `patience`. `patience` is how long watches wait for a leader.
+/// node cancels its watches too, but waits longer than a node without a leader, by this factor.
 const STUCK: u32 = 3;
 
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
@@ -44,16 +44,16 @@ pub(crate) struct Watches(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Wakes the idle task when a new watch wants to register.
+    /// Wakes the idle notifier task (`Watches::keep`) when a new watch wants to register.
     wanted: Notify,
     started: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Whether the task compares changes.
+    /// Whether the notifier task is matching changes against watches, rather than idle.
     is_running: bool,
-    /// The position of the first change that the task has not compared yet.
+    /// The position of the first change that the notifier task has not processed yet.
     next: Position,
     last_id: u64,
     waiting: HashMap<u64, oneshot::Sender<u64>>,
@@ -116,15 +116,15 @@ impl Watches {
         }
     }
 
-    /// Returns the first revision that the task has not yet fully compared with the watches `ids`. Returns
-    /// `None` if one of these watches was notified.
+    /// Returns the first revision whose changes have not all been matched against the watches `ids`. Returns
+    /// `None` if one of these watches is no longer waiting, for example because one of its keys has changed.
     pub(super) fn unchanged_before(&self, mut ids: impl Iterator<Item = u64>) -> Option<u64> {
         let state = self.state();
         ids.all(|id| state.waiting.contains_key(&id)).then_some(state.next.revision)
     }
 
-    /// Compares the changes of the store with the registered watches. Returns when the node has
-    /// stopped.
+    /// Runs the notifier task, which matches each change of the store against the registered
+    /// watches. Returns when the node has stopped.
     pub(crate) async fn keep(self, node: NodeHandle<Store>, patience: Duration) {
         loop {
             self.0.wanted.notified().await;
@@ -141,8 +141,8 @@ impl Watches {
         }
     }
 
-    /// Compares changes until there has been no waiting watch for [`IDLE`]. Returns `None` if the
-    /// node has stopped.
+    /// Matches changes against the watches until no watch has been waiting for [`IDLE`]. Returns
+    /// `None` if the node has stopped.
     async fn run(&self, node: &NodeHandle<Store>, patience: Duration) -> Option<()> {
         let observed = node.observe();
         let [mut busy_at, mut led_at, mut current_at] = [Instant::now(); 3];
@@ -160,8 +160,8 @@ impl Watches {
             {
                 let mut state = self.state();
                 if led_at + patience <= now || current_at + STUCK * patience.max(2 * CHECK) <= now {
-                    // This node may be missing changes, so it ends all waiting watches. The clients
-                    // can resume them at another node.
+                    // This node has been leaderless or stuck for too long, and may be missing changes. It
+                    // cancels all waiting watches, so that clients can resume them at another node.
                     state.waiting.clear();
                 }
                 if !state.waiting.is_empty() {
@@ -172,8 +172,8 @@ impl Watches {
                     return Some(());
                 }
             }
-            // A node applies no entries if the cluster is idle, or if the node is unable to apply
-            // them. A linearizable read succeeds only in the first case.
+            // If no entry was applied recently, either the cluster is idle or this node is stuck. A
+            // linearizable read distinguishes the two: it does not succeed on a stuck node.
             let is_in_doubt = current_at + CHECK <= now;
             if is_done {
                 tokio::select! {
@@ -191,15 +191,15 @@ impl Watches {
         }
     }
 
-    /// Compares the next changes with the registered watches. Returns the index of the last applied
-    /// entry, and whether all changes were compared.
+    /// Wakes the watches that match the next changes. Returns the index of the last applied entry,
+    /// and whether all changes have been processed.
     fn compare(&self, store: &Store) -> (LogIndex, bool) {
         let mut state = self.state();
         let State { next, waiting, by_key, ranges, .. } = &mut *state;
         let stats = store.stats();
         if next.revision <= stats.oldest_revision {
-            // A compaction has removed changes that the task has not compared yet. So the task notifies all
-            // watches, and each watch reads the store again.
+            // A compaction has removed changes before they were matched against the watches. Any
+            // watch may be affected, so all are woken to read the store again.
             for (_, wake) in waiting.drain() {
                 _ = wake.send(next.revision);
             }
@@ -244,8 +244,8 @@ impl Registration {
         self.id
     }
 
-    /// Returns the first revision that may contain a change of the watched keys. The task has
-    /// compared all earlier revisions. Returns `None` if the watch was notified.
+    /// Returns the first revision that may contain a new change of the watched keys. Returns `None`
+    /// if the watch has already been woken.
     pub(crate) fn unchanged_before(&self) -> Option<u64> {
         self.watches.unchanged_before([self.id].into_iter())
     }

@@ -19,7 +19,7 @@ const GUARDED: &[u8] = b"guarded";
 pub(super) struct Lock {
     /// The encoded entries that no leader has proposed yet.
     pub(super) unsent: Vec<Vec<u8>>,
-    /// The key and the token of the holder.
+    /// The key and the fencing token of the current lock holder.
     holder: Option<(Vec<u8>, u64)>,
     /// The newest revision at which the candidates have read the lock.
     seen: u64,
@@ -28,15 +28,16 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    /// Makes the owner of a new lease a candidate for the lock. Later leases can have the same id, and so the
-    /// same key.
+    /// Makes the owner of a new lease a candidate for the lock. The candidate's key is derived from
+    /// the lease id, so a later lease that reuses the id also reuses the key.
     pub(super) fn join(&mut self, lease: u64) {
         let key = format!("x/{lease}").into_bytes();
         let put = Operation::Put(Put { key: &key, value: Some(b""), lease: Some(lease), previous: false });
         self.send(Transaction::of(put).when(Comparison::absent(&key)));
     }
 
-    /// Reads the oldest candidate from any node, and checks that the previous holder has lost its key.
+    /// Reads the lock holder (the candidate with the oldest key) from one node's `store`. If the
+    /// holder has changed, checks that the previous holder's key was deleted.
     pub(super) fn look(&mut self, store: &Store, model: &Model) -> Result<(), String> {
         if store.stats().revision <= self.seen {
             return Ok(());

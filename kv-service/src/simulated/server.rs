@@ -33,12 +33,12 @@ pub(super) struct Server {
     witness: Arc<Mutex<Witness>>,
     dice: Dice,
     clock: ClusterTime,
-    /// The term for which the server reads the cluster time.
+    /// The term in which the pending read of the cluster time was started, if there is such a read.
     reading: Option<Term>,
     /// The earliest time of the next read of the cluster time.
     reads_at: Time,
     times: Times,
-    /// The time of the next check of the leases, or `None` while a command is proposed.
+    /// The time of the next check of the leases, or `None` while a proposal is in flight.
     next_look: Option<Time>,
     renewals: BTreeMap<u64, Renewing>,
     last_request: u64,
@@ -141,7 +141,7 @@ impl Server {
         Ok(())
     }
 
-    /// Begins a renewal if one is due, and reads the leases of all renewals that wait.
+    /// Begins a renewal if one is due, and requests a read for each renewal whose waiting time is over.
     fn read_leases(&mut self, view: View, requests: &mut Vec<Request>) {
         if view.leads
             && let Some((lease, granted)) = lock(&self.witness).next_renewal()

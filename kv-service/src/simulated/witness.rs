@@ -126,8 +126,8 @@ impl Witness {
                 return Reply { outcome, results: Bytes::new(), revision: self.model.revision };
             }
         };
-        // The model gives each entry the term 1, so a command's term becomes 1 if it equals the term of its
-        // entry, and 0 otherwise.
+        // A lease command takes effect only if its `term` equals the term of its log entry. The model assumes
+        // that every entry has term 1. So a matching term is mapped to 1, and any other term to 0.
         let term = |decided| u64::from(decided == entry.id.term.0);
         match command {
             Command::GrantLease { ttl_ms, .. } => self.grant(tag, time, &command, ttl_ms),
@@ -167,7 +167,8 @@ impl Witness {
         reply
     }
 
-    /// Ends a step of a node at the true time `now`, and checks that no lease expired too early.
+    /// Ends a simulation step at `now` (the simulator's drift-free time), and checks that no lease
+    /// expired too early.
     pub(super) fn advance(&mut self, now: Time) -> Result<(), String> {
         self.now = now;
         for granted in std::mem::take(&mut self.expired) {
@@ -187,7 +188,7 @@ impl Witness {
         Some((owner.lease, *granted))
     }
 
-    /// Records that the leader has answered a renewal that began at the true time `asked`.
+    /// Records that the leader has answered a renewal that began at `asked`, in drift-free time.
     pub(super) fn renewed(&mut self, granted: u64, asked: Time) -> Result<(), String> {
         let Some(owner) = self.owners.get_mut(&granted) else { return Ok(()) };
         owner.promised = owner.promised.max(promised(self.drift, asked, owner.ttl));
@@ -248,8 +249,8 @@ impl Owner {
     }
 }
 
-/// The time before which a lease must not end. At this time, the time to live of the lease has
-/// passed on the fastest clock.
+/// The earliest time at which a lease may expire: when `ttl` has passed since `from` on the fastest
+/// possible clock.
 fn promised(drift: Option<u32>, from: Time, ttl: Duration) -> Time {
     drift.map_or(Time::ZERO, |drift| from + ttl * 1000 / (1000 + drift))
 }

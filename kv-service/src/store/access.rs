@@ -1,7 +1,7 @@
 //! The users and roles, and the rules about what each user may do.
 //!
 //! The store checks the permissions of a user when it applies a command, and again for each read.
-//! So on every node, a revoked permission is invalid from the log entry that revokes it.
+//! So on every node, a revocation takes effect exactly at its log entry.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,8 @@ pub struct Access {
     revision: u64,
     /// The index of the entry with the last change.
     changed_at: u64,
-    /// The key with which the nodes sign tokens. The first change sets it, and each `Enable` replaces it.
+    /// The key with which the nodes sign tokens. The first change of the users or roles sets it,
+    /// and each `AccessChange::Enable` replaces it.
     secret: Option<[u8; 32]>,
     users: BTreeMap<UserId, User>,
     roles: BTreeMap<String, Vec<Permission>>,
@@ -35,7 +36,7 @@ struct User {
     roles: BTreeSet<String>,
 }
 
-/// What a user may do.
+/// What a user may do. The inner value is `None` if the user may do everything.
 #[derive(Clone, Copy)]
 pub struct Rights<'a>(Option<(&'a Access, &'a User)>);
 
@@ -47,7 +48,7 @@ enum Use {
 }
 
 impl Access {
-    /// Whether each request needs a user.
+    /// Whether access control is enabled, so that clients must log in.
     #[must_use]
     pub const fn is_enabled(&self) -> bool {
         self.enabled
@@ -59,7 +60,7 @@ impl Access {
         self.revision
     }
 
-    /// The index of the entry with the last change, or 0.
+    /// The index of the log entry that last changed the users or roles, or 0.
     #[must_use]
     pub const fn changed_at(&self) -> u64 {
         self.changed_at
@@ -106,7 +107,8 @@ impl Access {
         }
     }
 
-    /// Returns the users and roles that a user may see: all with the role `root`, otherwise only its own.
+    /// Returns the users and roles that `user` may see. A user with the role `root` sees all of
+    /// them. Any other user sees only their own account and roles.
     ///
     /// # Errors
     /// See [`rights`](Self::rights).
@@ -121,7 +123,7 @@ impl Access {
         Ok(AccessList { enabled: self.enabled, revision: self.revision, users, roles })
     }
 
-    /// Makes a change. `entry` is the index of the log entry with the change.
+    /// Changes the users or roles. `entry` is the index of the log entry with the change.
     ///
     /// # Errors
     /// The change is not possible, and changes nothing.
@@ -152,7 +154,7 @@ impl Access {
                 self.users.remove(&id);
             }
             AccessChange::GrantRole { user, role } => {
-                // The role `root` always exists, because it needs no permissions.
+                // The role `root` is built in and allows everything, so it need not be in `self.roles`.
                 if role != ROOT && !self.roles.contains_key(role) {
                     return Err(AccessError::RoleUnknown);
                 }
@@ -210,14 +212,14 @@ impl Access {
         self.users.values_mut().find(|user| user.name == name).ok_or(AccessError::UserUnknown)
     }
 
-    /// Refuses to take the role `root` from the user `root` while access control is enabled.
+    /// Refuses to revoke the role `root` from the user `root` while access control is enabled.
     /// Otherwise, no user could change the users and roles any more.
     fn keep_root(&self, user: &str, role: &str) -> Result<(), AccessError> {
         if self.enabled && user == ROOT && role == ROOT { Err(AccessError::RootNeeded) } else { Ok(()) }
     }
 }
 
-/// Adds a permission in the order of the ranges, and replaces an earlier one for the same range.
+/// Inserts a permission, keeping the list sorted by key range. Replaces any permission for the same range.
 fn permit(permissions: &mut Vec<Permission>, added: &Permission) {
     permissions.retain(|known| known.keys() != added.keys());
     let at = permissions.partition_point(|known| (&known.start, &known.end) < (&added.start, &added.end));
@@ -252,8 +254,8 @@ impl Rights<'_> {
         self.check(Use::Read, keys)
     }
 
-    /// Whether the user may renew a lease with these keys. Without this check, any user could renew
-    /// the lock of a program that has ended.
+    /// Whether the user may renew a lease with these keys. Without this check, any user could keep
+    /// another client's lock alive after that client has exited.
     ///
     /// # Errors
     /// [`AccessError::Denied`]: the user may not write all of them.
@@ -290,8 +292,8 @@ impl Rights<'_> {
         transaction.compare.iter().try_for_each(|comparison| self.read(comparison.keys))?;
         transaction.then.iter().chain(&transaction.or_else).try_for_each(|operation| match operation {
             Operation::Put(Put { key, previous, lease: id, .. }) => {
-                // Without this check, the user could add its own key to another user's lease. The owner could
-                // then no longer renew or revoke that lease.
+                // Without this check, a user could attach a key to another user's lease. If the lease's owner
+                // may not write that key, the owner could no longer renew or revoke the lease.
                 id.map_or(Ok(()), lease)?;
                 self.write(Keys::One(key), *previous)
             }
@@ -322,7 +324,7 @@ impl Rights<'_> {
         };
         match command {
             Command::Transaction(transaction) => self.transaction(transaction, &lease),
-            // A compaction removes the history of all keys.
+            // A compaction removes history of all keys, so it needs write permission for all keys.
             Command::Compact { .. } => self.check(Use::Write, Keys::Range(KeyRange::default())),
             Command::OpenSession | Command::CloseSession { .. } | Command::GrantLease { .. } => Ok(()),
             Command::RevokeLease { lease: id } => lease(*id),
@@ -363,7 +365,7 @@ impl Rights<'_> {
 fn covers<'a, I: Iterator<Item = KeyRange<'a>>>(ranges: impl Fn() -> I, wanted: KeyRange<'_>) -> bool {
     let mut at = wanted.start.to_vec();
     while wanted.end.is_empty() || &at[..] < wanted.end {
-        // The range that contains the key `at` and ends last. An empty end is after all other ends.
+        // Of the ranges that contain `at`, finds the one that extends furthest. An empty end means unbounded.
         let last = ranges().filter(|range| range.contains(&at)).map(|range| range.end);
         match last.max_by_key(|end| (end.is_empty(), *end)) {
             None => return false,
@@ -375,7 +377,7 @@ fn covers<'a, I: Iterator<Item = KeyRange<'a>>>(ranges: impl Fn() -> I, wanted: 
 }
 
 /// The users and roles of a running node. The store replaces them after each change, so that the
-/// service can check clients without a read of the store.
+/// service can check permissions without reading the store.
 #[derive(Clone, Debug, Default)]
 pub struct SharedAccess(Arc<RwLock<Arc<Access>>>);
 

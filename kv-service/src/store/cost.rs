@@ -10,7 +10,7 @@ use raft_core::state_machine::LONG_COST;
 
 use super::state::State;
 
-/// The number of copied bytes that cost as much as the visit of one key.
+/// Copying this many bytes costs as much as visiting one key.
 const BYTES_PER_COST: u64 = 1024;
 
 pub(super) fn of_command(state: &State, command: &Command<'_>) -> u64 {
@@ -36,7 +36,8 @@ struct Estimate<'a> {
 }
 
 impl Estimate<'_> {
-    /// Adds the cost of both branches, because earlier entries of the batch can change which of them runs.
+    /// Adds the cost of both branches, `then` and `or_else`. Which branch runs is not known yet,
+    /// because earlier entries of the same batch can change the compared keys.
     fn transaction(&mut self, transaction: &Transaction<'_>) {
         for comparison in &transaction.compare {
             self.keys(comparison.keys, matches!(comparison.target, Target::Value(_)).then_some(0));

@@ -51,8 +51,8 @@ fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
     [kind, VERSION, a, b, c, d]
 }
 
-/// Creates a short record. The function is inlined, because each write in a session creates two records. The
-/// lengths of the parts are then constants, so each record takes only a few instructions.
+/// Creates a short record. This is a hot path: each write in a session creates two records.
+/// Inlining makes the lengths of the parts constants, so each record takes only a few instructions.
 #[inline(always)]
 fn small<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
     let length = HEAD_BYTES + body.iter().map(|part| part.len()).sum::<usize>();

@@ -13,11 +13,10 @@
 //! + SESSION_WINDOW`. The range has this length because [`SessionTag::check`] checks each tag, and
 //! because `lowest` never decreases.
 //!
-//! There are at most [`MAX_SESSIONS`] sessions, and idle sessions end after some time. If the
-//! maximum number of sessions is reached, a new session replaces the session that was idle for the
-//! longest cluster time. So sessions that were never closed do not prevent new sessions. If a
-//! client uses a removed session, the store refuses the request with an error, because the request
-//! may already be applied.
+//! There are at most [`MAX_SESSIONS`] sessions, and idle sessions end after some time. If the maximum number
+//! of sessions is reached, a new session replaces the session that has been idle the longest. So sessions
+//! that were never closed do not prevent new sessions. If a client uses a removed session, the store refuses
+//! the request with an error, because the request may already be applied.
 
 use std::collections::VecDeque;
 
@@ -35,7 +34,7 @@ use super::record;
 /// The maximum number of open sessions. If all sessions have the maximum number of
 /// stored replies, the store uses about 3 GB for them.
 ///
-/// This number decides the results of log entries, so another number needs a new cluster version.
+/// This limit affects the results of applying log entries, so changing it requires a new cluster version.
 pub const MAX_SESSIONS: u64 = 20_000;
 
 #[derive(Clone, Debug)]
@@ -81,7 +80,7 @@ impl Session {
     }
 }
 
-/// The decision how the store handles a request with a session tag.
+/// How the store handles a request with a session tag.
 pub(super) enum Admission {
     /// Apply the request, and store its reply with [`Sessions::remember`].
     New,
@@ -120,8 +119,8 @@ impl Sessions {
         idlest.map(|(&id, _)| id)
     }
 
-    /// Closes a session. `user` must be the user who opened the session, or `None` if all users may
-    /// use all sessions.
+    /// Closes a session. `user` must be the user who opened the session, or `None` to skip this
+    /// ownership check.
     pub(super) fn close(&mut self, id: u64, user: Option<UserId>) -> Outcome {
         match self.map.get(&id) {
             Some(session) if session.belongs_to(user) => {

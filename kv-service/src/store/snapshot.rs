@@ -101,7 +101,7 @@ pub enum RestoreError {
         number: u64,
         /// The kind of the record.
         kind: u8,
-        /// The allowed records at this position.
+        /// The kinds of records that are allowed at this position.
         expected: &'static str,
     },
     /// The numbers of keys, changes, leases, sessions and replies differ from those in the end
@@ -196,7 +196,8 @@ impl Restored {
             record::REPLY => 4,
             _ => return None,
         };
-        // Sessions can follow replies, because each session is followed by its own replies.
+        // The kinds of records must appear in the order above. Sessions and replies (3 and 4) are
+        // exempt, because each session is followed by its own replies.
         let is_late = self.counts[(position + 1).min(4)..].iter().any(|later| *later > 0);
         if position < 3 && is_late {
             return None;
@@ -234,8 +235,8 @@ impl Restored {
         }
     }
 
-    /// Prepares the draft for a change of `key` at `revision`. Returns `None` if the change does
-    /// not follow the last change in the order of revisions and keys.
+    /// Prepares `self.draft` (the changes of one revision) for a change of `key` at `revision`. Returns
+    /// `None` if the change is out of order. Changes must be sorted by revision, then by key.
     fn begin(&mut self, revision: u64, key: &[u8]) -> Option<()> {
         if revision == self.draft.revision + 1 && !self.draft.is_empty() {
             let next = Draft::after(&self.draft);

@@ -18,12 +18,12 @@ use super::{Applied, Lease, Stats, record, transaction};
 pub(super) struct State {
     /// The index of the last applied entry.
     pub(super) applied: LogIndex,
-    /// The greatest time of all applied entries, in microseconds.
+    /// The greatest timestamp of all applied entries, in microseconds.
     pub(super) cluster_time: u64,
     pub(super) keys: Keys,
     pub(super) sessions: Sessions,
     pub(super) access: Arc<Access>,
-    /// The hash of the record of `access`, or 0 if there was never a user.
+    /// The hash of the encoded `access` field, or 0 if there was never a user.
     pub(super) access_sum: HashSum,
 }
 
@@ -117,9 +117,9 @@ impl State {
         self.reply(outcome)
     }
 
-    /// Returns the user whose sessions a request can use, or `None` if it can use all sessions. Without
-    /// access control, sessions have no owner, because a client can be logged in at one node and not at
-    /// another one.
+    /// Returns the user whose sessions a request can use, or `None` if it can use all sessions.
+    /// While access control is disabled, ownership is not checked. Logins are optional then, so the
+    /// same client can be logged in at one node and anonymous at another.
     fn owner(&self, user: UserId) -> Option<UserId> {
         self.access.is_enabled().then_some(user)
     }

@@ -68,7 +68,7 @@ pub(crate) fn apply_at(store: &mut Store, time: u64, command: &Command<'_>) -> O
     apply_entry(store, Entry::command(None, time, command)).outcome
 }
 
-/// Returns the users of a cluster with one user, and the id of the user.
+/// Returns an `Access` with a single user, and the id of that user.
 pub(crate) fn access_with_user(name: &str) -> (Access, UserId) {
     let (mut access, mut secret) = (Access::default(), [0; 32]);
     secret[..name.len()].copy_from_slice(name.as_bytes());

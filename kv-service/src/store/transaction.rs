@@ -5,9 +5,9 @@
 //! 2. The second step, the check, finds operations that cannot succeed.
 //! 3. The third step makes the changes and encodes the results.
 //!
-//! Invariant (all or nothing): only the third step changes the state, and this step cannot fail.
-//! The second step sees each changed key as the third step will find it, because a transaction
-//! changes each key at most once.
+//! Invariant (all or nothing): only the third step changes the state, and this step cannot fail. A
+//! transaction changes each key at most once, so one operation cannot invalidate the second step's
+//! check of another.
 
 use kv_client::command::{
     Comparison, Delete, Keys as Selection, MAX_COPIED_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation,
@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use super::keys::{Draft, Keys, Version};
 
-/// A part of the plan, in the order of the results.
+/// One step of a transaction's execution plan. The steps are in the same order as their results.
 enum Step<'t> {
     Run(&'t Operation<'t>),
     /// A nested transaction starts. The flag is true if its comparisons hold.
@@ -46,7 +46,7 @@ pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>) -> (Outcome, V
     let (mut draft, mut results) = (keys.draft(), ResultWriter::default());
     for step in &steps {
         match step {
-            // Results over the length limit are dropped, so the remaining reads are skipped.
+            // The results are already too long and will be dropped, so further reads are pointless.
             Step::Run(Operation::Read(_)) if results.is_too_long() => {}
             Step::Run(Operation::Read(query)) => {
                 let past = past.as_ref().filter(|_| query.revision() != 0);
@@ -138,7 +138,7 @@ pub(super) fn unreadable(keys: &Keys, revision: u64) -> Option<Outcome> {
     }
 }
 
-/// Performs an operation that the check has accepted, and encodes its result.
+/// Performs an operation that has passed the checks in `failure` and `excess`, and encodes its result.
 fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, results: &mut ResultWriter) {
     match operation {
         Operation::Put(Put { key, value, lease, previous }) => {
@@ -180,7 +180,7 @@ fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, resul
     let mut remove = |keys: &mut Keys, key: &[u8]| {
         let Some(old) = keys.delete(draft, key) else { return };
         count += 1;
-        // Results over the length limit are dropped, so the remaining records are not collected.
+        // Stops collecting old values beyond `MAX_RESULT_BYTES`, because such results are dropped anyway.
         if delete.previous && records.len() <= MAX_RESULT_BYTES {
             old.pair().encode(&mut records);
         }

@@ -43,8 +43,8 @@ pub struct Changed {
 
 impl Store {
     /// Returns the next changes that match the query. One call visits a limited number of changes,
-    /// so the result can be incomplete, or empty although later changes match. If [`Changed::next`]
-    /// is not after the newest revision, the next call must continue at this position.
+    /// so the result can be incomplete or even empty. The caller must continue from
+    /// [`Changed::next`] until that position is past the newest revision.
     ///
     /// Returns `None` if the changes of the query's revision were removed from the history.
     #[must_use]

@@ -38,7 +38,8 @@ async fn a_new_cluster_continues_from_a_backup() {
     let lease = client.grant_lease(0, Duration::from_secs(600)).await.unwrap().value;
     let file = cluster.scratch().join("backup");
     save(&cluster, &file).succeeds();
-    // The backup lacks this write. The restored cluster must still not reuse the write's revision.
+    // This write happens after the backup, so the restore loses it. Even so, the restored cluster must not
+    // reuse its revision.
     let later = client.put("key/later", "lost").await.unwrap().revision;
 
     let verified = snapshot("verify", &file, &[]).succeeds();

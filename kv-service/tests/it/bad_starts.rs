@@ -64,7 +64,8 @@ fn a_wrong_command_line_is_a_usage_error() {
 async fn a_port_in_use_prevents_the_start_and_creates_no_folder() {
     let cluster = Cluster::plan(1, &[]);
     // A child process of another test can inherit `holder`, and keep its port in use briefly after the drop.
-    // kvd binds the client port first, so that case comes last, where it cannot affect the other case.
+    // kvd binds the client port first, so a client port that is still in use would hide the `--peer` error.
+    // The `--client` case therefore runs last.
     for (flag, address) in [("--peer", &cluster.nodes[0].peer), ("--client", &cluster.nodes[0].client)] {
         let holder = TcpListener::bind(address).unwrap();
         says(&refused(&cluster.nodes[0]), &[address, flag, "in use"]);
@@ -188,8 +189,8 @@ async fn a_truncated_or_damaged_segment_prevents_the_start_and_is_named() {
     fs::write(&segment, &whole[..whole.len() / 2]).unwrap();
     says(&refused(&cluster.nodes[broken]), &[name, "expected"]);
     let mut flipped = whole.clone();
-    // The changed byte is in the header of the first batch, which follows the header of the
-    // segment.
+    // Corrupts the header of the first batch of entries, which starts at offset 4096, after the segment
+    // header.
     flipped[4096 + 20] ^= 1;
     fs::write(&segment, &flipped).unwrap();
     says(&refused(&cluster.nodes[broken]), &[name]);

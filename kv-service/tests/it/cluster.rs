@@ -176,8 +176,7 @@ impl Node {
         command
     }
 
-    /// Uses the flags of this command line for the next start of the node, except for the data
-    /// folder.
+    /// Makes the next start of the node use the flags in `command_line`. The node keeps its own data folder.
     pub(crate) fn run_instead(&mut self, command_line: &str) {
         let words: Vec<_> = command_line.split(' ').collect();
         let told = |flag: &str| words[words.iter().position(|word| *word == flag).expect("the flag") + 1];
@@ -264,7 +263,7 @@ impl Node {
         let pid = Pid::from_raw(i32::try_from(child.id()).expect("pids are small")).expect("pids are not 0");
         kill_process(pid, signal).expect("a child can be signalled");
         if signal == Signal::STOP {
-            // The process can still run for a moment after the signal was sent.
+            // Waits until the process has really stopped, because signals are delivered asynchronously.
             let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
             waitid(WaitId::Pid(pid), stopped).expect("a child of this test");
         }

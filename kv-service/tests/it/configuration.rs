@@ -82,8 +82,8 @@ fn invalid_settings_are_refused_with_their_place() {
         text.contains("kvd.toml:2: there is no setting election-timout: did you mean election-timeout?"),
         "{text}"
     );
-    // Each setting alone is valid, but the combination is invalid. The output still contains the
-    // origins of the settings.
+    // The heartbeat interval is valid by itself, but conflicts with the election timeout. Despite the error,
+    // the output must show where each setting came from.
     fs::write(&file, "heartbeat = \"1h\"\n").unwrap();
     let (code, text) = config(&file, &[], &[]);
     assert_eq!(code, Some(2), "{text}");

@@ -87,8 +87,8 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
     let scratch = tempfile::tempdir().unwrap();
     let own = Certificates::new(scratch.path().join("own"));
     let other = Certificates::new(scratch.path().join("other"));
-    // Clients with certificates from the other authority get the nodes' `ca.pem`, so they trust the
-    // nodes. Any refusal must then come from a node.
+    // Makes the clients of `other` trust the nodes' CA, although a different CA has signed their own
+    // certificates. So if a connection fails, the node has rejected the client, and not the reverse.
     fs::copy(own.file("ca.pem"), other.file("ca.pem")).unwrap();
     let cluster = start(&own);
     let (address, peer) = (&cluster.nodes[0].client, &cluster.nodes[0].peer);
@@ -111,7 +111,8 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
         let answer = Grpc::connect(&anonymous, address).await.unwrap().call::<(), ()>(path, &()).await;
         assert!(matches!(answer, Err(GrpcError::Status { code: 16, .. })), "{path}: {answer:?}");
     }
-    // The native protocol refuses the whole connection.
+    // With kvd's own client protocol (unlike HTTP and gRPC), the node refuses the connection instead of
+    // individual requests.
     assert!(!put(&own.client(None, address), "key").await);
     assert!(!put(&own.client(Some("alice"), peer), "key").await);
     assert!(!put(&other.client(Some("alice"), address), "key").await);

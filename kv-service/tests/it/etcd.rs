@@ -25,7 +25,7 @@ async fn start() -> (Cluster, Grpc) {
     (cluster, grpc)
 }
 
-/// Returns the result of a call that has failed with this code and text.
+/// Builds the expected error of a call from a gRPC status code and message.
 fn failed(code: u16, text: &str) -> Failed {
     Failed { code, text: text.to_owned() }
 }

@@ -39,8 +39,8 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Fills the disks of three nodes until a put fails for lack of room. No node may stop. Deletes and
-/// reads must work, and puts must work again after half of the keys are deleted.
+/// Fills the disks of three nodes until a put fails for lack of disk space. All nodes must keep running.
+/// Deletes and reads must work, and puts must work again after half of the keys are deleted.
 async fn fill_and_recover(mebibytes: u64) {
     let mut cluster = Cluster::plan(3, &FLAGS);
     let disks: Vec<_> = cluster.nodes.iter().map(|node| SmallDisk::mount(&node.dir, mebibytes)).collect();
@@ -92,8 +92,8 @@ async fn larger_disks_fill_up_and_recover() {
     fill_and_recover(number("FULL_DISK_MIB", 220)).await;
 }
 
-/// Only the leader has a small disk. When this disk is full, a node with enough space
-/// must lead, and all writes must succeed.
+/// Only the leader has a small disk. When this disk is full, a node with enough space must take over as
+/// leader, and all writes must succeed.
 #[tokio::test]
 async fn a_node_with_room_takes_over() {
     let (mut cluster, leader) = (Cluster::plan(3, &FLAGS), 0);
@@ -144,7 +144,8 @@ async fn a_replica_of_another_application_shortens_its_log_on_a_small_disk() {
     replica.stop().await.unwrap();
 }
 
-/// The entries together are far shorter than `--snapshot-bytes`, but each of them takes a page of the log.
+/// The total size of the entries is far below `--snapshot-bytes`. They must still trigger a snapshot, because
+/// each write occupies a whole disk page in the log.
 #[tokio::test]
 async fn single_small_writes_cause_a_snapshot_by_the_room_that_they_take() {
     let cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);

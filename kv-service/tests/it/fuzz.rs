@@ -81,8 +81,8 @@ async fn native_frames() {
         for id in 1..10 {
             let (body, tail) = inputs.pick(&requests);
             let head = inputs.mutate(encode_head(&Request { id, deadline_ms: 100, user: None, body }));
-            // The test omits changes of the members, because the node would connect to the address
-            // of a new member.
+            // Membership changes are skipped, because the node would try to connect to the random address of
+            // a new member.
             if !matches!(decode_head(&head), Ok(Request { body: Body::ChangeMembers { .. }, .. })) {
                 bytes.extend(raw::frame(&head, &inputs.mutate(tail)));
             }
@@ -143,7 +143,8 @@ async fn paths_and_headers() {
     .await;
 }
 
-/// A user with few permissions sends all calls, with its own token and with forged ones.
+/// A user with few permissions tries every call of the etcd API, with a valid login token and with forged
+/// tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auth() {
     let mut cluster = Cluster::start(1);

@@ -134,8 +134,8 @@ async fn damaged_files_are_named_and_the_rest_is_still_shown() {
     let whole = fs::read(&segment).unwrap();
     let count = inspect(node, "log", &["--entries", "-o", "json"]).documents().len();
 
-    // The test damages one bit of a value. With this damage, a node starts, and fetches the entry
-    // from another member.
+    // Flips one bit of a value. This damage is repairable: a node would still start, and would fetch the
+    // entry from another member.
     let value = whole.windows(6).position(|window| window == b"key-20").unwrap();
     let mut damaged = whole.clone();
     damaged[value] ^= 1;

@@ -31,7 +31,8 @@ fn over_the_limit(refused: Refusal, expected: Field) {
 /// encode such a put.
 fn long_put(key_bytes: usize, value_bytes: usize) -> Vec<u8> {
     let mut bytes = put(b"k", b"");
-    // The key and the value are at the end of the command, each after its length.
+    // Cuts off the end of the command, to replace it below: the key length (2 bytes), the key (1 byte) and
+    // the length of the empty value (4 bytes).
     bytes.truncate(bytes.len() - (2 + 1 + 4));
     bytes.extend_from_slice(&u16::try_from(key_bytes).expect("64 KiB at most").to_le_bytes());
     bytes.resize(bytes.len() + key_bytes, b'k');
@@ -60,7 +61,7 @@ async fn keys_and_values_over_the_limit_are_refused_and_the_connection_stays_ope
 #[tokio::test]
 async fn an_invalid_request_is_refused_and_the_connection_stays_open() {
     let (_cluster, mut client) = single().await;
-    // The head of this frame contains the id 7, a deadline, and an unknown kind of request.
+    // This hand-encoded request contains the id 7, a deadline, and an unknown kind of request.
     client.send(&frame(&[7, 0, 200], &[]));
     let (reply, _) = client.reply();
     let protocol = ProtocolRange::OURS;

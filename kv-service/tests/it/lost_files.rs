@@ -42,7 +42,7 @@ fn files(folder: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Returns the published snapshots, with the oldest snapshot first.
+/// Returns the completed snapshot files, oldest first.
 fn snapshots(node: &Node) -> Vec<PathBuf> {
     files(&node.dir.join("snap"), "snap")
 }
@@ -78,8 +78,7 @@ async fn a_node_with_only_damaged_snapshots_refuses_to_start_and_names_them() {
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let names: Vec<_> = snapshots(node).iter().map(|path| damage(path, 1000)).collect();
-    // Repeated starts find the same files, because a refused start leaves the damaged files
-    // unchanged.
+    // The second start must fail in the same way, because a failed start leaves the damaged files unchanged.
     for _ in 0..2 {
         says(
             &refused(node),

@@ -90,9 +90,9 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_folders()
     cluster.settle().await;
 }
 
-/// The survivor joined the cluster later, so the `--join` lists of the first members do not contain
-/// it. With their old flags, the first members would create a new cluster. The commands that
-/// `kvd recover` prints must add these members to the survivor's cluster.
+/// The surviving node joined the cluster later, so it is missing from the `--join` lists of the initial
+/// members. If those members restarted with empty folders and their old flags, they would form a separate
+/// cluster. The commands that `kvd recover` prints must add them to the survivor's cluster instead.
 #[tokio::test]
 async fn the_printed_commands_add_the_first_members_to_a_survivor_that_they_do_not_list() {
     let mut cluster = Cluster::start(2);

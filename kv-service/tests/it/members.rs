@@ -1,7 +1,6 @@
-//! Tests changes of the members while clients write. No acknowledged write may be lost or applied
-//! twice.
+//! Tests membership changes while clients write. No acknowledged write may be lost or applied twice.
 //!
-//! The environment variable `KV_CHANGES` sets the number of rounds (default 1).
+//! The environment variable `KV_CHANGES` sets how often the tests repeat their changes (default 1).
 
 use std::time::Duration;
 
@@ -67,7 +66,7 @@ async fn a_member_that_lost_its_folder_is_replaced_under_load_at_the_same_name_a
     let load = Load::start(&cluster);
     load.more(200).await;
     for round in 0..rounds() {
-        // The test first replaces a follower, and then the leader.
+        // Even rounds replace a follower, and odd rounds replace the leader.
         let leader = cluster.leader().await;
         let lost = if round.is_multiple_of(2) { (leader + 1) % 3 } else { leader };
         let name = cluster.nodes[lost].name.clone();
@@ -272,8 +271,8 @@ async fn a_removed_member_that_a_new_leader_contacts_stays_removed() {
     let name = cluster.nodes[removed].name.clone();
     cluster.kvctl(&["member", "remove", &name]).await.succeeds();
     eventually("a note", async || cluster.nodes[removed].status().await?.note).await;
-    // After a restart, a leader does not know yet that the removal is committed. So the leader also
-    // contacts the removed node.
+    // Restarts both remaining members. The new leader does not know at first that the removal is committed,
+    // so it also contacts the removed node.
     let others = [(removed + 1) % 3, (removed + 2) % 3];
     others.iter().for_each(|&at| cluster.nodes[at].kill());
     others.iter().for_each(|&at| cluster.nodes[at].start());

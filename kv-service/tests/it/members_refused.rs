@@ -1,4 +1,4 @@
-//! Tests changes of the members that the cluster must refuse.
+//! Tests membership changes that the cluster must refuse.
 
 use kv_client::protocol::MemberChange;
 use rustix::process::Signal;

@@ -66,8 +66,8 @@ impl Cluster {
         self.nodes[leader].serves().await
     }
 
-    /// Returns the names of the voters in alphabetical order, when no change of the members is in
-    /// progress.
+    /// Waits until no membership change is in progress, and returns the names of the voters in alphabetical
+    /// order.
     pub(crate) async fn voters(&self) -> Vec<String> {
         eventually("a configuration that is not joint", async || {
             let leader = self.nodes[self.leader().await].status().await?;

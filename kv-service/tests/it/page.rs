@@ -10,7 +10,7 @@ use crate::slow;
 
 #[tokio::test]
 async fn the_page_shows_nodes_that_fail() {
-    // The start of the browser must not cause an election.
+    // The election timeout is long, so that the load of starting the browser does not cause an election.
     let mut cluster = Cluster::start_with(3, &["--election-timeout", "2s"]);
     let leader = cluster.leader().await;
     cluster.settle().await;

@@ -81,7 +81,8 @@ impl Client {
                 Ok(0) => return None,
                 Ok(count) => self.inbox.extend_from_slice(&bytes[..count]),
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => return None,
-                // A signal interrupts a read that has a timeout, for example when another test's child exits.
+                // Retries the read. With a socket timeout, any signal can interrupt it, for example when
+                // another test's child process exits.
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(error) => panic!("no frame: {error}"),
             }
@@ -144,7 +145,7 @@ fn encode(command: &Command<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Returns one valid request of each kind, with its tail.
+/// Returns one valid request of each kind, with its raw payload.
 pub(crate) fn every_request() -> Vec<(Body, Vec<u8>)> {
     let range = || Query::Range(RangeQuery { total: true, ..RangeQuery::default() });
     let inner =

@@ -32,8 +32,8 @@ async fn abandoned_sessions_do_not_prevent_writes() {
     early.append(b"list", b"a").await.unwrap();
     leak_sessions(&leader.client);
     assert_eq!(leader.serves().await.store.sessions, MAX_SESSIONS);
-    // The session of this client was idle for the longest time, so the cluster has removed the
-    // session. The client opens another session automatically.
+    // The session of `early` was idle the longest, so the cluster has evicted it. The client opens a new
+    // session automatically.
     early.append(b"list", b"b").await.unwrap();
     let late = cluster.client();
     late.append(b"list", b"c").await.unwrap();
@@ -41,6 +41,6 @@ async fn abandoned_sessions_do_not_prevent_writes() {
     let list = late.get(b"list").await.unwrap();
     assert_eq!(list.value.unwrap().bytes, "abcd");
     assert_eq!(leader.serves().await.store.sessions, MAX_SESSIONS);
-    // The states of all nodes are equal only if the nodes have removed the same sessions.
+    // `settle` compares the state hashes, which checks that all nodes have evicted the same sessions.
     cluster.settle().await;
 }

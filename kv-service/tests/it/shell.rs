@@ -23,7 +23,8 @@ impl Terminal {
     /// Starts a shell that stores its history in the folder `state`.
     fn open(cluster: &Cluster, state: &Path) -> Self {
         let kvctl = kvctl();
-        // Without `exec`, sh stays in the terminal, receives Ctrl-C as well, and exits with 130.
+        // Without `exec`, `sh` would keep running as the parent of `kvctl`. It would also receive Ctrl-C, and
+        // exit with code 130.
         let command = format!("exec {} -e {} shell", kvctl.get_program().display(), cluster.nodes[0].client);
         let mut script = Command::new("script");
         script.args(["--quiet", "--return", "--command", &command, "/dev/null"]);
@@ -133,7 +134,7 @@ async fn shells_share_a_history_that_only_the_user_can_read() {
     assert!(!history.contains("secret"), "{history}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
-    // The history of a new shell ends with the last command that the other shells have saved.
+    // In a new shell, the Up key recalls the last command that the other shells have saved.
     let mut terminal = Terminal::open(&cluster, cluster.scratch());
     terminal.is_ready(&cluster).await;
     terminal.enter("\x1b[A\r");

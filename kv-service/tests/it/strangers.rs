@@ -1,5 +1,5 @@
-//! Tests nodes that have lost their data folder. Such a node has a new id, which is not the id of a
-//! member.
+//! Tests nodes that have lost their data folder. A node that restarts with an empty folder gets a new id, so
+//! the cluster does not recognise it as a member.
 
 use std::fs;
 use std::time::Duration;

@@ -47,7 +47,7 @@ async fn the_commands_of_the_tutorial_work() {
     // The trap kills the nodes when the script exits, even after a failed command.
     let start = "set -euo pipefail\ntrap 'kill -9 $(cat *.pid) 2> /dev/null || true' EXIT\n";
     let script = [start, &script].concat().replace("127.0.0.1", &address);
-    // After the time limit, the program `timeout` also stops the nodes.
+    // If the script hangs, `timeout` stops both the script and the nodes that it has started.
     let mut shell = Command::new("timeout");
     shell.args(["120", "bash", "-c", &script]).current_dir(folder.path()).env("PATH", path);
     let ran = shell.stdin(Stdio::null()).output().await.unwrap();

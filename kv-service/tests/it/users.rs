@@ -125,7 +125,8 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_survive_restarts_and_followers_forward_their_requests() {
-    // Without a snapshot, a node knows the users only after it has applied its log again.
+    // Runs with and without snapshots. Without a snapshot, a restarted node has no users until it has
+    // replayed its log.
     for flags in [&["--snapshot-every", "5"][..], &[]] {
         let mut cluster = Cluster::start_with(3, flags);
         cluster.leader().await;
@@ -212,7 +213,7 @@ async fn a_client_logs_in_again_after_access_control_was_enabled() {
     let ann = client(&cluster, Some("ann"));
     ann.put("app/1", "before").await.unwrap();
     protect(&cluster).await;
-    // The client connected before its user was created.
+    // The client connected before the user `ann` existed, so it must now log in again by itself.
     let write = async || ann.put("app/1", "after").await.ok();
     eventually("that the client logs in", write).await;
 }
@@ -275,7 +276,8 @@ async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
     cluster.kvctl(&["get", "secret", "--consistency", "serializable"]).await.fails(7, &["requires a user"]);
 }
 
-/// A backup must not contain the key that signs login tokens. The test tries its 32-byte windows as that key.
+/// A backup must not contain the key that signs login tokens. To search for the key, the test tries to
+/// reproduce a real token's signature with each 32-byte window of the backup file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_cannot_create_tokens() {
     let cluster = Cluster::start(1);

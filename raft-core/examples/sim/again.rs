@@ -1,7 +1,8 @@
 //! Repeats the run of one seed. Reports the result, draws a chart, or reduces a failing run to a few steps.
 //!
-//! Each run is recorded and replayed. After each step, the replay must be in the same state as the run. With
-//! `--trace`, the run's *trace hash* (a hash that identifies the whole run) must equal the given one.
+//! Each run is recorded and replayed. After each step, the replay must be in the same state as the original
+//! run. With `--trace`, the run's *trace hash* (a hash that identifies the whole run) must equal the given
+//! one.
 
 use std::time::Instant;
 
@@ -14,7 +15,8 @@ use raft_core::testing::world::{Plan, Recorded, Recording, record_seed};
 use crate::args::{Args, Trace};
 use crate::describe;
 
-/// The total number of steps that `shrink` may replay to reduce a failing run. They take about a minute.
+/// The total number of steps that `shrink` may replay to reduce a failing run. Replaying this many steps
+/// takes about a minute.
 const SHRINK_BUDGET: u64 = 10_000_000;
 
 /// If a reduced run still has more steps than this, `shorten` searches for a shorter random run.
@@ -70,8 +72,8 @@ pub(crate) fn shorten(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     compare(&plan.setup, &recording, Some(&violation))?;
     let before = recording.steps.len();
     let mut shrunk = shrink(&plan.setup, recording, &violation, SHRINK_BUDGET)?;
-    // `search` uses only simulated stores, so it cannot reproduce a violation that only the real stores
-    // cause.
+    // `search` uses only simulated stores, so skip it with `--real-log`: the violation may occur only with
+    // the real stores.
     if length(shrunk.as_ref()) > SHORT && !args.real_log {
         let other = search(seed, &violation, SHORT, SEARCH_ATTEMPTS)?;
         if length(other.as_ref()) < length(shrunk.as_ref()) {

@@ -95,7 +95,8 @@ fn run_many(args: &Args, seeds: Range<u64>) -> bool {
     failures.is_empty() && had_enough && (missed.is_empty() || !args.require_marks)
 }
 
-/// Whether the injected faults left a quorum in at least 99% of the runs. Prints how many runs had no quorum.
+/// Whether a quorum of nodes survived the injected faults in at least 99% of the runs. Prints how many runs
+/// had no quorum.
 fn enough_had_quorum(reports: &[Report]) -> bool {
     let without_quorum = reports.iter().filter(|report| report.recovered_in.is_none()).count();
     let enough = without_quorum * 100 <= reports.len();
@@ -114,7 +115,8 @@ fn work(args: &Args, batch: &Batch, end: u64) {
         }
         let plan = args.plan(seed);
         let result = run_seed(seed, &plan).map_err(|violation| {
-            // Repeats the failed run with recording on, because the printed replay command needs its hash.
+            // Repeats the failed run with recording on, because the printed replay command needs the run's
+            // trace hash.
             (violation, record_seed(seed, &plan).recording.trace_hash())
         });
         let mut results = batch.results.lock().expect("no thread panics while it holds it");

@@ -26,16 +26,16 @@ pub(super) struct Applier<M: StateMachine> {
     queue: VecDeque<Job>,
     applied: EntryId,
     replies: Vec<M::Reply>,
-    /// The last entry of the newest stored snapshot. The node takes another snapshot only after applying
-    /// entries after this index.
+    /// The last entry of the newest stored snapshot. A new snapshot is useful only once a later entry is
+    /// applied.
     covered: LogIndex,
     policy: SnapshotPolicy,
     /// The size of the newest snapshot in bytes.
     snapshot_bytes: u64,
     /// The bytes of the entries applied since the last snapshot was taken.
     applied_bytes: u64,
-    /// The bytes that `applied_bytes` had counted for snapshots that are taken but not on the disk. The store
-    /// has not written these snapshots yet, or has failed to write them.
+    /// The bytes of the applied entries that are covered only by unsaved snapshots. A snapshot is unsaved if
+    /// the store has not written it yet, or has failed to write it.
     unsaved_bytes: u64,
     /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
     written_bytes: u64,
@@ -225,7 +225,8 @@ impl<M: StateMachine> Applier<M> {
         self.budget > 0 && self.cost_left > 0
     }
 
-    /// The last index that the next batch may apply. A batch stops at the index where a snapshot may be due.
+    /// The last index that the next batch may apply. If a snapshot is about to become due, the batch stops at
+    /// the next multiple of `policy.alignment`, where the snapshot can be taken.
     fn boundary(&self) -> LogIndex {
         let next = match self.queue.front() {
             Some(Job::Apply(blocks)) => payload_bytes(blocks),
@@ -342,8 +343,9 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Returns the first entry through `boundary` that this flush must not apply: the entry needs a background
-/// thread, or the budget `left` is used up. Subtracts the costs of the entries before that entry from `left`.
+/// Returns the first entry at or before `boundary` that the current flush must not apply. An entry is
+/// excluded if it needs a background thread, or if the remaining cost budget `left` is zero. Subtracts the
+/// cost of each included entry from `left`.
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],
@@ -364,8 +366,8 @@ const fn check_count(id: EntryId, expected: usize, found: usize) -> Result<(), H
     if found == expected { Ok(()) } else { Err(Halt::RepliesMiscounted { id, found, expected }) }
 }
 
-/// The size of the entries in bytes. The size must be equal on all nodes. So it excludes block headers,
-/// because each node can group the same entries into different blocks.
+/// The size of the entries in bytes. The size decides when a snapshot is due, so it must be equal on all
+/// nodes. It therefore excludes block headers: nodes can group the same entries into different blocks.
 fn payload_bytes(blocks: &[Block]) -> u64 {
     blocks.iter().map(|block| (block.table().len() + block.payload().len()) as u64).sum()
 }

@@ -57,8 +57,8 @@ where
             }
             Effect::RefuseSnapshot { transfer } => self.transport.refuse_snapshot(transfer),
             Effect::PublishSnapshot(info) => {
-                // The store must publish snapshots in the order of their indexes. An older snapshot of this
-                // node's own state may still wait in `self.turns`, so the driver submits it first.
+                // The store must publish snapshots in the order of their indexes. This node may have delayed
+                // writing an older snapshot of its own, so the driver submits that snapshot first.
                 self.write_snapshot(now, true);
                 self.snapshots.publish(info);
             }
@@ -93,14 +93,14 @@ where
     }
 
     fn restore(&mut self, at: EntryId) {
-        // `at` is the last entry of the newest snapshot that `Raft` knows. If the store has already published
-        // a newer snapshot, `reader` is `None`, and the job that loads the snapshot fails.
+        // `Raft` asks for the snapshot that ends at `at`, but the store offers only its newest snapshot. If
+        // that snapshot ends elsewhere, `reader` is `None` and the restore job fails.
         let reader = self.snapshots.reader().filter(|(meta, _)| meta.last == at);
         self.applier.push_restore(at, reader.map(|(_, reader)| reader));
         self.lose_track_through(at.index);
         // All entries after the snapshot have the term `at.term` or a later one. So the remaining proposals
-        // of earlier terms will never be applied. The driver fails them now instead of when it applies the
-        // next entry, because that entry may arrive much later.
+        // of earlier terms will never be applied. The driver fails these proposals now. Applying the next
+        // entry would fail them too, but that entry may arrive much later.
         while let Some(Fate::Displaced(id, ticket)) = self.proposals.decided_by(at) {
             self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
         }
@@ -219,7 +219,8 @@ where
             return false;
         }
         let Self { applier, proposals, outcomes, .. } = self;
-        // An unreadable snapshot counts as one entry shorter, so it is replaced even without new entries.
+        // The applier takes a snapshot only if it has applied entries after `covered`. If the newest snapshot
+        // is unreadable, subtracting 1 lets the applier replace it without waiting for new entries.
         let covered = self.raft.snapshot().last.index;
         applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
         applier.log_has_written(self.log.written_bytes());
@@ -298,7 +299,7 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
     Outcome::Proposal { ticket, result: Err(error) }
 }
 
-/// Answers each waiting proposal whose outcome follows from the applied entries in `blocks`.
+/// Answers each pending proposal whose entry is in the applied `blocks`, or is superseded by an entry there.
 pub(super) fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,

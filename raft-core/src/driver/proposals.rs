@@ -9,8 +9,8 @@
 //! outcomes. The wait has a time limit, because the node may be partitioned, or its disk may hang. See
 //! [`Raft::outcomes_lapse_at`](crate::Raft::outcomes_lapse_at).
 //!
-//! The number of waiting proposals is limited, because `Raft` limits the uncommitted entries of each term.
-//! Once an entry of a later term is applied, no proposal of an earlier term can succeed any more.
+//! The queue needs no size limit of its own. `Raft` limits a leader's uncommitted entries, and proposals of
+//! earlier terms fail and leave the queue once entries of a later term are applied.
 
 use std::collections::VecDeque;
 
@@ -50,8 +50,8 @@ impl Proposals {
         }
     }
 
-    /// If the outcome of the first proposal follows from the commit of `id`, removes the proposal and returns
-    /// the outcome.
+    /// Given that the entry `id` is committed, checks whether the first proposal in the queue has succeeded
+    /// or can no longer succeed. In both cases, removes the proposal and returns its outcome.
     pub(super) fn decided_by(&mut self, id: EntryId) -> Option<Fate> {
         let (proposed, ticket) =
             self.0.pop_front_if(|(proposed, _)| proposed.index <= id.index || proposed.term < id.term)?;

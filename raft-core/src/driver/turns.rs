@@ -1,4 +1,4 @@
-//! The members of a cluster write their snapshots one after the other.
+//! Staggers snapshot writes, so that the members of a cluster do not all load their disks at once.
 //!
 //! All members *freeze* their states (take an immutable copy for the snapshot) at the same index. If they
 //! also wrote their snapshots at the same time, every commit would wait for a busy disk. So each member
@@ -16,20 +16,21 @@ use crate::types::NodeId;
 /// The metadata and the frozen state of a snapshot that is not written yet.
 type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 
-/// Decides when this node starts to write a frozen state.
+/// Decides when this node starts to write a snapshot to disk.
 #[derive(Default)]
 pub(super) struct Turns {
     waiting: Option<Frozen>,
     frozen_at: Time,
-    /// When the turn of this node starts, or has started.
+    /// The start time of this node's snapshot write: first the planned time, then the actual one.
     starts_at: Time,
     /// How long the store took to write the last snapshot.
     took: Duration,
 }
 
 impl Turns {
-    /// Keeps a frozen state until the turn of this node, `id`, starts. If snapshots are frequent, the delays
-    /// shrink and the turns overlap. The last member then still finishes before the next snapshot is due.
+    /// Schedules the write of a snapshot. This node, `id`, waits for one estimated write duration per member
+    /// with a lower id. If snapshots are frequent, the delay is shortened, so that the last member still
+    /// finishes before the next snapshot is due. The members' writes then overlap.
     pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) {
         let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
         let before = members.iter().filter(|member| member.id < id).count() as u32;
@@ -38,7 +39,7 @@ impl Turns {
         (self.waiting, self.frozen_at, self.starts_at) = (Some((meta, view)), now, now + turn * before);
     }
 
-    /// Returns the frozen state if the turn of this node has come, or if the snapshot cannot wait.
+    /// Returns the snapshot to write if its scheduled time has come, or if `is_urgent` is true.
     pub(super) fn start(&mut self, now: Time, is_urgent: bool) -> Option<Frozen> {
         let frozen = self.waiting.take_if(|_| is_urgent || now >= self.starts_at)?;
         self.starts_at = now;

@@ -23,7 +23,7 @@ impl Fs for StdFs {
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
-            // Other programs may have created names that are not UTF-8. Such names are not an error.
+            // Skips names that are not UTF-8. Only other programs create such names.
             names.extend(entry?.file_name().into_string().ok());
         }
         Ok(names)

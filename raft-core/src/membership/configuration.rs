@@ -1,6 +1,6 @@
 //! Defines the configuration of a cluster: its members and their roles.
 //!
-//! A configuration is an entry of the log, and is in force as soon as it is appended. `[Raft §6]` The layout
+//! A configuration is an entry of the log, and takes effect as soon as it is appended. `[Raft §6]` The layout
 //! of a configuration is part of the formats of logs and snapshots:
 //!
 //! ```text
@@ -206,8 +206,8 @@ impl Configuration {
         if found > limit { Err(ConfigurationError::TooMany { found, limit }) } else { Ok(()) }
     }
 
-    /// The cluster version: the version of the formats that the members use. It is the newest version that
-    /// all members supported when this configuration was created.
+    /// The cluster version: the version of the data formats that the members use. It is the newest version
+    /// that all members supported when this configuration was created.
     #[must_use]
     pub const fn cluster_version(&self) -> u32 {
         self.cluster_version

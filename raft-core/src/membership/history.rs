@@ -1,5 +1,5 @@
-//! Stores the configurations of the log. The newest configuration in the log is in force. If a truncation
-//! removes this configuration, the previous one is in force again. `[Raft §6]`
+//! Stores the configurations of the log. The newest configuration in the log is in effect. If a truncation
+//! removes this configuration, the previous one is in effect again. `[Raft §6]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::membership::configuration::Configuration;
 use crate::types::LogIndex;
 
+/// The configurations, each with the index of its log entry.
 /// Invariant (configurations): the indexes ascend. The first element is the configuration at the last entry
 /// of the newest snapshot. If there is no snapshot, the first element is `None` with index 0.
 #[derive(Clone, Debug)]
@@ -21,20 +22,21 @@ impl Configurations {
         Self(vec![(set_at, configuration)])
     }
 
-    /// The configuration in force.
+    /// The configuration in effect.
     pub(crate) fn latest(&self) -> Option<&Arc<Configuration>> {
         self.0.last().and_then(|(_, configuration)| configuration.as_ref())
     }
 
-    /// The index of the entry that set the configuration in force.
+    /// The index of the entry that set the configuration in effect.
     pub(crate) fn latest_index(&self) -> LogIndex {
         self.0.last().map_or(LogIndex::ZERO, |(set_at, _)| *set_at)
     }
 
     /// Returns a configuration that contains all nodes that the leader must reach. Until the newest
-    /// configuration is committed, these include the members that it removes. They must learn of the commit,
-    /// and they become members again if the entry is truncated. The result is the newest or the previous
-    /// configuration, because one of the two always contains all members of the other.
+    /// configuration is committed, these include the members that it removes. Those members must learn that
+    /// their removal is committed, and they remain members if the removal is truncated from the log. The
+    /// result is the newest or the previous configuration, because one of the two always contains all members
+    /// of the other.
     pub(crate) fn to_reach(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
@@ -44,14 +46,14 @@ impl Configurations {
         before.filter(|_| self.latest_index() > commit_index).filter(leaves).or(Some(latest))
     }
 
-    /// Returns the previous configuration, which would be in force again if the newest one were truncated.
+    /// Returns the previous configuration, which would be in effect again if the newest one were truncated.
     /// Returns `None` if the newest configuration is committed.
     pub(crate) fn before_uncommitted(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
         before.filter(|_| self.latest_index() > commit_index)
     }
 
-    /// Returns the configuration that was in force at `index`, and the index of its entry.
+    /// Returns the configuration that was in effect at `index`, and the index of its entry.
     pub(crate) fn at(&self, index: LogIndex) -> (LogIndex, Option<Arc<Configuration>>) {
         let after = self.0.partition_point(|(set_at, _)| *set_at <= index);
         self.0[after.saturating_sub(1)].clone()
@@ -77,7 +79,7 @@ impl Configurations {
         }
     }
 
-    /// Removes the configurations that are older than the one in force at `index`.
+    /// Removes the configurations that are older than the one in effect at `index`.
     pub(crate) fn compact(&mut self, index: LogIndex) {
         let after = self.0.partition_point(|(set_at, _)| *set_at <= index);
         self.0.drain(..after.saturating_sub(1));

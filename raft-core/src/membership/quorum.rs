@@ -18,7 +18,8 @@ pub enum VoteResult {
     Pending,
 }
 
-/// The voters of a configuration. A quorum is a majority of `incoming` and, if not empty, of `outgoing`.
+/// The voters of a configuration. A quorum needs a majority of `incoming`. In a joint configuration, it also
+/// needs a majority of `outgoing`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Quorum {
     /// All voters, or only the voters of the new configuration if this configuration is joint. The ids
@@ -44,7 +45,8 @@ impl Quorum {
         all
     }
 
-    /// Returns the highest value that a quorum has reached. `value` returns the value of one voter.
+    /// Returns the highest `x` such that a quorum of voters has a value of at least `x`. `value` returns the
+    /// value of one voter.
     ///
     /// For example, if the values are match indexes, the result is the last entry that a quorum has stored.
     /// Without any voters, the result is the default value.

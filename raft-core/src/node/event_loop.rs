@@ -121,8 +121,8 @@ where
             if has_paused && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
-            // The runtime reads sockets only while this task is suspended. If the next event is always ready,
-            // as in a long log replay, the task must yield. Otherwise it would delay heartbeats.
+            // The runtime reads sockets only while this task is suspended. If the task did not have to wait
+            // above, as in a long log replay, it yields here so that heartbeats are not delayed.
             if !has_paused {
                 yield_now().await;
             }
@@ -146,8 +146,8 @@ where
             is_due = until_deadline.is_zero();
             // The wait is at most an hour, because the driver's deadline can be too distant for the timer.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
-            // Resetting the timer can cost a system call, and most turns only postpone the deadline. A
-            // running timer then keeps its earlier deadline, which costs only one turn without work.
+            // Resetting the timer can cost a system call, so a running timer is only ever moved earlier. If
+            // the deadline has moved later, the timer fires early, which costs one idle iteration.
             if !is_due && (deadline < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(deadline);
             }
@@ -198,8 +198,8 @@ where
         }
         for _ in 0..MAX_BATCH {
             let Ok(event) = self.events.transport.try_recv() else { break };
-            // `self.handle` reads the clock again. If this process was suspended after it read `now`, a
-            // follower's read request could otherwise be served under an expired lease.
+            // `self.handle` reads the clock again instead of using `now`. If the process was suspended since
+            // `now`, the old time could make an expired lease look valid for a follower's read request.
             self.handle(Event::Transport(event));
         }
         // Events of the snapshot store are rare. Each batch takes all that are waiting, so that a flood of
@@ -340,7 +340,7 @@ where
     /// Answers all waiting callers with an error.
     async fn refuse_all(&mut self) {
         self.requests.close();
-        // The loop also receives the requests of callers that were waiting for room in the queue.
+        // The loop also receives the requests of callers that were waiting for a free slot in the queue.
         while let Some(request) = self.requests.recv().await {
             refuse(request);
         }

@@ -43,10 +43,10 @@ pub enum Consistency {
     /// read itself.
     Linearizable,
     /// Like `Linearizable`, but a leader that holds a lease does not ask a quorum to confirm its leadership.
-    /// [`Options::lease`](crate::Options::lease) must be set. The read can return old data if the conditions
-    /// of [`Lease`](crate::Lease) are not met.
+    /// [`Options::lease`](crate::Options::lease) must be set. The read can return stale data if the
+    /// conditions of [`Lease`](crate::Lease) are not met.
     Lease,
-    /// The result reflects the entries that this node has applied. The result can be old, because the node
+    /// The result reflects the entries that this node has applied. The result can be stale, because the node
     /// asks no other node.
     Serializable,
 }
@@ -63,18 +63,18 @@ pub struct Observation {
     pub leader: Option<NodeId>,
     /// The cluster that the node belongs to.
     pub cluster_id: Option<ClusterId>,
-    /// The configuration in force.
+    /// The configuration in effect.
     pub configuration: Option<Arc<Configuration>>,
     /// The index of the entry that set the configuration, or 0 if there is none.
     pub configuration_index: LogIndex,
     /// Whether this node knows that the configuration is committed. If the configuration is not committed,
-    /// the previous one can come into force again.
+    /// the previous one can take effect again.
     pub configuration_committed: bool,
     /// On a leader: the node to which it transfers leadership.
     pub handing_over_to: Option<NodeId>,
     /// On a leader: whether an entry of its own term is committed.
     pub own_term_committed: bool,
-    /// On a leader: whether too few voters have room on their disks for new entries.
+    /// On a leader: whether too few voters have enough disk space for new entries.
     pub lacks_room: bool,
 }
 

@@ -64,9 +64,9 @@ pub(super) struct Stopwatch {
     /// The term in which this node proposed the batches.
     term: Term,
     batches: VecDeque<Batch>,
-    /// The last entry of the log at the end of the previous turn.
+    /// The last entry of the log at the end of the previous iteration of the event loop.
     last: LogIndex,
-    /// The number of writes that were requested in the current turn, and the time of the first request.
+    /// The number of proposals in this iteration of the event loop, and when the earliest was submitted.
     requested: Option<(u64, Time)>,
     quiet_until: Time,
 }
@@ -79,7 +79,8 @@ impl Stopwatch {
         *first = at.min(*first);
     }
 
-    /// Records which stages the writes have completed in this turn. `leads` is the term, if this node leads.
+    /// Records which stages the pending writes have completed in this iteration of the event loop. `leads` is
+    /// the current term if this node is the leader.
     pub(super) fn turn(&mut self, now: Time, leads: Option<Term>, at: Positions, metrics: &Metrics) {
         let has_appended = std::mem::replace(&mut self.last, at.last) < at.last;
         let requested = self.requested.take().filter(|_| has_appended);

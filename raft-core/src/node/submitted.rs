@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 /// A submitted request. The caller must await this future. If the queue of the node was full, the future
-/// waits for room and then sends the request.
+/// waits for a free slot and then sends the request.
 #[must_use = "if the queue of the node is full, the request is sent only when this is awaited"]
 pub struct Submitted(Option<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
@@ -16,7 +16,7 @@ impl Submitted {
         Self(None)
     }
 
-    /// A future that sends the request when the node's queue has room.
+    /// A future that sends the request when the node's queue has a free slot.
     pub(super) fn waiting(sending: impl Future<Output = ()> + Send + 'static) -> Self {
         Self(Some(Box::pin(sending)))
     }

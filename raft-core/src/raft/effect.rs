@@ -74,7 +74,7 @@ pub enum Effect {
     LogDamaged {
         /// The index of the damaged entry.
         index: LogIndex,
-        /// The place of the damage, what was found there, and what was expected.
+        /// The error of the log store, which describes the damage and its location.
         reason: StoreError,
     },
     /// Stop the node.

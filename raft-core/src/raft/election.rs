@@ -32,8 +32,8 @@ use crate::types::{EntryId, HardState, NodeId, Term};
 #[derive(Clone, Debug)]
 pub(super) struct PreCandidate {
     pub(super) campaign: Campaign,
-    /// The state that the node had as a follower, for resuming that role if the leader is still alive. The
-    /// state remains valid, because a pre-candidate stays in its term.
+    /// The node's follower state, kept so that the node can resume following if the leader is still alive.
+    /// The state remains valid, because a pre-vote does not change the term.
     pub(super) follower: Follower,
 }
 
@@ -42,8 +42,8 @@ impl Raft {
     /// forgets its leader, and refuses the reads that wait for this leader. `[Raft §5.2]`
     pub(super) fn election_timeout(&mut self) {
         self.server.restart_election_timer();
-        // A candidate whose vote for itself is not durable yet does not start a new campaign. The vote of the
-        // new campaign would only queue behind the pending write.
+        // A candidate whose vote for itself is not durable yet does not start a new campaign. A new campaign
+        // would need another disk write, which would have to wait for the pending one.
         let waits_for_disk = matches!(self.role, Role::Candidate(_)) && !self.server.vote_is_durable();
         if self.server.may_campaign() {
             if !waits_for_disk {
@@ -74,8 +74,8 @@ impl Raft {
     /// `[Raft §5.2]`: "a follower increments its current term and transitions to candidate state. It then
     /// votes for itself and issues RequestVote RPCs".
     ///
-    /// `forced`: whether the leader has ordered this campaign with `TimeoutNow`, to transfer leadership. That
-    /// leader has disabled its lease reads, so voters need not wait for its lease to expire.
+    /// `forced`: whether the leader has requested this campaign with `TimeoutNow`, to transfer leadership.
+    /// That leader has disabled its lease reads, so voters need not wait for its lease to expire.
     pub(in crate::raft) fn campaign(&mut self, forced: bool) {
         self.leave_role();
         let server = &mut self.server;
@@ -114,8 +114,8 @@ impl Raft {
         if granted && self.yields_to(from, request.last_entry) {
             self.become_follower(self.server.hard_state.current_term, None);
         }
-        // Enforces told-when-durable: a refusal reports the term on the disk, which can be earlier than the
-        // term in memory.
+        // Enforces invariant `told-when-durable`: a refusal carries the term that is on the disk. The term in
+        // memory may be later, but must not be revealed before it is durable.
         let durable_term = self.server.writes.durable_hard_state().current_term;
         let term = if granted { request.term } else { durable_term };
         let response = RequestVoteResponse { term, granted, pre: true };
@@ -136,7 +136,7 @@ impl Raft {
             self.become_follower(term, None);
         }
         self.server.restart_election_timer();
-        // Enforces one-vote: the node sends its vote only when the vote is durable.
+        // Enforces invariant `one-vote`: the node sends its vote only when the vote is durable.
         self.server.send_when_vote_is_durable(from, response);
     }
 
@@ -151,8 +151,8 @@ impl Raft {
     }
 
     /// Repeats this node's own vote request to `rival`, whose pre-vote request this node has just refused.
-    /// The rival may have refused the first request because it had heard from the leader recently. Its
-    /// pre-vote request shows that it has lost contact with the leader, so it may grant its vote now.
+    /// The rival may have refused this node earlier, while it was still in contact with the leader. The rival
+    /// is now campaigning, so it has lost that contact and may grant the request.
     fn ask_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)
@@ -162,8 +162,9 @@ impl Raft {
     }
 
     /// Whether this node assumes that a leader is alive, and so refuses votes except in a leadership
-    /// transfer. It assumes so if it leads, or has heard from a leader within the election timeout. It also
-    /// assumes so until `bound_until`, because a leader's lease may rely on this node until then.
+    /// transfer. True if this node is the leader, or has heard from a leader within the election timeout.
+    /// Also true before `bound_until`, because a leader's lease may rely on this node not voting before that
+    /// time.
     fn hears_from_leader(&self) -> bool {
         let Server { now, bound_until, leader_contact, options, .. } = &self.server;
         matches!(self.role, Role::Leader(_))
@@ -172,9 +173,9 @@ impl Raft {
     }
 
     /// Handles the report that the process of `peer` seems to have ended. If `peer` is the leader, this node
-    /// asks for pre-votes without waiting for the election timeout. Other nodes grant these pre-votes as soon
-    /// as they have received the same report. If the leader's lease may still rely on this node, the node
-    /// delays its campaign until `bound_until`.
+    /// asks for pre-votes without waiting for the election timeout. Another voter can grant the pre-vote once
+    /// its own transport also reports that the leader is gone. If the leader's lease may still rely on this
+    /// node not voting, the node delays its campaign until `bound_until`.
     pub(super) fn on_gone(&mut self, peer: NodeId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
         if !follows {
@@ -297,7 +298,7 @@ impl Server {
     pub(super) fn may_campaign(&self) -> bool {
         let before = self.configurations.before_uncommitted(self.commit_index);
         let is_still_needed = before.is_some_and(|members| members.quorum().contains(self.id));
-        // Enforces no-ack-over-hole: a node that has lost entries does not campaign.
+        // Enforces invariant `no-ack-over-hole`: a node that has lost entries does not campaign.
         (self.is_voter() || is_still_needed) && !self.disk_hangs() && self.damage.is_whole(self.terms.last())
     }
 
@@ -305,7 +306,8 @@ impl Server {
     /// candidate". Entries that the voter has acknowledged and then lost still count as part of its log.
     fn is_up_to_date(&self, last_entry: EntryId) -> bool {
         let last = self.terms.last();
-        // Enforces no-ack-over-hole: `floor` is the last entry that this node may ever have acknowledged.
+        // Enforces invariant `no-ack-over-hole`: the candidate is compared with `floor`, the last entry that
+        // this node may have acknowledged, even if the disk has since lost that entry.
         let is_up_to_date = self.damage.floor_above(last).is_some_and(|floor| last_entry >= floor);
         if !is_up_to_date && last_entry >= last {
             mark!(VoteBelowFloorRefused);
@@ -313,7 +315,7 @@ impl Server {
         is_up_to_date
     }
 
-    /// Whether this node may vote for `candidate` in this term. This check enforces the invariant one-vote.
+    /// Whether this node may vote for `candidate` in this term. This check enforces the invariant `one-vote`.
     /// `[Raft Figure 2, RequestVote RPC, receiver rule 2]`: "votedFor is null or candidateId".
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         self.hard_state.voted_for.is_none_or(|voted_for| voted_for == candidate)

@@ -30,7 +30,7 @@ impl Raft {
         self.fingerprint_as(&AsNamed)
     }
 
-    /// The fingerprint that this node would have if all ids were replaced as in `naming`.
+    /// The fingerprint that this node would have if `naming` renamed all node ids and request ids.
     pub(crate) fn fingerprint_as(&self, naming: &dyn Naming) -> u128 {
         let mut mixer = Mixer::new(naming);
         self.mix(&mut mixer);
@@ -110,7 +110,8 @@ impl Raft {
             if let Fetch::Peer(peer) = fetch {
                 mixer.node(*peer);
             }
-            // Hashes whether the result of this log read will be used. For a peer, only the newest one is.
+            // Hashes whether the result of this log read will be used. Of the reads started for one peer, the
+            // leader uses only the newest.
             let counts = match (fetch, &self.role) {
                 (Fetch::Peer(peer), Role::Leader(leader)) => {
                     leader.progress.get(*peer).is_some_and(|progress| progress.fetching == Some(*id))

@@ -52,8 +52,8 @@ impl Raft {
         let echo = Echo { read_seq: request.read_seq, sent_at: request.sent_at };
         if request.term < self.server.hard_state.current_term {
             // Receiver rule 1: "Reply false if term < currentTerm". The reply is a `HeartbeatResponse`, which
-            // acknowledges no entries. The sender may have been re-elected in the current term meanwhile. It
-            // would then mistake an `AppendEntriesResponse` for an answer to a new request.
+            // says nothing about the log. If the sender has since been re-elected in the current term, it
+            // would mistake an `AppendEntriesResponse` for the reply to one of its new requests.
             self.server.refuse_earlier_term(from);
         } else if request.is_well_formed()
             && let Some((server, follower)) = self.follow(from, request.term)
@@ -69,9 +69,9 @@ impl Raft {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, term) {
             follower.commit_as_told(server, leader_commit);
-            // The follower also sends an acknowledgement in two cases. After a restart, `matched` is 0, and
-            // this low match index makes the leader search for the last common entry. If the log is damaged,
-            // the acknowledgement reports the damage again, in case the last report was lost.
+            // In two cases, a heartbeat also triggers an `AppendEntriesResponse`. First, `matched` may be too
+            // low, for example 0 after a restart. Reporting it makes the leader find out again how far the
+            // logs match. Second, the log may be damaged, and the previous report of that may have been lost.
             if follower.matched < leader_commit || server.first_hole().is_some() {
                 follower.answer_soon();
             }
@@ -92,7 +92,8 @@ impl Raft {
     /// term.
     pub(super) fn follow(&mut self, from: NodeId, term: Term) -> Option<(&mut Server, &mut Follower)> {
         let is_current = term == self.server.hard_state.current_term;
-        // Enforces leader-append-only: a leader accepts no entries from another node in its own term.
+        // Enforces invariant `leader-append-only`: a leader accepts no entries from another node in its own
+        // term.
         if is_current && self.leader_id().is_some_and(|leader| leader != from) {
             return None;
         }
@@ -106,8 +107,8 @@ impl Raft {
         Some((server, follower))
     }
 
-    /// Reports to the leader that entries are damaged, or no longer damaged. The report is part of an
-    /// acknowledgement, so the node sends one even if there is nothing new to acknowledge.
+    /// Reports to the leader that this node has found or repaired damaged log entries. The report is a field
+    /// of `AppendEntriesResponse`, so the node sends that response even without new entries to acknowledge.
     pub(super) fn report_hole(&mut self) {
         if let Role::Follower(follower) = &mut self.role {
             follower.answer_soon();
@@ -133,15 +134,15 @@ impl Follower {
         }
     }
 
-    /// Makes this node send an acknowledgement at the end of the batch, even without a request.
+    /// Schedules an `AppendEntriesResponse` for the next `Raft::drain`, even if no request is unanswered.
     pub(super) fn answer_soon(&mut self) {
         self.unanswered.get_or_insert(Echo::NONE);
     }
 
     fn on_append_entries(&mut self, server: &mut Server, from: NodeId, request: AppendEntries, echo: Echo) {
         let prev = request.prev_entry;
-        // A `prev` that this node has compacted counts as matching. Compacted entries are committed, so the
-        // log of every later leader contains them. `[Raft §5.4]`
+        // If this node has already compacted the entry `prev`, it treats `prev` as matching. Compacted
+        // entries are committed, so the log of every later leader contains them. `[Raft §5.4]`
         let matches = prev.index < server.terms.base().index || server.terms.contains(prev);
         if !matches {
             // Receiver rule 2: "Reply false if log doesn't contain an entry at prevLogIndex whose term
@@ -166,7 +167,7 @@ impl Follower {
     /// Receiver rule 5: "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
     /// entry)".
     pub(super) fn commit_as_told(&self, server: &mut Server, leader_commit: LogIndex) {
-        // Enforces commit-what-matches: the logs are known to match only through `matched`.
+        // Enforces invariant `commit-what-matches`: the logs are known to match only through `matched`.
         server.commit_index = server.commit_index.max(leader_commit.min(self.matched));
     }
 
@@ -183,14 +184,15 @@ impl Follower {
     /// durable. Acknowledgements are cumulative: after a disk sync, one of them answers several requests.
     pub(super) fn acknowledge(&mut self, server: &mut Server) {
         let (Some(leader), Some(echo)) = (self.leader, self.unanswered) else { return };
-        // Enforces ack-durable: the current term must be durable.
+        // Enforces invariant `ack-durable`: the current term must be durable.
         if !server.term_is_durable() {
             return;
         }
-        // Enforces ack-durable: `intact_through` is the last entry that is durable and undamaged.
+        // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and undamaged.
         let match_index = self.matched.min(server.intact_through());
-        // The last acknowledgement also waits until pending repairs of damaged entries are durable. An
-        // earlier one would only report the same damage again.
+        // The leader's request is fully answered only when all matched entries, and all repairs of damaged
+        // entries, are durable. Until then, the follower responds only if its match index has advanced. Other
+        // responses would just repeat a report of damage that is already being repaired.
         let is_complete = server.writes.durable_last() >= self.matched && !server.damage.is_filling();
         if is_complete || match_index > self.acknowledged {
             self.acknowledged = match_index;
@@ -213,7 +215,7 @@ impl Server {
         }
         let Some(new_from) = new_from else { return Ok(()) };
         let new = block.into_tail(new_from);
-        // Enforces truncate-on-conflict: the log has an entry with another term at `new_from`.
+        // Enforces invariant `truncate-on-conflict`: the log has an entry with another term at `new_from`.
         if new_from <= self.terms.last().index {
             if new_from <= self.commit_index {
                 return Err(self.contradicted(from, EntryId::new(new.runs()[0].term, new_from)));
@@ -252,9 +254,10 @@ impl Server {
     /// term. `read_seq` starts again at 1 in each term. So a re-elected leader could mistake an echo from its
     /// earlier term for a confirmation of new reads.
     fn refuse_earlier_term(&mut self, from: NodeId) {
-        // Enforces told-when-durable: the answer reveals the current term, so this term must be durable.
+        // Enforces invariant `told-when-durable`: the answer reveals the current term, so this term must be
+        // durable.
         if self.term_is_durable() {
-            // Enforces echo-in-term: the answer echoes no values of the outdated message.
+            // Enforces invariant `echo-in-term`: the answer echoes no values of the outdated message.
             self.answer_heartbeat(from, Echo::NONE);
         }
     }
@@ -275,15 +278,18 @@ impl Server {
         self.send(to, Message::AppendEntriesResponse(response));
     }
 
-    /// Returns the values to echo. An echoed `sent_at` is a *promise* to vote for no other candidate for one
-    /// election timeout. A node that cannot promise this echoes a zero time instead. `[Ongaro §6.4.1]`
+    /// Returns the `read_seq` and `sent_at` to echo to the leader. An echoed `sent_at` is a *promise* to vote
+    /// for no other candidate for one election timeout. A node that cannot promise this echoes a zero time
+    /// instead. `[Ongaro §6.4.1]`
     ///
-    /// Invariant (promise-kept): a node makes the promise only if neither its own crash nor the leader's can
-    /// make it break the promise. First, the node's term must be durable. Otherwise the node could return to
-    /// an earlier term after a crash, and obey a delayed `TimeoutNow` of that term. Second, leases must be
-    /// enabled on the node. Otherwise the node campaigns as soon as the leader's process seems to have ended.
+    /// Invariant (promise-kept): a node makes the promise only if it can keep it even when the node or the
+    /// leader crashes. There are two conditions. First, the node's term must be durable. Otherwise the node
+    /// could return to an earlier term after a crash, and obey a delayed `TimeoutNow` of that term. Second,
+    /// leases must be enabled on the node. Otherwise the node campaigns as soon as the leader's process seems
+    /// to have ended.
     fn promise(&self, echo: Echo) -> Echo {
-        // Enforces promise-kept: only a node with a durable term and with leases makes the promise.
+        // Enforces invariant `promise-kept`: the node echoes `sent_at` only if its term is durable and leases
+        // are enabled.
         let keeps = self.term_is_durable() && self.options.lease.is_some();
         if keeps { echo } else { Echo { sent_at: Time::ZERO, ..echo } }
     }

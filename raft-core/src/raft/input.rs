@@ -14,7 +14,7 @@ pub struct Ticket(pub u64);
 /// One input of [`Raft::step`](crate::Raft::step).
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The time of [`Raft::next_deadline`](crate::Raft::next_deadline) has come.
+    /// The deadline returned by [`Raft::next_deadline`](crate::Raft::next_deadline) has passed.
     Tick,
     /// A message from a peer.
     Message {

@@ -21,7 +21,7 @@ use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
 /// After a commit, the leader waits `heartbeat_interval / ANNOUNCEMENTS` before it sends the new commit index
-/// in a message of its own. With default options, the delay is 2 ms.
+/// in a separate `Committed` message. With default options, the delay is 2 ms.
 const ANNOUNCEMENTS: u32 = 50;
 
 /// The state that only a leader has.
@@ -38,8 +38,9 @@ pub(super) struct Leader {
     /// Whether lease reads are disabled for the rest of this term. The leader disables them when it sends
     /// `TimeoutNow`, because voters may then elect the successor before the lease ends.
     pub(super) lease_is_off: bool,
-    /// Set while no quorum has answered for nearly an election timeout: the time of the last heartbeat. The
-    /// leader steps down at the next heartbeat unless a quorum has answered by then.
+    /// The send time of the latest heartbeat, if the leader is about to lose its quorum. It is set when no
+    /// quorum has responded for nearly an election timeout. The leader steps down at the next heartbeat
+    /// unless a quorum has responded by then.
     pub(super) asks_since: Option<Time>,
     /// When to send the commit index to followers that do not know it yet.
     pub(super) announce_at: Option<Time>,
@@ -84,7 +85,7 @@ impl Leader {
         }
     }
 
-    /// `[Raft §5.3]`: "The leader appends the command to its log as a new entry". At the end of the batch,
+    /// `[Raft §5.3]`: "The leader appends the command to its log as a new entry". At the next `Raft::drain`,
     /// the entry goes to the followers and to the leader's disk at the same time. `[Ongaro §10.2.1]`
     pub(super) fn propose(
         &mut self,
@@ -154,7 +155,8 @@ impl Leader {
     /// copy of an entry only if the copy is durable and undamaged.
     pub(super) fn advance_commit(&mut self, server: &mut Server) {
         let reached = self.reached(server, server.intact_through(), |progress| progress.match_index);
-        // Enforces commit-own-term: all entries from `term_start` on are of this term. `[Raft Figure 8]`
+        // Enforces invariant `commit-own-term`: all entries from `term_start` on are of this term.
+        // `[Raft Figure 8]`
         if reached > server.commit_index && reached >= self.term_start {
             let before = std::mem::replace(&mut server.commit_index, reached);
             self.reads.unpark(reached);
@@ -168,8 +170,8 @@ impl Leader {
         self.uncommitted.committed(server.commit_index.min(server.writes.durable_last()));
     }
 
-    /// The highest value, such as a match index, that all voters of some quorum have reached. `own` is the
-    /// value of this node, and `of` returns the value of another voter.
+    /// The highest `x` such that a quorum of voters has a value (for example a match index) of at least `x`.
+    /// `own` is the value of this node, and `of` returns the value of another voter.
     pub(super) fn reached<T: Ord + Copy + Default>(
         &self,
         server: &Server,
@@ -229,7 +231,8 @@ impl Leader {
         is_missing && has_asked
     }
 
-    /// Returns a follower to the probe state if its answer to an AppendEntries or to a snapshot is overdue.
+    /// Moves each follower whose response to an AppendEntries or a snapshot is overdue to the state `Probe`.
+    /// The leader then checks again how far that follower's log matches.
     fn probe_stalled(&mut self, now: Time, election_timeout: std::time::Duration) {
         for (_, progress) in self.progress.iter_mut() {
             let is_stalled = match &progress.state {

@@ -26,7 +26,8 @@ pub enum Message {
     /// A leader sends its commit index to a follower that has all entries. The follower responds only if its
     /// term is later than the leader's: it then reports that term in a [`HeartbeatResponse`].
     Committed(Committed),
-    /// A leader orders its successor to campaign at once. The successor sends no response. `[Ongaro §3.10]`
+    /// In a leadership transfer, the leader asks its successor to campaign at once. The successor sends no
+    /// response. `[Ongaro §3.10]`
     TimeoutNow(TimeoutNow),
     /// A follower asks its leader for a read index. `[Ongaro §6.4]`
     ReadIndex(ReadIndex),
@@ -96,9 +97,9 @@ pub struct AppendEntries {
     pub blocks: Blocks,
     /// The `commitIndex` of the leader. This index can be after the last entry in `blocks`.
     pub leader_commit: LogIndex,
-    /// The number of the newest *read round*, in which the leader checks for waiting reads that it still
-    /// leads. A round succeeds when a quorum echoes its number. Rounds count from 1 in each term, and 0 means
-    /// that no round has begun.
+    /// The number of the leader's newest *read round*: a round of heartbeats that confirms its leadership
+    /// before it serves linearizable reads. A round succeeds when a quorum echoes its number. The numbers
+    /// start at 1 in each term, and 0 means that no round has begun.
     pub read_seq: u64,
     /// The send time on the leader's clock. Followers echo this time to extend the leader's lease.
     pub sent_at: Time,
@@ -140,8 +141,8 @@ pub struct AppendEntriesResponse {
     pub hole: Option<LogIndex>,
     /// The `read_seq` of the newest request that this response answers, or 0 if the response is unsolicited.
     pub read_seq: u64,
-    /// The `sent_at` of the newest request if the follower promises to vote for no other candidate,
-    /// otherwise 0. See [`HeartbeatResponse::sent_at`].
+    /// The `sent_at` of the newest request, or 0. By echoing the time, the follower promises to vote for no
+    /// other candidate for one election timeout. See [`HeartbeatResponse::sent_at`].
     pub sent_at: Time,
 }
 
@@ -193,18 +194,19 @@ pub struct HeartbeatResponse {
     /// The `sent_at` of the heartbeat, or 0. By echoing the time, the follower promises to vote for no other
     /// candidate for one election timeout. The leader's lease relies on this promise.
     pub sent_at: Time,
-    /// The send time of the heartbeat that this response answers, even if the field `sent_at` above is 0. The
-    /// leader calculates the round-trip time from this value.
+    /// The send time of the heartbeat that this response answers. Unlike `sent_at`, it is set even if the
+    /// follower makes no promise. The leader calculates the round-trip time from this value.
     pub answers: Time,
     /// The send time on the follower's clock, from which the leader calculates [`TimeoutNow::lapses_at`].
     pub clock: Time,
     /// Whether the follower would campaign if it received [`TimeoutNow`]. It would only if it is a voter, its
     /// log has lost no entries, and its disk keeps up with the writes.
     pub can_lead: bool,
-    /// Whether the follower's disk is full or has little room.
+    /// Whether the follower's disk is full or nearly full.
     pub disk_is_full: bool,
-    /// The least up-to-date last entry with which a candidate can get the follower's vote. The leader uses it
-    /// to choose a successor that can win. `None` if the follower cannot vote now. `[Raft §5.4.1]`
+    /// The follower votes only for a candidate whose last entry is at least as up-to-date as this entry. The
+    /// leader uses this value to choose a successor that can win. `None` if the follower cannot vote now.
+    /// `[Raft §5.4.1]`
     pub votes_from: Option<EntryId>,
 }
 
@@ -218,14 +220,14 @@ pub struct Committed {
     pub leader_commit: LogIndex,
 }
 
-/// Orders the successor to campaign at once, without a pre-vote. `[Ongaro §3.10]`
+/// Asks the target of a leadership transfer to campaign at once, without a pre-vote. `[Ongaro §3.10]`
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct TimeoutNow {
     /// The term of the leader.
     pub term: Term,
-    /// When this message expires, on the receiver's clock. The message expires no later than the leader gives
-    /// up the transfer, so a delayed message cannot start an election afterwards.
+    /// When this message expires, on the receiver's clock. The message has expired by the time the leader
+    /// gives up the leadership transfer, so a delayed message cannot start an election afterwards.
     pub lapses_at: Time,
 }
 

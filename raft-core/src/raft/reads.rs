@@ -8,8 +8,8 @@
 //! Invariant (lease): when a quorum has answered a message, the leader holds a lease that starts at the
 //! message's send time. The voters of this quorum have promised to vote for no other candidate for one
 //! election timeout. The lease is shorter than this timeout by the allowed clock drift, so the lease expires
-//! before the promises do. When the leader orders a successor to campaign, it disables lease reads for the
-//! rest of its term. `[Ongaro §6.4.1]`
+//! before the promises do. When the leader sends `TimeoutNow` to transfer leadership, it disables lease reads
+//! for the rest of its term. `[Ongaro §6.4.1]`
 
 pub(crate) mod forwarded;
 pub(crate) mod rounds;
@@ -60,7 +60,8 @@ impl Raft {
 impl Leader {
     fn take_read(&mut self, server: &mut Server, reader: Reader, proof: ReadProof) {
         let waiting = self.reads.len();
-        // Enforces read-after-own-commit: a read gets no read index until an entry of this term is committed.
+        // Enforces invariant `read-after-own-commit`: a read gets no read index until an entry of this term
+        // is committed.
         let own_term_committed = server.commit_index >= self.term_start;
         if own_term_committed && proof == ReadProof::Lease && self.holds_lease(server) {
             server.answer_read(reader, Ok(server.commit_index));
@@ -73,7 +74,8 @@ impl Leader {
 
     fn holds_lease(&self, server: &Server) -> bool {
         let Some(lease) = server.options.lease else { return false };
-        // Enforces lease: `answered_at` is when the leader sent a message, not when the answer arrived.
+        // Enforces invariant `lease`: the lease starts at `answered_at`. Despite its name, this is when the
+        // leader sent the answered message, not when the answer arrived.
         let since = self.reached(server, server.now, |progress| progress.answered_at);
         !self.lease_is_off && server.now < since + lease.lasts(server.options.election_timeout)
     }

@@ -1,10 +1,10 @@
-//! Membership changes: the leader appends one configuration at a time, and each is in force as soon as it is
+//! Membership changes: the leader appends one configuration at a time, and each takes effect as soon as it is
 //! appended. `[Raft §6]`
 //!
 //! Invariant (one-change): a leader appends a configuration only when the previous configuration and an entry
-//! of the leader's term are committed. Without that entry, two successive leaders could commit with
-//! majorities that share no node. The dissertation does not require that entry (`[Ongaro §4.1]`). Ongaro
-//! published the correction on the raft-dev mailing list in 2015.
+//! of the leader's term are committed. Without the second condition, two successive leaders could commit with
+//! majorities that share no node. The dissertation omits this condition (`[Ongaro §4.1]`). Ongaro published
+//! the correction on the raft-dev mailing list in 2015.
 //! Invariant (joint-is-left): a cluster never stays in joint consensus. When a joint configuration is
 //! committed, the leader appends the final configuration of the change. If the leader fails first, the next
 //! leader appends the final configuration.
@@ -31,11 +31,11 @@ impl Leader {
         let too_early = ProposeError::Change(ChangeError::TooEarly);
         let Some(latest) = server.configurations.latest() else { return Err(too_early) };
         let index = server.configurations.latest_index();
-        // Enforces one-change: an entry of this leader's term is committed.
+        // Enforces invariant `one-change`: an entry of this leader's term is committed.
         if server.commit_index < self.term_start {
             return Err(too_early);
         }
-        // Enforces one-change: the previous configuration is committed.
+        // Enforces invariant `one-change`: the previous configuration is committed.
         if index > server.commit_index || latest.is_joint() {
             return Err(ProposeError::Change(ChangeError::InProgress { index }));
         }
@@ -54,7 +54,7 @@ impl Leader {
         id
     }
 
-    /// Makes the leader replicate to all members of the configuration in force. Until this configuration is
+    /// Makes the leader replicate to all members of the configuration in effect. Until this configuration is
     /// committed, the leader also replicates to the members that the configuration removes. The leader
     /// replicates to no other nodes.
     pub(super) fn follow_configuration(&mut self, server: &Server) {
@@ -86,12 +86,13 @@ impl Leader {
     pub(super) fn advance_configuration(&mut self, server: &mut Server) {
         let Some(latest) = server.configurations.latest() else { return };
         let is_committed = server.configurations.latest_index() <= server.commit_index;
-        // Enforces one-change: the newest configuration and an entry of this leader's term must be committed.
+        // Enforces invariant `one-change`: the newest configuration and an entry of this leader's term must
+        // be committed.
         if !is_committed || server.commit_index < self.term_start {
             return;
         }
-        // Enforces joint-is-left: the leader appends the final configuration, even if an earlier leader has
-        // started the change.
+        // Enforces invariant `joint-is-left`: the leader appends the final configuration, even if an earlier
+        // leader has started the change.
         if latest.is_joint() {
             let next = latest.after_joint();
             self.append_configuration(server, next);
@@ -102,8 +103,8 @@ impl Leader {
         }
     }
 
-    /// Promotes one `Promotable` learner that has caught up with the leader's log to a voter. Other learners
-    /// have to wait until this promotion is committed. `[Ongaro §4.2.1]`
+    /// Makes one `Promotable` learner a voter, if it has caught up with the leader's log. Other learners have
+    /// to wait until this promotion is committed. `[Ongaro §4.2.1]`
     fn promote(&mut self, server: &mut Server) {
         let last = server.terms.last().index;
         let mut caught_up = None;

@@ -35,8 +35,7 @@ enum Next {
 }
 
 impl Leader {
-    /// Sends each peer as many entries as its *window* allows. The window limits the number and the bytes of
-    /// unanswered messages.
+    /// Sends each peer as many entries as the limits on in-flight messages and bytes allow.
     pub(super) fn replicate(&mut self, server: &mut Server) {
         let peers: smallvec::SmallVec<[NodeId; 8]> = self.progress.ids().collect();
         for peer in peers {
@@ -68,8 +67,8 @@ impl Leader {
         let Some(term) = server.terms.term_at(prev) else { return Next::Snapshot };
         let prev_entry = EntryId::new(term, prev);
         let asks = matches!(progress.state, ProgressState::Probe { .. });
-        // If `prev_entry` is damaged in the leader's log, the probe carries no entries. The peer may well
-        // lack `prev_entry`, which the leader cannot send, and would then reject the entries after it.
+        // If the leader's copy of `prev_entry` is damaged, the leader sends an empty AppendEntries to ask
+        // whether the peer has that entry. Including later entries would be wasted if the peer lacks it.
         if nothing_new || (asks && server.damage.next_hole(prev) == Some(prev)) {
             return Next::Send(prev_entry, Blocks::new());
         }
@@ -78,16 +77,16 @@ impl Leader {
             None if progress.next_index <= server.readable_from(progress.next_index) => {
                 Next::Fetch(progress.next_index)
             }
-            // The leader cannot send the next entry, because its copy is damaged. It sends an empty probe
-            // instead, to learn whether the logs match through `prev_entry`.
+            // The leader cannot send the next entry, because its copy is damaged. It sends an empty
+            // AppendEntries instead, to learn whether the logs match through `prev_entry`.
             None if asks && progress.match_index < prev => Next::Send(prev_entry, Blocks::new()),
             None => Next::Nothing,
         }
     }
 
-    /// Asks the peers about entries that are damaged in the leader's own log. The leader cannot send such an
-    /// entry, but a peer may have it. If the peer has an entry with the same index and term, the leader
-    /// continues with the entries after it. The leader repeats the question at each heartbeat.
+    /// Lets replication continue past entries that are damaged in the leader's own log. The leader cannot
+    /// send such an entry, so it checks whether the peer already has one with the same index and term. If the
+    /// peer does, the leader continues with the next entry. The leader repeats the check at each heartbeat.
     pub(super) fn skip_own_holes(&mut self, server: &Server) {
         self.progress.iter_mut().for_each(|(_, progress)| progress.skip_hole(&server.damage));
     }
@@ -153,7 +152,8 @@ impl Leader {
         let is_possible = match_index <= server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from).filter(|_| is_possible) else { return };
         // If a peer has answered all messages and then acknowledges fewer entries than before, it has
-        // restarted. It no longer knows how far the logs match, so the leader probes it again.
+        // restarted. A restarted peer has forgotten how far the logs match, so the leader repeats the
+        // consistency check (`probe`).
         let has_forgotten = match_index < progress.match_index && progress.is_idle();
         let is_news = progress.matched(match_index, has_hole);
         if has_forgotten {
@@ -177,8 +177,9 @@ impl Leader {
             return;
         }
         // The peer claims to lack an entry that it has acknowledged. Either the response is outdated, or the
-        // peer has lost durable entries. The leader does not retry at once, because such a peer would reject
-        // the retry as well. The match index does not decrease, see `on_hole`.
+        // peer has lost durable entries. The leader does not retry at once, because a peer that has lost the
+        // entry would reject the retry as well. The match index stays unchanged, because a commit may already
+        // rely on it.
         if prev_index <= progress.match_index {
             progress.lost_acknowledged |= matches!(progress.state, ProgressState::Probe { .. });
             return;
@@ -194,7 +195,8 @@ impl Leader {
         progress.next_index = next.max(progress.match_index.next());
     }
 
-    /// Handles a report that messages to the peer may be lost: probes the peer after a heartbeat interval.
+    /// Handles a report that messages to the peer may be lost. The leader pauses replication to the peer for
+    /// one heartbeat interval, and then retries with a single AppendEntries (a probe).
     pub(super) fn on_unreachable(&mut self, server: &Server, peer: NodeId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
         match progress.state {
@@ -232,7 +234,7 @@ impl Leader {
         if is_complete {
             progress.received = *last;
         }
-        // The pause doubles after each failure, because the cause can persist, such as the peer's full disk.
+        // Backs off exponentially after failures, because their cause (such as a full disk) can persist.
         let pause = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(LONGEST_PAUSE) };
         progress.failed_snapshots = if is_complete { 0 } else { progress.failed_snapshots + 1 };
         *retry_at = server.now + server.options.election_timeout * pause;

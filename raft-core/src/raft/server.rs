@@ -54,7 +54,7 @@ pub(super) struct Server {
     pub(super) next_fetch: u64,
     /// The id of the next request for a read index that this node sends to its leader.
     pub(super) next_request: u64,
-    /// Whether the disk of the log is full or has little room.
+    /// Whether the disk of the log is full or nearly full.
     pub(super) disk_is_full: bool,
     /// The newest snapshot that the snapshot store has published (made durable and available).
     pub(super) snapshot: SnapshotMeta,
@@ -65,11 +65,11 @@ pub(super) struct Server {
     /// When this node last received a message from a leader. Reset to `None` when the node starts, campaigns,
     /// or learns that the leader's process has ended.
     pub(super) leader_contact: Option<Time>,
-    /// Until this time, the node refuses all votes, because a leader's lease may rely on that refusal. Votes
-    /// in a leadership transfer are the exception. `[Ongaro §6.4.1]`
+    /// Until this time, the node refuses all votes, except in a leadership transfer. A leader's lease may
+    /// rely on no other leader being elected before this time. `[Ongaro §6.4.1]`
     pub(super) bound_until: Time,
-    /// When a former leader reports the outcomes of its waiting proposals as unknown. `None` if the node
-    /// leads, or has not led since it started.
+    /// The time at which this node, having lost leadership, fails its pending proposals with `Unknown`.
+    /// `None` if the node leads, or has not led since it started.
     pub(super) outcomes_lapse_at: Option<Time>,
     pub(super) effects: Vec<Effect>,
     pub(super) halted: bool,
@@ -90,7 +90,8 @@ impl Server {
         self.writes.append(block);
     }
 
-    /// Puts the configurations in `block` into force. `[Raft §6]`
+    /// Decodes and records the configuration entries in `block`. They take effect without waiting for a
+    /// commit. `[Raft §6]`
     pub(super) fn adopt_configurations(&mut self, block: &Block) -> Result<(), Halt> {
         if !block.holds_configuration() {
             return Ok(());
@@ -120,7 +121,7 @@ impl Server {
         self.effects.push(Effect::Send { to, message });
     }
 
-    /// The configuration in force: the newest one in the log, committed or not.
+    /// The configuration in effect: the newest one in the log, committed or not.
     pub(super) fn configuration(&self) -> Option<&Arc<Configuration>> {
         self.configurations.latest()
     }
@@ -154,11 +155,11 @@ impl Server {
         self.damage.first_hole(self.terms.last())
     }
 
-    /// The last entry that this node may acknowledge, count for a commit, or apply. All entries through it
-    /// are durable and undamaged.
+    /// The last entry that this node may acknowledge, count towards a commit quorum, or apply. All entries
+    /// through it are durable and undamaged.
     pub(super) fn intact_through(&self) -> LogIndex {
         let durable = self.writes.durable_last();
-        // Enforces no-ack-over-hole: the result is before the first lost entry.
+        // Enforces invariant `no-ack-over-hole`: the result is before the first lost entry.
         self.first_hole().map_or(durable, |hole| durable.min(hole.prev()))
     }
 

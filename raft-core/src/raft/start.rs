@@ -55,14 +55,14 @@ impl Raft {
             }
         }
         let hard_state = unless_half_founded(recovered.hard_state, terms.last(), recovered.floor);
-        // Enforces promise-kept: before the restart, this node may have promised a leader to vote for no
-        // other candidate. Promises are not stored, so the node refuses votes for one election timeout.
+        // Enforces invariant `promise-kept`: before restarting, this node may have promised a leader to vote
+        // for no other candidate. Promises are not stored, so it refuses votes for one election timeout.
         let may_have_promised = hard_state.current_term > Term(0);
         let bound_until = if may_have_promised { now + options.election_timeout } else { Time::ZERO };
         let mut rng = Rng::new(Rng::new(seed).next_u64() ^ id.get());
         let mut server = Server {
             id,
-            // Enforces request-once: `ReadIndex` ids start at a random number, so a restart reuses none.
+            // Enforces invariant `request-once`: a random first `ReadIndex` id avoids reuse after a restart.
             next_request: rng.next_u64(),
             disk_is_full: false,
             rng,
@@ -92,8 +92,8 @@ impl Raft {
         if server.damage.last_hole_through(server.snapshot.last.index).is_some() {
             server.compact(None);
         }
-        // The timer above expires at once, so that a sole voter campaigns without delay. All other nodes wait
-        // for a normal timeout. So does a sole voter while a former leader may still hold a lease.
+        // The initial timer expires at once, so that a sole voter campaigns without delay. The node uses a
+        // normal timeout if it is not the sole voter, or if a former leader may still hold a lease.
         if !server.is_lone_voter() || server.may_have_followed() {
             server.restart_election_timer();
         }
@@ -159,8 +159,8 @@ fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -
 }
 
 /// Invariant (stores-agree): the log contains the snapshot's last entry or starts right after it, and no
-/// entry has a later term than the stored `current_term`. A crash cannot break the rule about terms: a node
-/// stores a leader's term before it stores entries or a snapshot from that leader.
+/// entry has a later term than the stored `current_term`. The second condition holds even after a crash,
+/// because a node stores a leader's term before it stores entries or a snapshot from that leader.
 fn check_recovered(
     current_term: Term,
     terms: &LogTerms,

@@ -81,8 +81,8 @@ impl Raft {
     /// The time at which a former leader reports the outcomes of its waiting proposals as unknown. `None` if
     /// the node leads, or has not led since it started.
     ///
-    /// A leader that steps down for lack of a quorum gives up at once, because it may not learn the outcomes
-    /// for hours. A leader that steps down for another reason waits for one election timeout, because it
+    /// A leader that steps down for lack of a quorum reports them as unknown at once, because a partition can
+    /// last for hours. A leader that steps down for another reason waits for one election timeout, because it
     /// usually learns the outcomes from the next leader.
     #[must_use]
     pub const fn outcomes_lapse_at(&self) -> Option<Time> {
@@ -96,8 +96,8 @@ impl Raft {
         leader.transfer.map(|transfer| transfer.to)
     }
 
-    /// Whether this node leads and reaches a quorum, but the reachable voters with free disk space form none.
-    /// Small entries, such as commands that delete data, may still be committed.
+    /// Whether this node is the leader and can reach a quorum, but too few of the reachable voters have free
+    /// disk space to form a quorum. Small entries, such as commands that delete data, may still be committed.
     #[must_use]
     pub fn lacks_room(&self) -> bool {
         matches!(&self.role, Role::Leader(leader) if leader.lacks_room(&self.server))

@@ -1,4 +1,4 @@
-//! Draws a run as an HTML page with a table: a row for each step, and a column for each node.
+//! Draws a simulation as an HTML page with a table: a row for each step, and a column for each node.
 //!
 //! If a step has changed the state of a node, the cell shows the new state. The colour of a cell shows the
 //! role of the node.
@@ -21,7 +21,7 @@ td,th{border:1px solid #d0d7de;padding:4px 8px;text-align:left;vertical-align:to
 .leader{background:#dafbe1} .candidate{background:#ffd8b5} .pre-candidate{background:#fff8c5} .down{background:#d0d7de} \
 .violation{background:#ffebe9;padding:10px}";
 
-/// Draws a run. `violation` is the violation at the end of the run, if there is one.
+/// Returns the HTML page for a recorded run. `violation` is the failure that ended the run, if any.
 #[must_use]
 pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option<&Violation>) -> String {
     let (mut rows, mut before) = (String::new(), Vec::new());

@@ -52,7 +52,7 @@ use transport::NodeTransport;
 
 type SimDriver = Driver<SimLog, NodeTransport, NodeSnapshots, SimMachine>;
 
-/// The bit that is set in the tickets of operators' requests, and clear in those of clients.
+/// The bit of a request id (`Ticket`) that is set for operator requests and clear for client requests.
 const OPERATOR: Ticket = Ticket(1 << 63);
 
 /// The parameters of a cluster.
@@ -69,7 +69,7 @@ pub struct Setup {
     pub options: Options,
     /// The conditions under which nodes take snapshots.
     pub policy: SnapshotPolicy,
-    /// The random seed for the election timeouts of the initial processes, and for the disks of real stores.
+    /// Seeds the election timeouts of each node's first start, and the simulated disks under `stores`.
     pub seed: u64,
     /// Opens real stores for each node. If this is `None`, the nodes use [`SimLog`] and
     /// [`SimSnapshots`](super::sim_snapshots::SimSnapshots).
@@ -80,9 +80,9 @@ pub struct Setup {
 
 #[derive(Clone)]
 pub(super) struct Sent {
-    /// The place of the sender: its position among the nodes, counted from 0.
+    /// The index of the sending node.
     pub(super) from: usize,
-    /// The place of the receiver.
+    /// The index of the receiving node.
     pub(super) to: usize,
     /// The hash of the whole message.
     pub(super) digest: u64,
@@ -128,7 +128,7 @@ pub struct Tally {
 #[derive(Default)]
 pub(super) struct Output {
     pub(super) sent: Vec<Sent>,
-    /// The places of the sender and the receiver of each snapshot transfer that has started.
+    /// The node indexes of the sender and the receiver of each snapshot transfer that has started.
     pub(super) offered: Vec<(usize, usize)>,
     pub(super) ended: Vec<(Ticket, Answer)>,
 }
@@ -141,7 +141,7 @@ pub(super) struct Cluster {
     /// The true time: the global time of the simulation. The clocks of the nodes can deviate from it.
     now: Time,
     nodes: Vec<SimNode>,
-    /// The snapshot transfers in progress, by the places of sender and receiver.
+    /// The snapshot transfers in progress, keyed by the node indexes of sender and receiver.
     transfers: BTreeMap<(usize, usize), Transfer>,
     last_transfer: u64,
     pub(super) checker: Checker,
@@ -152,7 +152,6 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a cluster and starts its nodes.
     pub(super) fn new(setup: Setup) -> Result<Self, Violation> {
         let founder = founder(setup.voters, setup.learners);
         let cluster_id = Some(founder.cluster_id());
@@ -198,7 +197,7 @@ impl Cluster {
         &self.nodes[place]
     }
 
-    /// The places of the members of the newest committed configuration.
+    /// The node indexes of the members of the newest committed configuration.
     pub(super) fn members(&self) -> Vec<usize> {
         let members = self.checker.agreed().map_or(&self.founder, |agreed| agreed);
         members.members().iter().map(|member| place_of(member.id)).collect()
@@ -226,8 +225,8 @@ impl Cluster {
         promotable(self.checker.agreed().into_iter().flat_map(|members| members.members()))
     }
 
-    /// Whether the nodes for which `is_in` is `true` are a quorum of every configuration that is committed or
-    /// can still be committed.
+    /// Whether the nodes that `is_in` selects form a quorum in the newest committed configuration, and in
+    /// every later one that can still be committed.
     pub(super) fn is_quorum(&self, is_in: impl Fn(usize) -> bool) -> bool {
         let wins = |members: &Configuration| quorum::is_quorum(members.quorum(), |id| is_in(place_of(id)));
         let mut in_play = self.checker.in_play().peekable();
@@ -254,13 +253,12 @@ impl Cluster {
             || (0..self.nodes.len()).filter(|place| is_in(*place)).any(is_electable)
     }
 
-    /// The state of the snapshot transfer from one node to another.
     pub(super) fn transfer(&self, from: usize, to: usize) -> Option<&TransferState> {
         self.transfers.get(&(from, to)).map(|transfer| &transfer.state)
     }
 
-    /// The number of requests that running members have not answered. Removed nodes do not count, because
-    /// they may never learn the outcome of their last proposals.
+    /// The number of unanswered requests on running members. Nodes that were removed from the cluster are
+    /// excluded, because they may never learn the outcome of their last proposals.
     pub(super) fn unanswered(&self) -> usize {
         self.members().into_iter().map(|member| self.node(member).unanswered()).sum()
     }
@@ -301,7 +299,7 @@ pub(super) fn founder(voters: usize, learners: usize) -> Configuration {
     Configuration::new(1, members.collect()).expect("distinct ids and names, and at least one voter")
 }
 
-/// Describes the node at `place` as a member of a configuration.
+/// Creates the `Member` record for the node with index `place`.
 pub(super) fn member(place: usize, role: MemberRole) -> Member {
     Member {
         id: node_id(place),

@@ -1,7 +1,7 @@
 //! Random numbers that depend only on a seed, a stream and a counter, and not on earlier random numbers.
 //!
-//! Each part of a run has its own numbered stream, so a change in one part does not affect the random choices
-//! in other parts.
+//! Each component of a simulation uses its own numbered sequence of random numbers, called a stream. A change
+//! to one component therefore does not affect the random choices of other components.
 
 use std::time::Duration;
 

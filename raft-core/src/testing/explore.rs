@@ -1,9 +1,9 @@
 //! Searches all states that a small cluster can reach, breadth first, for violations of the
 //! [rules](super::rules).
 //!
-//! The simulator follows one history of a large cluster at a time. The exploration follows all histories of a
-//! small cluster within [`Bounds`]. The exploration runs the real [`Raft`](crate::Raft) of each node with a
-//! simulated disk. The network is a set of messages in flight.
+//! The random simulator tests one execution of a large cluster at a time. This model checker tests all
+//! executions of a small cluster within [`Bounds`]. It runs the real [`Raft`](crate::Raft) of each node with
+//! a simulated disk. The network is a set of messages in flight.
 //!
 //! In each state, the search tries every possible action, and checks the rules after it:
 //!
@@ -13,7 +13,7 @@
 //! * A node crashes. Its disk keeps any prefix of the pending writes.
 //! * A client or an operator sends a request.
 //!
-//! States with equal [fingerprints](crate::Raft::fingerprint) have the same future, so the search continues
+//! States with equal [fingerprints](crate::Raft::fingerprint) behave identically, so the search continues
 //! from only one of them. The search finds a shortest sequence of actions that breaks a rule, because it is
 //! breadth first.
 //!
@@ -49,13 +49,13 @@ pub struct Report {
     pub states: u64,
     /// The number of actions tried.
     pub actions: u64,
-    /// The number of actions from the first state to the newest states.
+    /// The search depth reached so far, as a number of actions from the initial state.
     pub depth: u32,
     /// The number of states that are `depth` actions away from the first state.
     pub newest: u64,
     /// Whether all states within the bounds are explored.
     pub is_complete: bool,
-    /// The number of different states of single nodes.
+    /// The number of distinct per-node states, as opposed to states of the whole cluster.
     pub local_states: usize,
     /// The number of different messages.
     pub messages: usize,
@@ -87,7 +87,7 @@ struct Search {
     /// search misses one of them. Among n states, n² / 2⁶³ such collisions are expected: one in 900 runs
     /// with 100 million states.
     seen: Seen,
-    /// For each state after the first, the edge over which the search has found it.
+    /// For each state except the initial one: the predecessor state and the action that first led to it.
     trail: Vec<Edge>,
     reached: Vec<Reached>,
     /// The states at the current depth, in the order of `trail`.

@@ -1,4 +1,4 @@
-//! Tests an implementation of [`LogStore`] against each sentence of its contract.
+//! Tests an implementation of [`LogStore`] against each requirement of its contract.
 //!
 //! An implementer writes a [`LogHarness`], which opens, runs, crashes and damages the store, and calls
 //! [`check_log_store`]. The suite compares the events, the answers and the recovered data of the store with a
@@ -25,8 +25,8 @@ pub trait LogHarness {
     /// The log store under test.
     type Store: LogStore;
 
-    /// Opens the store on the medium. `floor` describes the newest published snapshot. The suite closes a
-    /// store before it opens the next one.
+    /// Opens the store on the medium. `floor` describes the node's newest durable snapshot. The suite closes
+    /// a store before it opens the next one.
     ///
     /// # Errors
     /// The store refuses to open.
@@ -41,7 +41,7 @@ pub trait LogHarness {
     }
 
     /// Runs the store like [`run`](Self::run), but the process crashes after `crash.after` operations on the
-    /// medium. Afterwards the medium contains the writes that `crash.leaves` selects.
+    /// medium. `crash.leaves` determines which unsynced writes survive.
     ///
     /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
     /// skips the checks that need a crash.
@@ -72,7 +72,7 @@ pub trait LogHarness {
 }
 
 sentences! {
-    /// A sentence of the contract of [`LogStore`].
+    /// A requirement of the contract of [`LogStore`].
     LogSentence {
         Order: "writes take effect in the order of submit, their parts in the order of the fields",
         Durable: "Durable never names a write that could be lost, nor one after such a write",

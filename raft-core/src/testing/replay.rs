@@ -20,13 +20,13 @@ use crate::raft::message::Message;
 /// A cluster that performs recorded steps.
 pub(super) struct Player {
     pub(super) cluster: Cluster,
-    /// The links, by the places of sender and receiver.
+    /// The sent messages, keyed by the node indexes of sender and receiver.
     links: BTreeMap<(usize, usize), Link>,
     /// The message that the last step has delivered.
     pub(super) delivered: Option<Message>,
 }
 
-/// All messages that were sent on a link.
+/// All messages that were sent from one node to another.
 #[derive(Default)]
 struct Link {
     messages: Vec<Sent>,

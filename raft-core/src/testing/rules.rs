@@ -1,4 +1,4 @@
-//! The safety rules that the simulator and the exploration check. `[Raft Figure 3]`
+//! The safety rules that the simulator and the model checker (`explore`) check. `[Raft Figure 3]`
 //!
 //! The callers observe their nodes and pass the observations to these checks.
 
@@ -13,7 +13,7 @@ use crate::raft::input::Ticket;
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
 sentences! {
-    /// A rule that every run must keep.
+    /// A rule that every simulation must satisfy.
     Rule {
         ElectionSafety: "A term has at most one leader. [Raft §5.2]",
         ElectionQuorum: "A leader has the votes of a quorum, and of both quorums of a joint configuration. [Raft §5.2, §6]",
@@ -48,8 +48,8 @@ impl Rule {
         if is_kept { Ok(()) } else { Err(Violation::new(self, what())) }
     }
 
-    /// Whether only a full run, and no replay, checks this rule. Such a rule applies only after the faults
-    /// have ended, and the recorded actions do not show that moment.
+    /// Whether checking this rule needs the full simulator, rather than a replay. These rules apply only
+    /// after fault injection has stopped, and a recording does not show when that happened.
     #[must_use]
     pub const fn needs_world(self) -> bool {
         matches!(self, Self::StableLeadership | Self::Recovery)
@@ -119,7 +119,7 @@ pub(super) fn check_matching(
     Rule::LogMatching.require(found == expected, what)
 }
 
-/// The violation of a node that has given a wrong answer.
+/// Creates the `Violation` for a node that has answered a request incorrectly.
 pub(super) fn untrue(node: NodeId, ticket: Ticket, answer: &str, truth: &str) -> Violation {
     let what = format!("{} answers request {}: {answer}. But {truth}", name(node), ticket.0);
     Violation::new(Rule::TruthfulAnswers, what)

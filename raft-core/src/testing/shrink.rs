@@ -104,7 +104,7 @@ const SEARCH_BUDGET: u64 = 400_000;
 const STREAM: u64 = 4;
 
 impl Shrinker {
-    /// Replays `steps`. If they break the same rule, makes them the current run and returns `true`. Drops the
+    /// Replays `steps`. If they break the same rule, stores them in `best` and returns `true`. Drops the
     /// steps that the replay has skipped, and those after the violation.
     fn try_with(&mut self, steps: Vec<Step>) -> bool {
         if self.budget == 0 {
@@ -115,7 +115,7 @@ impl Shrinker {
         self.budget = self.budget.saturating_sub(happened.len() as u64 + 20);
         let same = found.filter(|(_, violation)| violation.rule == self.best.violation.rule);
         let Some((_, violation)) = same else { return false };
-        // `happened` ends with the step that breaks the rule.
+        // `happened` ends at the violation, so `zip` drops all later steps.
         let played = steps.into_iter().zip(traces).zip(happened);
         let (steps, traces) = played.filter(|(_, happened)| *happened).map(|(kept, _)| kept).unzip();
         (self.best.recording, self.best.violation) = (Recording { steps, traces }, violation);

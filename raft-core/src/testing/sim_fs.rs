@@ -6,9 +6,9 @@
 //! * A write changes only the cache. After a power failure, each sector of 512 bytes that has changed since
 //!   the last sync has its new bytes, its old bytes, or some of both. The sectors are independent of each
 //!   other and of the length of the file.
-//! * A name that was created, moved or removed can survive or not, until its folder is synced. After a power
-//!   failure, a moved file has its old name or its new one. If the name of a file or folder was not synced,
-//!   the file or folder can be missing after a power failure, even if the contents were synced.
+//! * A power failure can undo a creation, rename or removal until the parent folder is synced. A renamed
+//!   file then has either its old name or its new one. A new file or folder can be missing, even if its
+//!   contents were synced.
 //! * A failed sync makes nothing durable. The next sync succeeds, but does not make this data durable either.
 //!
 //! A test first runs a program to count its [`operations`](SimFs::operations). Then it runs the program again
@@ -59,8 +59,8 @@ type SyncSites = Arc<Mutex<BTreeMap<SyncSite, bool>>>;
 #[derive(Clone)]
 pub struct SimFs {
     disk: Arc<Mutex<Disk>>,
-    /// The call sites of syncs. A disk shares them with the disks that result from its crashes, so a
-    /// suppressed sync stays suppressed after a crash.
+    /// The call sites of syncs. The copy of the disk that a simulated crash returns shares this map, so a
+    /// suppressed sync stays suppressed after the crash.
     sites: SyncSites,
 }
 
@@ -196,7 +196,7 @@ impl SimFs {
         Ok(disk.files[&disk.find_file(path.as_ref())?].cached().to_vec())
     }
 
-    /// Replaces the bytes of an existing file, on the medium and in the cache.
+    /// Replaces the bytes of an existing file, both on disk and in the page cache.
     ///
     /// # Errors
     /// There is no such file.
@@ -207,7 +207,7 @@ impl SimFs {
         Ok(())
     }
 
-    /// Flips bit `bit` (of byte `bit / 8`) of a file, on the medium and in the cache.
+    /// Flips bit `bit` (of byte `bit / 8`) of a file, both on disk and in the page cache.
     ///
     /// # Errors
     /// There is no such file ([`ErrorKind::NotFound`]) or bit ([`ErrorKind::UnexpectedEof`]).
@@ -217,7 +217,7 @@ impl SimFs {
         self.set_contents(path, bytes)
     }
 
-    /// Flips a bit in every copy of `pattern` in every file, on the medium and in the cache. Returns the
+    /// Flips a bit in every copy of `pattern` in every file, both on disk and in the page cache. Returns the
     /// number of copies.
     pub fn damage(&self, pattern: &[u8]) -> usize {
         self.disk().files.values_mut().map(|file| file.damage(pattern)).sum()

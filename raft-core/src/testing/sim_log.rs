@@ -31,7 +31,7 @@ struct State {
     reads: VecDeque<ReadRequest>,
     /// Whether the disk has failed. No write becomes durable after that, and the store ignores new writes.
     poisoned: bool,
-    /// Whether the disk is full. In this case, only writes with nothing but a hard state become durable.
+    /// Whether the disk is full. If so, a write can complete only if it changes just the hard state.
     full: bool,
     sink: Sink<LogEvent>,
     fuse: Fuse,
@@ -87,8 +87,8 @@ impl SimLog {
         lock(&self.state).reads.len()
     }
 
-    /// Makes up to `count` writes durable, oldest first. Reports only the newest of these writes, as after
-    /// one sync, and returns its id. On a full disk, stops before the first write that needs space.
+    /// Makes up to `count` writes durable, oldest first. Emits a single `Durable` event for the newest of
+    /// them, and returns that write's id. On a full disk, stops before the first write that needs space.
     pub fn complete_writes(&self, count: usize) -> Option<WriteId> {
         let state = lock(&self.state);
         let needs_room = |write: &Write| {

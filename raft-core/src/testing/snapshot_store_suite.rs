@@ -1,8 +1,8 @@
-//! Tests an implementation of [`SnapshotStore`] against each sentence of its contract.
+//! Tests an implementation of [`SnapshotStore`] against each requirement of its contract.
 //!
 //! An implementer writes a [`SnapshotHarness`], which opens, runs, crashes and damages the store, and calls
 //! [`check_snapshot_store`]. The suite crashes the store at every I/O operation, and varies which unsynced
-//! writes survive. The reopened store must have the old snapshots or the new ones, and must accept more.
+//! writes survive. The reopened store must have the old snapshots or the new ones, and must remain usable.
 
 mod crashes;
 mod creating;
@@ -37,8 +37,8 @@ pub trait SnapshotHarness {
     }
 
     /// Calls `work`, and then runs the store like [`run`](Self::run). The process crashes after `crash.after`
-    /// operations on the medium, including the operations of `work`. Afterwards the medium contains the
-    /// writes that `crash.leaves` selects.
+    /// operations on the medium, including the operations of `work`. `crash.leaves` determines which unsynced
+    /// writes survive.
     ///
     /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
     /// skips the checks that need a crash.
@@ -67,7 +67,7 @@ pub trait SnapshotHarness {
 }
 
 sentences! {
-    /// A sentence of the contract of [`SnapshotStore`].
+    /// A requirement of the contract of [`SnapshotStore`].
     SnapshotSentence {
         Reported: "exactly one of Created, Published or Failed follows each create and publish, in order",
         Served: "latest, source and reader give the newest published snapshot as it was written",

@@ -1,4 +1,4 @@
-//! Tests an implementation of [`StateMachine`] against each sentence of its contract.
+//! Tests an implementation of [`StateMachine`] against each requirement of its contract.
 //!
 //! An implementer calls [`check_state_machine`] with functions that create state machines and valid commands.
 //! The suite applies one log of commands, no-ops and configurations to several machines, in different
@@ -17,7 +17,7 @@ use crate::types::{LogIndex, Term};
 const ENTRIES: u64 = 240;
 
 sentences! {
-    /// A sentence of the contract of [`StateMachine`].
+    /// A requirement of the contract of [`StateMachine`].
     MachineSentence {
         OneReply: "apply adds exactly one reply for each entry, no-ops and configurations included, after those that exist",
         Deterministic: "state and replies are a function of the entries alone",
@@ -99,8 +99,7 @@ where
 
     fn deterministic(&mut self, straight: &Run<M>) -> Checked {
         let check = "the same entries again";
-        // Creates an extra machine first. A machine whose result depends on other machines in the process
-        // then fails the check.
+        // Create an extra state machine first, to expose state that is shared between instances.
         drop((self.fresh)());
         let again = self.applied(check, |_| 1)?;
         compare(MachineSentence::Deterministic, check, straight, &again)
@@ -116,8 +115,7 @@ where
         Ok(())
     }
 
-    /// Checks that a frozen copy gives the same bytes before and after the machine applies the rest of the
-    /// log.
+    /// Checks that the view returned by `freeze` does not change when the machine applies more entries.
     fn frozen(&mut self, straight: &Run<M>) -> Checked {
         for at in [0, 1, ENTRIES / 3, ENTRIES - 1] {
             let check = format!("freezing after entry {at}");

@@ -23,12 +23,12 @@ pub struct Crash {
 pub enum Leaves {
     /// All writes. Only the process has ended, so the page cache of the operating system survives.
     Cache,
-    /// The power has failed. All synced writes survive, and [`PowerLoss`] selects among the others.
+    /// The power has failed. All synced writes survive, and [`PowerLoss`] selects which unsynced ones do.
     Medium(PowerLoss),
 }
 
 impl Leaves {
-    /// The outcomes that a suite tries for a crash after `point` operations. `point` seeds the random ones.
+    /// The kinds of data loss to test for a crash after `point` operations. `point` is also the random seed.
     pub(super) const fn all(point: u64) -> [Self; 8] {
         [
             Self::Cache,
@@ -46,9 +46,9 @@ impl Leaves {
 /// The maximum number of crash points. No store needs this many operations for the few writes of a check.
 const MAX_POINTS: u64 = 10_000;
 
-/// Calls `crash` for a crash after 0, 1, 2, … operations, each with all outcomes of [`Leaves::all`]. Stops
-/// once the store finishes its work before the crash in all outcomes. `crash` returns whether the store has
-/// finished, or `None` if the harness does not support crashes.
+/// Calls `crash` for every crash point (after 0, 1, 2, … operations) and every kind of data loss in
+/// [`Leaves::all`]. Stops at the first point where the store always finishes its work before the crash.
+/// `crash` returns whether the store has finished, or `None` if the harness does not support crashes.
 ///
 /// Returns whether the harness supports crashes.
 pub(super) fn crash_everywhere<F>(
@@ -106,7 +106,7 @@ impl fmt::Display for Crash {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{check}: the contract says \"{sentence}\", but {found}")]
 pub struct SuiteFailure<S> {
-    /// The sentence of the contract that the implementation breaks.
+    /// The requirement of the contract that the implementation breaks.
     pub sentence: S,
     /// The name of the check that has failed.
     pub check: String,
@@ -114,9 +114,9 @@ pub struct SuiteFailure<S> {
     pub found: String,
 }
 
-/// The result for an implementation that keeps its contract.
+/// The result for an implementation that satisfies its contract.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Passed<S> {
-    /// The sentences of the contract that the harness cannot test.
+    /// The requirements of the contract that the harness cannot test.
     pub skipped: Vec<S>,
 }

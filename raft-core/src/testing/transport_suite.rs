@@ -1,4 +1,4 @@
-//! Tests an implementation of [`Transport`] against each sentence of its contract.
+//! Tests an implementation of [`Transport`] against each requirement of its contract.
 //!
 //! An implementer writes a [`TransportHarness`], which starts nodes, cuts links and collects events. The
 //! implementer then calls [`check_transport`], which sends messages and snapshots between up to three nodes,
@@ -46,7 +46,7 @@ pub trait TransportHarness {
 }
 
 sentences! {
-    /// A sentence of the contract of [`Transport`].
+    /// A requirement of the contract of [`Transport`].
     TransportSentence {
         Unaltered: "a message is never altered",
         Sender: "each message is delivered with the id of its sender",

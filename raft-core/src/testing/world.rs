@@ -43,8 +43,8 @@ pub struct Report {
     pub tally: Tally,
     /// The simulated time that the run took.
     pub simulated: Duration,
-    /// The time until the repaired quorum served requests, in thousandths of an election timeout. `None` if
-    /// no quorum could be repaired.
+    /// The time from the end of fault injection until a quorum served requests, in thousandths of an election
+    /// timeout. `None` if too many nodes were damaged to restore a working quorum.
     pub recovered_in: Option<u64>,
 }
 
@@ -133,7 +133,6 @@ impl World {
         self.queue.push(self.now + wait, event);
     }
 
-    /// Performs an action now.
     fn act(&mut self, node: usize, action: Action) -> Result<(), Violation> {
         if let Some(recording) = &mut self.recording {
             recording.steps.push(Step { at: self.now, node, action: action.clone() });
@@ -193,7 +192,7 @@ impl World {
         }
     }
 
-    /// Whether the node is up, and has not restarted since its start number `incarnation`.
+    /// Whether the node is up and has not restarted: its start count still equals `incarnation`.
     fn is_same_process(&self, node: usize, incarnation: u64) -> bool {
         self.sites[node].incarnation == incarnation && self.cluster.node(node).is_up()
     }
@@ -236,7 +235,7 @@ impl World {
         if is_cut || self.cluster.node(peer).is_up() { Ok(()) } else { self.act(node, Action::Gone(peer)) }
     }
 
-    /// Creates the cluster on the first node. Repeats later, because a crash can lose the first entry.
+    /// Initializes the cluster on the first node. Reschedules itself, because a crash can undo this.
     fn initialize(&mut self) -> Result<(), Violation> {
         if self.plan.setup.founded {
             return Ok(());
@@ -337,8 +336,8 @@ impl World {
     fn schedule_restart(&mut self, node: usize) {
         let site = &mut self.sites[node];
         let ends = !std::mem::replace(&mut site.is_down, true);
-        // Peers detect the end of a process, because its machine refuses connections. Peers do not detect a
-        // power failure.
+        // Half of the crashes model a killed process, which peers detect because its machine refuses
+        // connections. The other half model a power failure, which peers do not detect.
         if ends && site.dice.chance(500) {
             for other in (0..self.cluster.node_count()).filter(|other| *other != node) {
                 let wait = self.plan.network.delay.draw(&mut site.dice);

@@ -15,8 +15,8 @@ use crate::support::{
     pre_vote_answer, request_vote, timeout_now, vote, voters,
 };
 
-/// Node 1 with a damaged entry at `index`. The node had acknowledged the entry before, so it may be
-/// committed.
+/// Creates node 1 with a damaged entry at `index`. The node had acknowledged the entry before the damage, so
+/// the entry may be committed.
 fn damaged_at(terms: &[u64], index: u64) -> Peer {
     let mut node = Peer::with_log(terms);
     assert!(node.disk.log.damage(LogIndex(index)));
@@ -71,8 +71,8 @@ fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
     assert_eq!(node.sent_to(3), [vote(3, false), vote(4, true)]);
 }
 
-/// A node that has lost the last entries of its log may know the id of the last lost entry. Such a node votes
-/// only for candidates that have all the lost entries, because those entries may be committed.
+/// A node has lost the last entries of its log, but still knows the id of the last one. The node votes only
+/// for candidates that have all the lost entries, because those entries may be committed.
 #[test]
 fn a_node_with_a_lost_tail_votes_only_for_candidates_that_have_it() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -152,8 +152,8 @@ fn the_leader_sends_a_lost_tail_again() {
     }
 }
 
-/// A node keeps its term and its cluster id if it knows that it has lost all log entries. A node forgets both
-/// values only if a crash interrupted the creation of its cluster.
+/// A node keeps its term and its cluster id even if it detects that all its log entries are lost. A node
+/// forgets both values only if a crash interrupted the creation of its cluster.
 #[test]
 fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
     let mut net = Network::of(3);
@@ -179,7 +179,8 @@ fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
 }
 
 /// A follower installs a snapshot while conflicting entries are still on its disk, because their truncation
-/// is pending. Compaction must not make the log start at such an entry, even if the power fails.
+/// is pending. Compaction must not record a conflicting entry as the log's base (the last compacted entry),
+/// even if the power fails.
 #[test]
 fn a_snapshot_does_not_move_the_start_of_the_log_to_an_entry_that_will_be_truncated() {
     for power_fails in [false, true] {
@@ -268,8 +269,8 @@ fn an_entry_stays_damaged_if_the_node_crashes_before_its_repair_is_durable() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((4, None)));
 }
 
-/// If a damaged entry sets new members, the node uses the previous members until the entry is repaired. The
-/// node does not campaign during this time.
+/// If a damaged entry holds a new configuration, the node uses the previous configuration until the entry is
+/// repaired. The node does not campaign during this time.
 #[test]
 fn a_damaged_configuration_takes_effect_when_it_is_repaired() {
     let grown = configuration_block(entry(1, 2), &voters(1..=5));
@@ -323,8 +324,8 @@ fn leader_with_a_small_cache() -> Peer {
     Peer::with_log(&[1; 20]).with_options(options).elected()
 }
 
-/// When a leader counts copies for a commit, it does not count its own copy of a damaged entry or of any
-/// later entry.
+/// When a leader counts replicas to advance the commit index, it excludes its own copy of a damaged entry or
+/// of any later entry.
 #[test]
 fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
     let mut node = leader_with_a_small_cache();
@@ -337,7 +338,7 @@ fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
 }
 
 /// If an applied entry is damaged, a received snapshot that covers the entry repairs the log. If the state
-/// machine has already applied later entries than the snapshot covers, it keeps its state.
+/// machine is already ahead of the snapshot, it does not load the snapshot.
 #[test]
 fn a_snapshot_that_repairs_the_log_does_not_reset_the_state() {
     let mut node = leader_with_a_small_cache();
@@ -354,8 +355,8 @@ fn a_snapshot_that_repairs_the_log_does_not_reset_the_state() {
     assert_eq!(node.last_applied(), LogIndex(22));
 }
 
-/// A read of the log can report damage in an entry that the log has removed meanwhile. The node ignores this
-/// damage.
+/// A read of the log can report damage in an entry that was removed while the read was in progress. The node
+/// ignores this damage.
 #[test]
 fn damage_in_a_removed_entry_is_ignored() {
     let mut node = leader_with_a_small_cache();
@@ -407,7 +408,8 @@ fn a_truncated_entry_is_not_repaired() {
     assert_eq!(node.log_on_disk(), [1, 1, 3]);
 }
 
-/// A leader does not choose a successor with a damaged entry, because that node would not campaign.
+/// A leader does not transfer leadership to a node with a damaged entry, because that node would not
+/// campaign.
 #[test]
 fn a_node_with_a_damaged_entry_is_no_successor() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]).elected();
@@ -424,8 +426,8 @@ fn a_node_with_a_damaged_entry_is_no_successor() {
     assert_eq!(node.hands_over_to(None), Ok(id(2)));
 }
 
-/// A node refuses to start if it has acknowledged an entry of a later term than its stored current term. The
-/// disk has lost the later term, in which the node may have voted.
+/// A node refuses to start if its stored current term is earlier than the term of an entry that it has
+/// acknowledged. The disk has lost the later term, in which the node may have voted.
 #[test]
 fn a_node_that_has_lost_its_term_does_not_start() {
     let (_, recovered) = SimLog::open(Disk::with_log(&voters(1..=3), &[1, 1]).log, Arc::new(|_| {}));
@@ -453,8 +455,8 @@ fn led_by_the_only_complete_log() -> Network {
     net
 }
 
-/// If an operator chooses a successor that lacks committed entries, the leader continues to lead, because the
-/// successor cannot win an election.
+/// If an operator transfers leadership to a node that lacks committed entries, the leader continues to lead,
+/// because that node cannot win an election.
 #[test]
 fn an_operator_cannot_depose_the_only_node_that_can_lead() {
     let mut net = led_by_the_only_complete_log();
@@ -464,8 +466,8 @@ fn an_operator_cannot_depose_the_only_node_that_can_lead() {
 }
 
 /// A leader finds a damaged entry that it has already applied. The only other running voter lacks this entry
-/// and cannot win an election, so the leader stays. The leader takes a snapshot, which replaces the damaged
-/// entry, and sends the snapshot to the follower.
+/// and cannot win an election, so the leader keeps its leadership. The leader takes a snapshot, which
+/// replaces the damaged entry, and sends the snapshot to the follower.
 #[test]
 fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
     let mut net = led_by_the_only_complete_log();
@@ -482,7 +484,8 @@ fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
 }
 
 /// An uncommitted entry in the middle of the leader's log is damaged, so the only running follower cannot
-/// catch up. That follower cannot win without the leader's vote, so the leader stays and serves reads.
+/// catch up. That follower cannot win without the leader's vote, so the leader keeps its leadership and
+/// serves reads.
 #[test]
 fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed() {
     let small = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
@@ -538,9 +541,8 @@ fn a_leader_finds_a_successor_that_has_the_damaged_entries() {
     }
 }
 
-/// Only the leader has the last entry, and the entry is damaged. The logs of the followers equal the leader's
-/// log through the entry before the damaged one. The leader can therefore transfer leadership, and the
-/// cluster still accepts writes.
+/// Only the leader has the last entry, and the entry is damaged. The followers have all earlier entries. The
+/// leader can therefore transfer leadership, and the cluster still accepts writes.
 #[test]
 fn a_damaged_entry_that_only_the_leader_has_stops_no_writes() {
     let mut net = Network::with_logs(&[&[1, 1, 1], &[1, 1], &[1, 1]]);
@@ -550,7 +552,7 @@ fn a_damaged_entry_that_only_the_leader_has_stops_no_writes() {
 }
 
 /// The leader cannot read entry 4, so it cannot replace the conflicting entries at the end of node 2's log.
-/// Node 2 is still a possible successor, and the cluster accepts writes.
+/// Node 2 can still take over as leader, and the cluster accepts writes.
 #[test]
 fn a_successor_may_have_old_entries_after_the_damaged_one() {
     let mut net = Network::with_logs(&[&[1, 1, 1, 2, 2], &[1, 1, 1, 1, 1, 1, 1], &[1, 1, 1]]);
@@ -565,7 +567,7 @@ fn writes_within(net: &mut Network, heartbeats: usize) -> bool {
     for _ in 0..heartbeats {
         let leader = net.numbers().find(|&number| net.node(number).role() == RoleName::Leader);
         let Some(leader) = leader else { return false };
-        // The leader refuses proposals while it transfers leadership.
+        // Ignore errors, because the leader refuses proposals while it transfers leadership.
         let _ = net.node(leader).proposes("x");
         net.heartbeats(leader, 1);
     }

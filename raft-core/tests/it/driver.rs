@@ -132,8 +132,8 @@ fn an_overwritten_proposal_ends_as_not_applied() {
     assert_eq!(cluster.node(1).commands(), ["kept"]);
 }
 
-/// A proposal ends as not applied as soon as an entry of a later term is committed before the proposal's
-/// index. Terms never decrease within a log, so the proposal can no longer be committed.
+/// A proposal fails with the outcome "not applied" as soon as an entry of a later term is committed at an
+/// earlier index. Terms never decrease within a log, so the proposal can no longer be committed.
 #[test]
 fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
     let mut cluster = Cluster::of(3);
@@ -150,8 +150,8 @@ fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
     }
 }
 
-/// The next leader may commit a proposal of the old leader. The caller at the old leader still gets its
-/// reply.
+/// The next leader may commit a proposal of the old leader. The caller that submitted the proposal still gets
+/// its reply.
 #[test]
 fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
     let mut cluster = Cluster::of(3);
@@ -309,7 +309,7 @@ fn a_read_is_served_only_after_its_index_is_applied() {
     );
 }
 
-/// When all entries are applied, a read needs only one message round with a quorum.
+/// When all entries are applied, a read needs only one round trip to a quorum.
 #[test]
 fn a_read_on_an_idle_cluster_costs_one_round() {
     let mut cluster = Cluster::of(3);
@@ -321,7 +321,7 @@ fn a_read_on_an_idle_cluster_costs_one_round() {
     assert_eq!(cluster.node(1).read_outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// A node without a leader refuses reads. A leader that is replaced refuses the reads that still wait.
+/// A node without a leader refuses reads. A deposed leader fails its pending reads.
 #[test]
 fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
     let mut cluster = Cluster::of(3);
@@ -373,7 +373,7 @@ fn invalid_options_are_refused() {
 
 // The following tests check messages that the transport cannot deliver.
 
-/// If the queues of the transport are full, the leader sends the refused entries again with the next
+/// If the queues of the transport are full, the leader sends the entries that did not fit again with the next
 /// heartbeats.
 #[test]
 fn entries_that_could_not_be_queued_are_sent_again() {
@@ -464,8 +464,8 @@ fn one_step_applies_fewer_entries_if_they_cost_more() {
     }
 }
 
-/// A leader without a quorum may be partitioned for hours. The leader therefore steps down and ends its
-/// proposals with an unknown outcome, so that the callers can ask another node.
+/// A leader without a quorum may be partitioned for hours. The leader therefore steps down and reports an
+/// unknown outcome for its pending proposals, so that the callers can ask another node.
 #[test]
 fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
     let mut cluster = Cluster::of(3);
@@ -499,8 +499,8 @@ fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() 
     assert_eq!(cluster.node(1).outcome(proposal), Some(Err(ProposeError::Unknown)));
 }
 
-/// If a leader finds a damaged entry that it has already applied, it takes a snapshot and removes the entry
-/// from its log. A follower that lacks the entry gets the snapshot instead.
+/// If a leader finds damage in an entry that it has already applied, it takes a snapshot and removes the
+/// entry from its log. A follower that lacks the entry gets the snapshot instead.
 #[test]
 fn a_leader_takes_a_snapshot_to_heal_a_damaged_entry_that_it_has_applied() {
     let options = Options { cache_bytes: 0, ..options() };

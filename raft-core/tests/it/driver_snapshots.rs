@@ -209,8 +209,8 @@ fn a_restart_without_a_snapshot_applies_everything_again() {
     }
 }
 
-/// The nodes stagger their snapshots. Writing the first snapshot takes three heartbeat intervals, so each
-/// node starts its second snapshot three intervals after the previous node does.
+/// The nodes stagger their snapshots by the time that a snapshot takes to write. Here the first snapshots
+/// take three heartbeat intervals, so the nodes start their second snapshots three intervals apart.
 #[test]
 fn the_members_write_their_snapshots_one_after_the_other() {
     let mut cluster = Cluster::with_settings(3, snapshots_every(1000, 1));

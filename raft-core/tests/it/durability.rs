@@ -1,4 +1,4 @@
-//! Tests which effects wait for the disk, and which do not.
+//! Tests which effects (actions that `Raft` asks its caller to perform) wait for the disk, and which do not.
 //!
 //! The paper requires that term, vote and log are "updated on stable storage before responding to RPCs"
 //! `[Raft Figure 2, State]`. In this library each effect is safe to carry out as soon as `Raft` returns it.
@@ -18,7 +18,7 @@ use crate::support::{
 
 // The following tests check votes.
 
-/// Regression test for etcd#12589, Invariant (one-vote): a node sends its vote only after the vote is
+/// Regression test for etcd#12589. Invariant (one-vote): a node sends its vote only after the vote is
 /// durable. Otherwise the node could forget the vote in a crash, and vote for another candidate in the same
 /// term.
 #[test]
@@ -97,7 +97,7 @@ fn a_new_node_stores_its_cluster_and_its_vote_before_it_votes() {
     assert_eq!(node.sent(), [(3, vote(2, false))]);
 }
 
-/// Regression test for etcd's asynchronous storage writes, Invariant (vote-requests-are-durable): a candidate
+/// Regression test for etcd's asynchronous storage writes. Invariant (vote-requests-are-durable): a candidate
 /// sends vote requests only after its own vote is durable. Otherwise the candidate could win, crash, and vote
 /// for another candidate in the same term. That term would then have two leaders.
 #[test]
@@ -158,8 +158,8 @@ fn an_own_vote_that_becomes_durable_after_a_lost_election_does_not_count() {
     assert_eq!((node.role(), node.leader(), node.term()), (RoleName::Follower, Some(2), 3));
 }
 
-/// If a candidate's own vote becomes durable only during its next campaign, the vote does not count in that
-/// campaign.
+/// A node starts a second campaign before its vote for itself in the first one is durable. When that old vote
+/// becomes durable, it does not count in the second campaign.
 #[test]
 fn an_own_vote_of_an_earlier_campaign_does_not_count() {
     let mut node = Peer::member_of(&voters([1]), &[1]);
@@ -207,7 +207,7 @@ fn a_waiting_message_is_dropped_when_the_term_changes() {
 
 // The following tests check acknowledgements.
 
-/// Regression test for openraft commit ee460f37, Invariant (ack-durable): a follower acknowledges entries
+/// Regression test for openraft commit ee460f37. Invariant (ack-durable): a follower acknowledges entries
 /// only after they are durable, because the leader counts each acknowledgement as a stored copy.
 #[test]
 fn entries_are_acknowledged_only_when_they_are_durable() {
@@ -222,8 +222,8 @@ fn entries_are_acknowledged_only_when_they_are_durable() {
 }
 
 /// Invariant (ack-durable): a follower acknowledges no entries before the leader's new term is durable, even
-/// if it already has these entries. Otherwise the follower could crash and then accept other entries from the
-/// leader of an earlier term.
+/// if it already has these entries. Otherwise the follower could forget the new term in a crash, and then
+/// accept conflicting entries from the leader of an earlier term.
 #[test]
 fn nothing_is_acknowledged_before_the_leaders_term_is_durable() {
     let mut node = Peer::with_log(&[1, 1, 1]);
@@ -289,8 +289,8 @@ fn refusals_heartbeats_and_pre_votes_are_answered_while_the_disk_is_stuck() {
     assert_eq!(node.said(), [(3, heartbeat_answer(6, 0))]);
 }
 
-/// Regression test for etcd/raft#8: a follower overwrites entries whose write is still running. When that
-/// write completes, the follower does not acknowledge the new entries.
+/// Regression test for etcd/raft#8: a follower overwrites entries whose write is still running. When that old
+/// write completes, the follower does not acknowledge the new entries, because they are not durable yet.
 #[test]
 fn the_write_of_overwritten_entries_does_not_acknowledge_the_new_ones() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -343,7 +343,8 @@ fn completions_are_cumulative_and_never_go_back() {
 }
 
 /// Regression test for openraft (io_ordering.md): a node stores a new current term before the entries of that
-/// term, or in the same write. A crash may leave a term without its entries, but no entry without its term.
+/// term, or in the same write. So after a crash, the stored term is never earlier than the term of a stored
+/// entry.
 #[test]
 fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
     let mut net = Network::of(3);
@@ -449,8 +450,8 @@ fn a_follower_applies_only_entries_that_are_durable_locally() {
 }
 
 /// Like `TestLeaderMsgAppSelfAckAfterTermChange` of etcd/raft: a node loses its leadership and wins it again.
-/// If writes of its first term complete after the second election, they do not count as copies of the entries
-/// of the later term.
+/// Log writes from its first term as leader complete late. These writes must not make the entries of the
+/// later term count as durable.
 #[test]
 fn a_completion_of_an_earlier_leadership_commits_nothing_in_a_later_one() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -504,9 +505,9 @@ fn entries_that_are_not_durable_stay_in_memory() {
 
 // The following tests check the order of effects.
 
-/// Invariant (safe-when-emitted): every vote and acknowledgement that a node has sent still holds if the
-/// power fails between two effects of a batch. A message that precedes a write in the batch must not depend
-/// on that write.
+/// Invariant (safe-when-emitted): a power failure between two effects of a batch must not undo a vote or an
+/// acknowledgement that was already sent. So a message that precedes a write in the batch must not depend on
+/// that write.
 #[test]
 fn effects_of_a_batch_leave_in_a_safe_order() {
     let mut node = Peer::with_log(&[1, 1]).elected();

@@ -52,7 +52,8 @@ fn a_candidate_that_crashes_does_not_give_its_term_to_another() {
         node.time_passes(ELECTION_TIMEOUT);
         node.receives(3, request_vote(2, entry(1, 1)));
         let granted = node.sent_to(3) == [vote(2, true)];
-        // The first write contains the node's vote for itself.
+        // The first write contains the node's vote for itself. If that write completed, the node has led the
+        // term and must refuse node 3.
         assert_eq!((has_led, granted), (writes > 0, writes == 0), "after {writes} writes");
     }
 }
@@ -165,8 +166,8 @@ fn a_snapshot_resets_the_size_of_uncommitted_entries() {
 }
 
 /// Regression test for etcd#13527, hashicorp#503 and dragonboat#223: a node with a full disk campaigns two
-/// election timeouts later than other nodes, which may have free space. The node does campaign eventually: if
-/// all disks are full, clients need a leader to delete data.
+/// election timeouts late, so that a node with free disk space can win first. The node does campaign
+/// eventually: if all disks are full, clients need a leader to delete data.
 #[test]
 fn a_node_with_a_full_disk_campaigns_last() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

@@ -400,8 +400,7 @@ fn a_node_that_was_away_for_long_gets_a_snapshot() {
         lab.snapshots_every = 8;
         for round in 0..9 {
             let leader = lab.leader();
-            // In every third round, the leader is isolated or down. In all other rounds, a follower is
-            // isolated or down.
+            // In every third round, isolate or crash the leader. In the other rounds, pick a follower.
             let away = if round % 3 == 1 { leader } else { 1 + leader % 3 };
             match crashes {
                 true => lab.net.crash(away),

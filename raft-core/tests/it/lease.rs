@@ -1,5 +1,6 @@
-//! Tests reads with a lease, and reads that followers serve. A leader with a lease needs no quorum round
-//! `[Ongaro §6.4.1]`. A follower asks its leader for a read index, and then serves the read itself.
+//! Tests reads with a lease, and reads that followers serve. A leader with a lease serves reads without
+//! contacting a quorum `[Ongaro §6.4.1]`. A follower asks its leader for a read index, and then serves the
+//! read itself.
 
 use std::time::Duration;
 
@@ -50,7 +51,7 @@ fn a_lease_ends_before_its_voters_may_elect_another_leader() {
     assert_eq!(node.outcome(late), Some(Ok(LogIndex(2))), "a quorum round replaces the lease");
 }
 
-/// A caller can request a quorum round although the leader has a lease.
+/// A caller can require that a quorum confirms a read, even if the leader holds a lease.
 #[test]
 fn a_caller_can_request_a_quorum_round_despite_a_lease() {
     let mut node = leader_with_lease();
@@ -69,8 +70,9 @@ fn without_the_option_there_is_no_lease() {
     assert_eq!(node.outcome(read), None);
 }
 
-/// Regression test for etcd/raft#99: after a leader has ordered a successor to campaign, it serves no more
-/// reads with its lease in this term. Voters elect such a successor without waiting for the end of the lease.
+/// Regression test for etcd/raft#99: after a leader has sent TimeoutNow to transfer leadership, it serves no
+/// more lease reads in this term. The lease is unsafe, because voters elect the transfer target without
+/// waiting for the lease to expire.
 #[test]
 fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
     let mut node = leader_with_lease();
@@ -99,7 +101,7 @@ fn a_lease_serves_no_read_before_the_first_commit_of_the_term() {
     assert_eq!(node.outcome(read), None);
 }
 
-/// An answer to a heartbeat repeats the send time of the heartbeat. The leader ignores a send time in the
+/// An answer to a heartbeat echoes the send time of the heartbeat. The leader ignores a send time in the
 /// future, which would extend its lease.
 #[test]
 fn a_time_in_the_future_does_not_extend_a_lease() {
@@ -144,8 +146,8 @@ fn answer(term: u64, request: &ReadIndex, index: Option<u64>) -> Message {
     Message::ReadIndexResponse(response)
 }
 
-/// A forwarded read ends when the leader refuses it, when the leader does not answer, and when the leader
-/// changes. No read waits forever.
+/// A read that a follower forwards to its leader fails if the leader refuses it, if the leader does not
+/// answer, or if the leader changes. No read waits forever.
 #[test]
 fn a_forwarded_read_ends_in_any_case() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -207,7 +209,7 @@ fn a_leader_handles_reads_of_followers_like_its_own() {
     assert_eq!(node.sent_to(2), [answer(3, &late, None)]);
 }
 
-/// Followers serve reads with a read index from their leader, before and after a transfer of leadership.
+/// Followers serve reads with a read index from their leader, before and after a leadership transfer.
 #[test]
 fn followers_serve_reads_before_and_after_a_transfer() {
     let mut net = Network::of(3);
@@ -226,7 +228,7 @@ fn followers_serve_reads_before_and_after_a_transfer() {
 
 // The following tests check leases during other operations.
 
-/// After a transfer of leadership, the new leader gets its own lease.
+/// After a leadership transfer, the new leader gets its own lease.
 #[test]
 fn a_leader_elected_by_a_transfer_has_a_lease() {
     let mut net = Network::with_options(&leased(), &[&[1], &[1], &[1]]);
@@ -245,7 +247,7 @@ fn leased() -> Options {
 }
 
 /// A lease must not rely on the answer of a node that has not yet stored the leader's term. Such a node could
-/// crash, forget the term, and then obey an earlier leader's delayed order to campaign (TimeoutNow). Two
+/// crash, forget the term, and then campaign because of a delayed TimeoutNow from an earlier leader. Two
 /// leaders could then serve different data.
 #[test]
 fn an_order_of_an_earlier_term_cannot_make_a_lease_stale() {
@@ -307,7 +309,7 @@ fn answers(node: &mut Peer, from: u64, sent_at: Time) {
 }
 
 /// In a joint configuration, a lease needs a majority of the old voters and a majority of the new voters. The
-/// lease ends as soon as it has expired for one of these majorities.
+/// lease expires as soon as the answers of either majority are too old.
 #[test]
 fn a_lease_in_a_joint_configuration_ends_with_the_first_of_its_two_majorities() {
     let mut node = leader_with_lease();
@@ -367,8 +369,8 @@ fn a_lease_stays_valid_when_a_voter_restarts() {
     net.elect(3);
 }
 
-/// A leader with a lease can answer a follower's request for a read index without a quorum round. The read
-/// then needs only one round trip.
+/// A leader with a lease can answer a follower's request for a read index without contacting a quorum. The
+/// read then needs only one round trip.
 #[test]
 fn a_follower_can_read_with_the_lease_of_its_leader() {
     let mut node = leader_with_lease();
@@ -398,8 +400,8 @@ fn a_late_answer_gives_a_short_lease() {
     assert_eq!(node.outcome(read), None);
 }
 
-/// If the leader of two nodes removes itself, the other node waits an election timeout before it leads, even
-/// after a restart. The old leader may still serve reads with a lease that relies on this node.
+/// If the leader of a two-node cluster removes itself, the other node waits an election timeout before it
+/// leads, even after a restart. Until then, the old leader may still serve reads under its lease.
 #[test]
 fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
     let lease = Some(Lease { max_drift_permille: DRIFT });
@@ -423,8 +425,8 @@ fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
     assert!(!matches!(net.node(2).outcome(read), Some(Ok(_))), "{:?}", net.node(2).outcome(read));
 }
 
-/// A node whose first term is not durable would forget its leader in a crash. The node's answers therefore
-/// extend no lease until that term is durable.
+/// A new node that has not yet stored any term would forget in a crash that it had a leader. So its answers
+/// extend the leader's lease only once the term is durable.
 #[test]
 fn a_node_extends_no_lease_before_its_first_term_is_durable() {
     let mut disk = Disk::blank();

@@ -15,7 +15,8 @@ fn detects_the_end_of(net: &mut Network, number: u64, gone: u64) {
     net.deliver();
 }
 
-/// Followers that detect the end of their leader's process elect a new leader without waiting for a timeout.
+/// Followers that detect that their leader's process has exited elect a new leader without waiting for a
+/// timeout.
 #[test]
 fn a_leader_whose_process_ended_is_replaced_without_a_timeout() {
     for order in [[2, 3], [3, 2]] {
@@ -31,8 +32,8 @@ fn a_leader_whose_process_ended_is_replaced_without_a_timeout() {
     }
 }
 
-/// If all followers detect the end of their leader's process at the same moment, they request pre-votes from
-/// each other. One of the followers still wins the first election.
+/// If all followers detect at the same moment that their leader's process has exited, they request pre-votes
+/// from each other. One of the followers still wins the first election.
 #[test]
 fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
     for count in [3, 5] {
@@ -53,8 +54,8 @@ fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
     }
 }
 
-/// `[Raft §5.4.1]` If two nodes request pre-votes from each other, the node with the shorter log withdraws,
-/// because the other one can win.
+/// `[Raft §5.4.1]` If two nodes request pre-votes from each other, the node with the shorter log becomes a
+/// follower again, because the node with the longer log can win.
 #[test]
 fn a_pre_candidate_withdraws_only_for_a_longer_log() {
     let mut node = Peer::with_log(&[1, 1]);
@@ -68,7 +69,8 @@ fn a_pre_candidate_withdraws_only_for_a_longer_log() {
 }
 
 /// A follower can wrongly conclude that its leader's process has ended, for example if a firewall refuses
-/// connections. The other follower still gets heartbeats and refuses the pre-vote, so the leader stays.
+/// connections. The other follower still gets heartbeats and refuses the pre-vote, so the leader keeps its
+/// leadership.
 #[test]
 fn a_false_alarm_at_one_node_deposes_no_leader() {
     let mut net = Network::of(3);
@@ -85,7 +87,8 @@ fn a_false_alarm_at_one_node_deposes_no_leader() {
 }
 
 /// `[Ongaro §6.4.1]` If leases are on, voters wait an election timeout before they replace a leader whose
-/// process seems to have ended. The leader may still run, and its lease relies on these voters.
+/// process seems to have ended. The leader may still be running, and its lease assumes that the voters elect
+/// no other node in that time.
 #[test]
 fn voters_wait_for_the_end_of_a_lease_when_their_leader_ends() {
     let lease = Some(Lease { max_drift_permille: 100 });
@@ -144,9 +147,9 @@ fn a_paused_leader_reads_waiting_answers_before_it_steps_down() {
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
 }
 
-/// Node 2 has the longer log, and detects the end of the leader's process first. Node 3 refuses its pre-vote
-/// to node 2, because node 3 still follows the leader. When node 3 detects the end too, node 2 requests the
-/// pre-vote again and wins.
+/// Node 2 has the longer log, and is the first to detect the leader's crash. Node 3 still follows the leader,
+/// so it refuses node 2's pre-vote request. When node 3 detects the crash too, node 2 repeats the request and
+/// wins.
 #[test]
 fn the_node_with_the_longer_log_wins_although_its_first_request_was_refused() {
     let mut net = Network::of(3);
@@ -160,9 +163,9 @@ fn the_node_with_the_longer_log_wins_although_its_first_request_was_refused() {
     assert_eq!((net.node(2).role(), net.node(3).leader()), (RoleName::Leader, Some(2)));
 }
 
-/// A follower can read the last heartbeat of a leader after it has detected the end of the leader's process.
-/// The follower then follows this leader again. The transport reports the ended process again, so the
-/// follower does not wait for a timeout.
+/// A delayed heartbeat can arrive after a follower has detected its leader's crash. The follower then
+/// considers the leader alive again. The transport repeats its report of the crash, so the follower need not
+/// wait for an election timeout.
 #[test]
 fn a_late_heartbeat_of_an_ended_leader_causes_no_timeout() {
     let mut net = Network::of(3);
@@ -198,7 +201,7 @@ fn a_paused_leader_does_not_treat_its_disk_as_stuck() {
 }
 
 /// If the disk of a candidate hangs, its new term is not durable. The candidate sends this term to no other
-/// node, so the leader stays.
+/// node, so the leader keeps its leadership.
 #[test]
 fn a_term_that_is_not_durable_deposes_no_leader() {
     let mut net = Network::of(5);
@@ -220,8 +223,8 @@ fn a_term_that_is_not_durable_deposes_no_leader() {
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
 }
 
-/// Followers replace a leader whose process has ended, in whichever order they detect the end of the process.
-/// The test tries all orders of four followers with different logs.
+/// Followers replace a crashed leader, regardless of the order in which they detect the crash. The test tries
+/// all orders of four followers with different logs.
 #[test]
 fn followers_replace_an_ended_leader_in_whichever_order_they_detect_it() {
     for code in 0..4_u64.pow(4) {
@@ -244,9 +247,9 @@ fn followers_replace_an_ended_leader_in_whichever_order_they_detect_it() {
     }
 }
 
-/// A voter has granted a pre-vote, and then reads the last heartbeat of the leader whose process has ended.
-/// The voter therefore refuses its vote. When the transport reports the ended process to the voter again, the
-/// candidate repeats its request and wins.
+/// A voter grants a pre-vote, and then receives a delayed heartbeat from the crashed leader. The voter
+/// considers the leader alive again, so it refuses the real vote. Once the transport has reported the crash
+/// to the voter again, the candidate repeats its request and wins.
 #[test]
 fn a_late_heartbeat_between_pre_vote_and_vote_causes_no_timeout() {
     let mut net = Network::of(3);

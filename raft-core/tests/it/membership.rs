@@ -1,4 +1,4 @@
-//! Tests changes of the members `[Raft §6]`, `[Ongaro §4]`.
+//! Tests membership changes `[Raft §6]`, `[Ongaro §4]`.
 
 use raft_core::configuration::MemberRole::{self, Learner, Promotable, Voter};
 use raft_core::configuration::{ChangeError, Member, MemberChange};
@@ -51,8 +51,8 @@ fn several_members_change_through_a_joint_configuration() {
 }
 
 /// Regression test for the bug in single-server changes that Ongaro reported in 2015. A leader refuses
-/// changes of the members until it has committed an entry of its own term. The leader also refuses a change
-/// while another one is running.
+/// membership changes until it has committed an entry of its own term. The leader also refuses a change while
+/// another change is in progress.
 #[test]
 fn a_change_waits_for_the_term_and_for_the_change_before_it() {
     let mut net = Network::founded(3, 5);
@@ -123,8 +123,8 @@ fn a_change_whose_configuration_is_too_long_for_an_entry_is_refused() {
     assert_eq!(node.changes_members(&[put(4, Learner)]), Ok(entry(2, 3)));
 }
 
-/// `[Ongaro §4.2.1]` The leader makes a promotable learner a voter once the learner has nearly caught up.
-/// Other learners stay learners.
+/// `[Ongaro §4.2.1]` The leader makes a learner with the role `Promotable` a voter once that learner has
+/// nearly caught up. Other learners stay learners.
 #[test]
 fn a_promotable_learner_becomes_a_voter_when_it_has_caught_up() {
     let mut net = Network::founded(3, 5);

@@ -1,4 +1,4 @@
-//! Tests changes of the members while messages are lost, nodes crash and leaders change `[Raft §6]`,
+//! Tests membership changes while messages are lost, nodes crash and leaders change `[Raft §6]`,
 //! `[Ongaro §4]`.
 
 use std::sync::Arc;
@@ -33,8 +33,8 @@ fn cluster(founders: u64, count: u64) -> Network {
     net
 }
 
-/// Regression test for openraft#1808: a partitioned leader appends a change of the members that reaches no
-/// other node. The next leader overwrites this entry, and the old members are in force again.
+/// Regression test for openraft#1808: a partitioned leader appends a membership change that reaches no other
+/// node. The next leader overwrites this entry, and the old members are in force again.
 #[test]
 fn an_uncommitted_change_is_rolled_back_by_the_next_leader() {
     let mut net = cluster(3, 5);
@@ -55,9 +55,9 @@ fn an_uncommitted_change_is_rolled_back_by_the_next_leader() {
     assert_eq!(net.node(1).voters(), [1, 2, 3, 4], "a new change is possible");
 }
 
-/// Regression test for etcd#7280 and openraft#1808: if a message overwrites an uncommitted change of the
-/// members, the node uses the previous members at once. In an election, the node needs only a majority of the
-/// previous members.
+/// Regression test for etcd#7280 and openraft#1808: if a message overwrites an uncommitted membership change,
+/// the node reverts to the previous configuration at once. In an election, the node needs only a majority of
+/// the previous members.
 #[test]
 fn a_node_that_rolls_back_a_change_uses_the_previous_members() {
     let mut node = Peer::with_log(&[1]);
@@ -99,8 +99,8 @@ fn a_change_by_a_leader_without_majority_commits_nothing() {
     assert_eq!(net.logs(), vec![vec![1, 2, 3, 3]; 5]);
 }
 
-/// Regression test for openraft commit cd7ff90e: a node that belongs to no cluster refuses a change of the
-/// members.
+/// Regression test for openraft commit cd7ff90e: a node that belongs to no cluster refuses a membership
+/// change.
 #[test]
 fn a_node_without_a_cluster_changes_no_members() {
     let mut blank = Peer::start(1, options(), Disk::blank());
@@ -110,8 +110,8 @@ fn a_node_without_a_cluster_changes_no_members() {
 
 /// Regression test for the bug in single-server changes that Ongaro reported in 2015. A new leader starts no
 /// change before it has committed an entry of its own term. Here the old leader adds node 5, and the new one
-/// removes node 1. Without the rule, nodes 1, 4 and 5 could commit as a majority of {1, 2, 3, 4, 5}, and
-/// nodes 2 and 3 as a majority of {2, 3, 4}.
+/// removes node 1. Without the rule, two disjoint majorities could commit: nodes 1, 4 and 5 out of {1, 2, 3,
+/// 4, 5}, and nodes 2 and 3 out of {2, 3, 4}.
 #[test]
 fn a_new_leader_changes_no_members_before_its_first_commit() {
     let mut net = cluster(4, 5);
@@ -280,8 +280,9 @@ fn a_change_to_fewer_voters_can_complete_a_waiting_read() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))), "two of three are a majority");
 }
 
-/// Regression test for matrixone#23281: a snapshot that is taken during a joint configuration contains this
-/// configuration. A node that starts from the snapshot also needs both majorities.
+/// Regression test for matrixone#23281: a snapshot taken while a joint configuration is in force contains
+/// that configuration. A node that starts from the snapshot also needs a majority of both the old and the new
+/// voters.
 #[test]
 fn a_snapshot_can_contain_a_joint_configuration() {
     let mut node = leader_in_a_joint_configuration();
@@ -311,8 +312,8 @@ fn a_snapshot_can_contain_a_joint_configuration() {
     assert_eq!(other.voters(), [1, 4, 5]);
 }
 
-/// A leader that restarts during a joint configuration needs both majorities to be elected again. The leader
-/// then completes the change.
+/// A leader that restarts during a joint configuration needs a majority of both the old and the new voters to
+/// be elected again. The leader then completes the change.
 #[test]
 fn a_restarted_leader_completes_its_joint_change() {
     let mut node = leader_in_a_joint_configuration();
@@ -332,7 +333,8 @@ fn a_restarted_leader_completes_its_joint_change() {
 // The following tests check nodes that join, and nodes that are removed.
 
 /// Like `FollowerRemovalNoElection` of hashicorp/raft: a node that was partitioned during its removal does
-/// not know that it is removed. The other nodes refuse its pre-vote requests, and the leader stays.
+/// not know that it is removed. The other nodes refuse its pre-vote requests, and the leader keeps its
+/// leadership.
 #[test]
 fn a_removed_node_that_was_partitioned_does_not_disturb_the_cluster() {
     let mut net = cluster(4, 4);
@@ -365,7 +367,7 @@ fn a_leader_can_remove_the_failed_one_of_two_voters() {
 }
 
 /// A node that has lost its disk returns with its old name and a new id. One change removes the old id and
-/// adds the new one. The joint configuration contains both, so the cluster never has fewer voters.
+/// adds the new one. The joint configuration contains both ids, so the number of voters never drops.
 #[test]
 fn a_replacement_can_have_the_name_of_the_node_that_it_replaces() {
     let mut net = cluster(3, 4);
@@ -452,9 +454,9 @@ fn a_snapshot_replaces_an_uncommitted_configuration() {
     assert_eq!((node.voters(), node.log()), (vec![1, 2, 3], vec![]));
 }
 
-// The following tests check transfers of leadership during changes of the members.
+// The following tests check leadership transfers during membership changes.
 
-/// Regression test for tikv#4045: the leader must not order a new voter to campaign before the voter has the
+/// Regression test for tikv#4045: the leader must not send TimeoutNow to a new voter before the voter has the
 /// entry that promotes it.
 #[test]
 fn a_new_voter_becomes_leader_only_after_it_knows_of_its_promotion() {
@@ -484,8 +486,8 @@ fn a_node_that_is_about_to_lose_its_vote_is_no_successor() {
     }
 }
 
-/// Regression test for etcd#12133: a successor requests votes from the voters of the newest configuration in
-/// its log, even if that configuration is not committed.
+/// Regression test for etcd#12133: the target of a leadership transfer requests votes from the voters of the
+/// newest configuration in its log, even if that configuration is not committed.
 #[test]
 fn a_successor_requests_votes_from_the_newest_configuration() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -506,8 +508,8 @@ fn a_successor_requests_votes_from_the_newest_configuration() {
     assert_eq!(node.role(), RoleName::Candidate, "two votes of five are no majority");
 }
 
-/// A leader refuses a change of the members while it transfers leadership. If a change is already running,
-/// the next leader completes it.
+/// A leader refuses a membership change while it transfers leadership. If a change is already running, the
+/// next leader completes it.
 #[test]
 fn a_change_waits_for_a_transfer_and_the_next_leader_completes_a_running_change() {
     let mut net = cluster(3, 4);

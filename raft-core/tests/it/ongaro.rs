@@ -92,7 +92,7 @@ fn pre_votes_are_not_counted_as_votes() {
     assert_eq!((node.role(), node.term()), (RoleName::Candidate, 2));
 }
 
-/// A node ignores pre-votes that were granted for another term than the one it has requested.
+/// A node counts a pre-vote only if it is for the term that the node asked about.
 #[test]
 fn a_pre_vote_for_another_term_does_not_count() {
     let mut node = Peer::with_log(&[1]).in_term(5);
@@ -168,7 +168,7 @@ fn a_node_adopts_the_term_of_a_refused_pre_vote() {
     assert_eq!((node.role(), node.term(), node.voted_for()), (RoleName::Follower, 9, None));
 }
 
-// The following tests check voters that hear from a leader, §4.2.3.
+// The following tests check how voters treat candidates while the leader is alive, §4.2.3.
 
 /// `[Ongaro §4.2.3]` A node that has heard from its leader within the election timeout refuses all vote
 /// requests, and does not adopt their term.
@@ -189,7 +189,7 @@ fn a_node_that_hears_from_its_leader_refuses_all_votes() {
     }
 }
 
-/// A leader refuses vote requests of later terms, like a follower that hears from its leader.
+/// A leader refuses vote requests of later terms, just as a follower does while its leader is alive.
 #[test]
 fn a_leader_refuses_all_votes() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -214,7 +214,7 @@ fn a_pre_candidate_may_vote_for_another_node() {
     }
 }
 
-/// A candidate can vote for a rival of a later term, even if its own campaign was ordered by the leader.
+/// A candidate can vote for a rival of a later term, even if a leadership transfer started its own campaign.
 #[test]
 fn a_candidate_may_vote_in_a_later_term() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -331,8 +331,8 @@ fn a_node_whose_messages_are_lost_still_follows_its_leader() {
 }
 
 /// Like `TestFreeStuckCandidateWithCheckQuorum` of etcd/raft: a candidate with a later term than the leader
-/// loses the election, because the voters hear from the leader. The candidate's answers tell the leader the
-/// later term, so the leader steps down and a new election follows.
+/// loses the election, because the voters still receive the leader's heartbeats. The candidate's replies to
+/// the leader carry the later term, so the leader steps down and a new election follows.
 #[test]
 fn a_candidate_with_a_later_term_makes_the_leader_step_down() {
     for entries in [false, true] {
@@ -385,8 +385,8 @@ fn reads_that_arrive_together_share_a_round() {
     assert!(tickets.iter().all(|&ticket| net.node(1).outcome(ticket) == Some(Ok(LogIndex(2)))));
 }
 
-/// A read that arrives during a round needs another round. That round starts as soon as the current one ends,
-/// and does not wait for the next heartbeat.
+/// A read that arrives during a round of heartbeats must be confirmed by the next round. The next round
+/// starts as soon as the current one ends, and does not wait for the heartbeat timer.
 #[test]
 fn the_next_round_starts_at_once() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -405,8 +405,9 @@ fn the_next_round_starts_at_once() {
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
-/// Regression test for etcd#20418 and etcd/raft#397: only a round that started after a read arrived can
-/// confirm that read. Another node may have become the leader between an earlier round and the read.
+/// Regression test for etcd#20418 and etcd/raft#397: only a round of heartbeats that started after a read
+/// arrived can confirm that read. Another node may have become the leader between an earlier round and the
+/// read.
 #[test]
 fn a_read_is_not_confirmed_by_an_answer_to_an_earlier_round() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -422,8 +423,8 @@ fn a_read_is_not_confirmed_by_an_answer_to_an_earlier_round() {
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
-/// Round numbers start again in each term, so an answer from an earlier term must not confirm a read in the
-/// current term.
+/// The heartbeat rounds that confirm reads are numbered from the start in each term. So an answer from an
+/// earlier term must not confirm a read in the current term.
 #[test]
 fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -441,8 +442,8 @@ fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(3))));
 }
 
-/// Like a heartbeat, each AppendEntries contains the number of the current read round. Acknowledgements of
-/// entries therefore confirm reads, and a busy leader needs no extra messages.
+/// Like a heartbeat, each AppendEntries contains `read_seq`, the sequence number with which followers confirm
+/// reads. Acknowledgements of entries therefore confirm reads, and a busy leader needs no extra messages.
 #[test]
 fn an_acknowledgement_of_entries_confirms_a_read() {
     let mut net = Network::of(3);
@@ -455,7 +456,7 @@ fn an_acknowledgement_of_entries_confirms_a_read() {
     assert_eq!(net.node(1).outcome(read), Some(Ok(LogIndex(2))));
 }
 
-/// If all messages of a read round are lost, the next heartbeats repeat the round.
+/// If all heartbeats sent to confirm a read are lost, the next regular heartbeats confirm the read.
 #[test]
 fn a_lost_round_is_repeated_by_the_next_heartbeats() {
     let mut net = Network::of(3);
@@ -516,11 +517,11 @@ fn reads_above_the_limit_are_refused() {
     assert_eq!(refused, [Err(ReadError::Busy { waiting: 1 << 16 }); 3]);
 }
 
-// The following tests check campaigns that a leader orders, §3.10.
+// The following tests check campaigns that TimeoutNow starts, §3.10.
 
-/// Regression test for dragonboat#223: a node campaigns at once when its leader orders it to
-/// `[Ongaro §3.10]`. The node's vote requests have the flag `forced`, so that voters grant them although they
-/// hear from the leader.
+/// Regression test for dragonboat#223: a node campaigns at once when its leader sends it TimeoutNow
+/// `[Ongaro §3.10]`. The node's vote requests have the flag `forced`, so that voters grant them even though
+/// the leader is alive.
 #[test]
 fn a_node_campaigns_at_once_when_its_leader_orders_it_to() {
     let mut net = Network::of(3);
@@ -536,7 +537,7 @@ fn a_node_campaigns_at_once_when_its_leader_orders_it_to() {
 }
 
 /// Regression test for openraft commit 1e00adfe: voters refuse a candidate with a shorter log, even if the
-/// leader has ordered its campaign.
+/// candidate is the target of a leadership transfer.
 #[test]
 fn a_campaign_on_order_still_needs_a_complete_log() {
     let mut node = Peer::with_log(&[1, 1]).following_2_in(2);
@@ -546,8 +547,8 @@ fn a_campaign_on_order_still_needs_a_complete_log() {
     assert_eq!(node.sent(), [(3, vote(4, true))]);
 }
 
-/// Regression test for openraft commit 4490c678: a node ignores an order to campaign that does not come from
-/// the current leader, or that has another term. Leaders and learners ignore all such orders.
+/// Regression test for openraft commit 4490c678: a node ignores a TimeoutNow that does not come from the
+/// current leader, or that has another term. Leaders and learners ignore every TimeoutNow.
 #[test]
 fn only_the_current_leader_can_order_a_campaign() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

@@ -66,7 +66,7 @@ fn a_candidate_reverts_to_follower_when_it_sees_a_later_term() {
 }
 
 /// `[Raft §5.1]` A leader that receives a message of a later term becomes a follower. Vote requests are an
-/// exception, because a leader ignores them `[Ongaro §4.2.3]`.
+/// exception, because a leader refuses them without adopting their term `[Ongaro §4.2.3]`.
 #[test]
 fn a_leader_reverts_to_follower_when_it_sees_a_later_term() {
     for message in messages_of(7).into_iter().filter(|message| !matches!(message, Message::RequestVote(_))) {
@@ -128,7 +128,7 @@ fn a_term_far_later_than_the_own_one_is_ignored() {
     assert_eq!((node.term(), node.leader()), (5 + Term::MAX_LEAP, Some(3)));
 }
 
-/// A leader ignores an answer with a corrupt term just below the limit for terms. Later elections still work.
+/// A leader ignores an answer with a corrupt term just below `Term::LIMIT`. Later elections still work.
 #[test]
 fn a_corrupt_term_does_not_prevent_later_elections() {
     let mut net = Network::of(3);
@@ -145,8 +145,8 @@ fn a_corrupt_term_does_not_prevent_later_elections() {
     assert_eq!(net.node(2).term(), term + 1);
 }
 
-/// A new node accepts every term below the limit, because it may join an old cluster. A new node has no term
-/// of its own to compare with.
+/// A new node accepts every term below `Term::LIMIT`, because it may join a cluster whose term is already
+/// high. The node has no term of its own by which to judge whether a term is plausible.
 #[test]
 fn a_new_node_accepts_every_term_below_the_limit() {
     let mut node = Peer::start(1, options(), Disk::blank());

@@ -88,8 +88,8 @@ fn a_candidate_counts_each_voter_once_and_only_voters() {
     assert_eq!(node.role(), RoleName::Leader);
 }
 
-/// A candidate repeats its requests, so a voter can answer several times. If a voter answers twice, the
-/// candidate counts the vote if one of the answers grants it.
+/// A candidate repeats its requests, so a voter can answer several times. The candidate counts the vote if
+/// any of these answers grants it.
 #[test]
 fn a_granted_vote_counts_before_and_after_a_refusal() {
     for answers in [[true, false], [false, true]] {
@@ -209,8 +209,8 @@ fn each_campaign_draws_a_new_random_election_timeout() {
         for _ in 0..20 {
             let before = node.now;
             node.times_out();
-            // The election timer fires twice: one heartbeat interval before the campaign, and for the
-            // campaign itself.
+            // The election timer first fires one heartbeat interval before the campaign starts. Add that
+            // interval to get the full timeout.
             let timeout = node.raft.election_timer_rings_at().saturating_since(node.now) + HEARTBEAT;
             assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 2).contains(&timeout), "{timeout:?}");
             assert!(node.now > before);

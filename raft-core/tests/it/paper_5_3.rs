@@ -119,7 +119,7 @@ fn a_follower_replaces_conflicting_entries_and_appends_new_ones() {
     }
 }
 
-/// Regression test for openraft commit 9540c904, Invariant (truncate-on-conflict): if a delayed message
+/// Regression test for openraft commit 9540c904. Invariant (truncate-on-conflict): if a delayed message
 /// contains only entries that the follower already has, the follower keeps all later entries. The follower
 /// may have acknowledged these later entries.
 #[test]
@@ -190,7 +190,7 @@ fn followers_learn_the_commit_index_soon() {
     }
 }
 
-/// Regression test for etcd#1203, Invariant (commit-what-matches): a follower commits entries only as far as
+/// Regression test for etcd#1203. Invariant (commit-what-matches): a follower commits entries only as far as
 /// its log is known to equal the leader's log `[Raft Figure 2, AppendEntries RPC]`. The follower's later
 /// entries may differ from those that the leader has committed.
 #[test]
@@ -222,9 +222,9 @@ fn a_heartbeat_of_a_new_leader_commits_nothing_before_the_logs_are_compared() {
     assert_eq!((node.log(), node.commit()), (vec![1, 3], 2));
 }
 
-/// Regression test for etcd/raft#138: a follower that requested pre-votes hears from the same leader again.
-/// The follower still knows how far its log equals the leader's log, so a heartbeat is enough to commit
-/// entries.
+/// Regression test for etcd/raft#138: a follower times out and requests pre-votes, but then hears from its
+/// leader again. The follower still knows how far its log equals the leader's log, so a heartbeat is enough
+/// to commit entries.
 #[test]
 fn a_follower_learns_the_commit_index_after_an_aborted_campaign_without_a_new_entry() {
     let mut net = Network::of(3);

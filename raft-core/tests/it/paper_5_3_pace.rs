@@ -32,8 +32,8 @@ fn bytes(appends: &[AppendEntries]) -> usize {
 
 // The following tests check how the leader finds the last common entry.
 
-/// Like `TestFastLogRejection` of etcd/raft: a leader finds the last common entry with one message for each
-/// conflicting term, and not with one for each entry `[Raft §5.3]`.
+/// Like `TestFastLogRejection` of etcd/raft: a leader finds the last common entry with one message per
+/// conflicting term, rather than one per entry `[Raft §5.3]`.
 #[test]
 fn conflicting_entries_need_one_message_for_each_term() {
     let run = |term: u64| std::iter::repeat_n(term, 10_000);
@@ -66,8 +66,8 @@ fn conflicting_entries_are_overwritten_even_by_messages_of_one_entry() {
     assert_eq!(net.logs(), vec![vec![1, 3, 3, 3, 4]; 3]);
 }
 
-/// Regression test for CCF#5325: a follower counts towards the majority of an entry only after it has
-/// acknowledged the entry. The hint in a follower's refusal does not prove that the logs are equal.
+/// Regression test for CCF#5325: a follower counts towards committing an entry only after it has acknowledged
+/// the entry. The hint in a follower's refusal does not prove that the logs are equal.
 #[test]
 fn a_hint_is_not_a_match() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();
@@ -78,7 +78,7 @@ fn a_hint_is_not_a_match() {
     assert_eq!(node.commit(), 0);
 }
 
-/// Regression test for etcd/raft#149, openraft commit cecb5de8 and openraft#1500, Invariant (progress): late
+/// Regression test for etcd/raft#149, openraft commit cecb5de8 and openraft#1500. Invariant (progress): late
 /// and repeated answers never lower the match index of a follower. The next entry to send is always after the
 /// match index.
 #[test]
@@ -89,8 +89,8 @@ fn late_answers_do_not_lower_the_match_index() {
     for stale in [matched(2, 2), matched(2, 4), conflict(2, 1, entry(0, 0)), conflict(2, 5, entry(1, 1))] {
         node.receives(2, stale.clone());
         let progress = node.progress(2);
-        // An acknowledgement below the match index may mean that the follower has restarted. The leader
-        // therefore probes the follower.
+        // An acknowledgement below the match index makes the leader probe the follower, which may have
+        // restarted. So check only the indexes, not `progress.state`.
         assert_eq!((progress.match_index, progress.next_index), (LogIndex(5), LogIndex(6)), "{stale:?}");
     }
     // The follower refuses entries in flight. The leader sends them again, starting after the match index.
@@ -144,8 +144,9 @@ fn a_follower_gets_all_entries_although_messages_are_reordered() {
     assert_eq!(net.node(1).commit(), 5);
 }
 
-/// Like `heartbeat_resp_recovers_from_probing.txt` of etcd/raft: if a probed follower lacks no entries, its
-/// answer ends probing. The leader then sends new entries without waiting for answers.
+/// Like `heartbeat_resp_recovers_from_probing.txt` of etcd/raft: the leader stops probing for the last common
+/// entry when the follower's answer shows a complete log. The leader then sends new entries without waiting
+/// for answers.
 #[test]
 fn a_probe_of_a_complete_follower_ends_with_its_answer() {
     let mut net = Network::of(3);
@@ -196,8 +197,8 @@ fn a_follower_that_has_lost_acknowledged_entries_is_probed_slowly() {
 
 // The following tests check the window: the limit on unanswered AppendEntries to one follower.
 
-/// A leader sends several messages without waiting for answers. The window limits the number of messages
-/// without an answer.
+/// A leader sends several messages without waiting for answers. The window (`max_inflight_messages`) limits
+/// the number of unanswered messages.
 #[test]
 fn a_leader_sends_messages_without_answers_up_to_the_window() {
     let mut node = leader(Options { max_inflight_messages: 3, ..options() });
@@ -245,8 +246,8 @@ fn a_message_holds_as_many_blocks_as_its_limit_allows() {
     assert_eq!(node.appends_to(2).len(), 1, "a message holds at least one block");
 }
 
-/// Regression test for etcd#14633: a leader sends entries to a failed follower until the window is full.
-/// After that, the leader sends one message per election timeout.
+/// Regression test for etcd#14633: a leader sends entries to a failed follower until it reaches the in-flight
+/// limit. After that, the leader sends one message per election timeout.
 #[test]
 fn a_failed_follower_gets_one_message_per_election_timeout() {
     let one = blocks(3, &[2])[0].encoded_bytes();
@@ -270,7 +271,7 @@ fn a_failed_follower_gets_one_message_per_election_timeout() {
 }
 
 /// Regression test for etcd/raft#54: when the transport reports a follower as unreachable, the messages in
-/// flight to that follower no longer count towards the window.
+/// flight to that follower no longer count towards the in-flight limit.
 #[test]
 fn the_window_is_empty_after_a_follower_was_unreachable() {
     let mut node = leader(Options { max_inflight_messages: 2, ..options() });
@@ -292,8 +293,9 @@ fn the_window_is_empty_after_a_follower_was_unreachable() {
     }
 }
 
-/// Regression test for openraft#584, #471 and #216: a follower gets all entries although the window holds one
-/// small message, messages are lost, and the follower restarts. The follower's match index never decreases.
+/// Regression test for openraft#584, #471 and #216: a follower gets all entries although only one small
+/// message may be in flight, messages are lost, and the follower restarts. The follower's match index never
+/// decreases.
 #[test]
 fn a_follower_gets_all_entries_through_the_smallest_window() {
     let smallest =
@@ -343,8 +345,8 @@ fn a_batch_above_the_limit_is_accepted_when_nothing_waits() {
     assert!(matches!(node.proposes("y"), Err(ProposeError::Busy { .. })));
 }
 
-/// Regression test for etcd/raft#11: uncommitted entries of earlier leaders also count towards the limit of a
-/// new leader.
+/// Regression test for etcd/raft#11: uncommitted entries of earlier leaders also count towards a new leader's
+/// `max_uncommitted_bytes`.
 #[test]
 fn uncommitted_entries_of_earlier_terms_count() {
     let options = Options { max_uncommitted_bytes: 1_000, ..options() };
@@ -362,7 +364,7 @@ fn uncommitted_entries_of_earlier_terms_count() {
 }
 
 /// Regression test for etcd#10199: uncommitted entries that another leader has removed no longer count
-/// towards the limit.
+/// towards `max_uncommitted_bytes`.
 #[test]
 fn uncommitted_entries_that_were_truncated_do_not_count() {
     let mut node = leader(Options { max_uncommitted_bytes: 1_000, ..options() });
@@ -562,8 +564,8 @@ fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
     assert_eq!((net.node(3).last(), net.node(2).wants_to_send_snapshots_to()), (net.node(2).last(), vec![]));
 }
 
-/// On a slow link, delivering a full window of messages takes longer than an election timeout. The leader
-/// sends no entry again as long as acknowledgements continue to arrive.
+/// On a slow link, delivering all in-flight messages takes longer than an election timeout. The leader
+/// retransmits nothing as long as acknowledgements continue to arrive.
 #[test]
 fn a_slow_link_gets_no_entry_twice() {
     let mut node = leader(Options { max_inflight_messages: 20, ..options() });
@@ -578,7 +580,7 @@ fn a_slow_link_gets_no_entry_twice() {
 }
 
 /// Entries can be committed before they are durable on the leader. Such entries stay in the leader's memory,
-/// so they still count towards the limit for proposals.
+/// so they still count towards `max_uncommitted_bytes`.
 #[test]
 fn a_leader_refuses_proposals_while_too_many_wait_for_its_own_disk() {
     let mut node = leader(Options { max_uncommitted_bytes: 1, ..options() });

@@ -103,7 +103,7 @@ fn figure_8_c() -> Network {
     net
 }
 
-/// Regression test for logcabin#44, Invariant (commit-own-term): an entry of an earlier term is not committed
+/// Regression test for logcabin#44. Invariant (commit-own-term): an entry of an earlier term is not committed
 /// merely because a majority has stored it. Another leader could still overwrite the entry `[Raft §5.4.2]`.
 #[test]
 fn figure_8_an_entry_of_an_earlier_term_is_not_committed_by_a_majority_alone() {

@@ -1,5 +1,5 @@
-//! Tests which configuration is in force, and how members of each role count `[Raft §6]`. The file
-//! `membership.rs` tests how the members change.
+//! Tests which configuration is in force, and which member roles count towards a majority `[Raft §6]`. The
+//! file `membership.rs` tests how the members change.
 
 use raft_core::configuration::MemberRole::{Incoming, Learner, Outgoing, Voter};
 use raft_core::{

@@ -205,8 +205,8 @@ fn a_transfer_without_acknowledgement_is_repeated() {
 }
 
 /// Like `snapshot_succeed_via_app_resp_behind.txt` of etcd/raft: a follower that waits for a snapshot gets
-/// the missing entries in another way. As soon as the follower acknowledges these entries, the leader sends
-/// the next entries.
+/// the missing entries from another node. As soon as the follower acknowledges these entries, the leader
+/// sends the next entries.
 #[test]
 fn an_acknowledgement_can_make_a_snapshot_unnecessary() {
     let mut net = net_with_an_outdated_follower();
@@ -253,8 +253,8 @@ fn a_leader_that_compacts_its_log_sends_complete_followers_no_snapshot() {
 }
 
 /// While a follower receives a snapshot, the leader keeps all log entries after that snapshot. The follower
-/// can then continue with these entries, and needs no second snapshot. The option `max_lag_bytes` limits the
-/// kept entries, but entries that the snapshot covers do not count towards this limit.
+/// can then continue with these entries, and needs no second snapshot. `max_lag_bytes` limits the total size
+/// of the kept entries. Entries that the snapshot covers do not count towards this limit.
 #[test]
 fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };

@@ -36,7 +36,7 @@ fn a_no_op_commits_entries_of_earlier_terms() {
     assert_eq!(net.node(2).applied(), [entry(1, 1), entry(2, 2), entry(2, 3), entry(3, 4)]);
 }
 
-/// Regression test for etcd#7331, Invariant (read-after-own-commit): a new leader serves no reads until it
+/// Regression test for etcd#7331. Invariant (read-after-own-commit): a new leader serves no reads until it
 /// has committed its no-op. Before that commit, the leader may not know that an acknowledged write is
 /// committed `[Raft §8]`.
 #[test]
@@ -104,9 +104,9 @@ fn a_deposed_leader_serves_no_read() {
     assert_eq!(net.node(1).outcome(read), Some(Err(ReadError::NotLeader { leader: None })));
 }
 
-/// The heartbeat rounds that confirm reads are numbered anew in each term. If a follower gets a delayed
-/// heartbeat of an earlier term, its answer must not contain the old round number. The answer carries the
-/// current term, so the old number would wrongly confirm a current round.
+/// The heartbeat rounds that confirm reads have numbers (`read_seq`) that restart in each term. If a follower
+/// gets a delayed heartbeat of an earlier term, its answer must not contain the old round number. The answer
+/// carries the current term, so the old number would wrongly confirm a current round.
 #[test]
 fn a_round_of_an_earlier_term_confirms_no_read_in_the_current_term() {
     let old = Heartbeat { term: Term(2), leader_commit: LogIndex(0), read_seq: 1, sent_at: Time::MAX };

@@ -59,8 +59,8 @@ fn a_quorum_has_reached_an_index_when_both_majorities_have() {
     }
 }
 
-/// A candidate wins when both majorities have granted their votes. The candidate loses as soon as one of the
-/// majorities has become impossible.
+/// A candidate wins with the votes of a majority of both the old and the new voters. The candidate loses as
+/// soon as either majority is out of reach.
 #[test]
 fn an_election_needs_both_majorities() {
     let all: Vec<[u32; 5]> = assignments(3).collect();
@@ -171,8 +171,8 @@ fn wished(before: &Roles, wishes: &[(u64, Wish)]) -> Result<Roles, ChangeError> 
 
 /// Regression test for the bug in single-server changes that Ongaro reported in 2015 `[Raft §6]`. The test
 /// tries all 109,375 changes of all configurations of four nodes. Each valid change leads to the requested
-/// configuration, directly or through a joint one. Each quorum of one step has a node in common with each
-/// quorum of the next step. Each invalid change returns the expected error.
+/// configuration, directly or through a joint one. The quorums of any two consecutive configurations overlap.
+/// Each invalid change returns the expected error.
 #[test]
 fn every_change_leads_to_the_requested_members_in_steps_that_overlap() {
     let configurations = pick(&[None, Some(Voter), Some(Learner), Some(Promotable)]);
@@ -229,8 +229,9 @@ fn the_model_detects_majorities_without_a_common_node() {
     assert!(!overlap(&one, &other) && !nested(&one, &other));
 }
 
-/// After a restart, a node reports the newest version that its program supports. The report changes only
-/// versions: it neither restores an earlier role of the node nor adds a removed node again.
+/// After a restart, a node reports the newest version that its program supports. The resulting
+/// `MemberChange::Upgrade` changes only version numbers. It does not undo a role change or a removal of the
+/// node.
 #[test]
 fn the_report_of_a_newer_program_changes_only_the_versions() {
     let members = voters([1, 2]);

@@ -1,11 +1,11 @@
-//! Tests nodes with too little room on their disks for new entries.
+//! Tests nodes with too little disk space for new entries.
 
 use raft_core::{Effect, Input, LogIndex, RoleName};
 
 use crate::support::{ELECTION_TIMEOUT, Network, Peer, append, entry, offer};
 
-/// A node that is down does not count as a node with room on its disk. Node 3 is down and the disk of node 2
-/// is full, so the leader reports that no majority has room for writes.
+/// A node that is down does not count as having free disk space. Node 3 is down and the disk of node 2 is
+/// full, so the leader reports that no majority has space for writes.
 #[test]
 fn a_node_that_is_down_has_no_room_for_writes() {
     let mut net = Network::of(3);
@@ -23,7 +23,7 @@ fn a_node_that_is_down_has_no_room_for_writes() {
 }
 
 /// A leader that was paused must not report full disks. The leader has heard from no other node since the
-/// pause began, so it cannot know whether the other nodes have room.
+/// pause began, so it cannot know whether the other nodes have free disk space.
 #[test]
 fn a_leader_that_was_paused_does_not_lack_room() {
     let mut net = Network::of(3);
@@ -34,8 +34,8 @@ fn a_leader_that_was_paused_does_not_lack_room() {
     assert_eq!((net.node(1).role(), net.node(1).raft.lacks_room()), (RoleName::Leader, false));
 }
 
-/// A received snapshot resets the log. The reset waits for an earlier write, and that write waits for room on
-/// the disk. The node therefore first removes the applied entries from the log, to make room.
+/// Installing a received snapshot resets the log. Here the reset is queued behind a write that is blocked by
+/// a full disk. So the node first removes the applied entries from the log, to free disk space.
 #[test]
 fn a_received_snapshot_makes_room_for_the_writes_that_wait() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

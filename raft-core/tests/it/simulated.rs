@@ -18,7 +18,7 @@ fn retaining_options() -> Options {
 }
 
 /// If a follower has a conflicting entry at the leader's last compacted index, the leader sends a snapshot.
-/// The leader could never find a common entry by probing.
+/// Probing for a common entry cannot succeed, because the leader has removed all earlier entries.
 #[test]
 fn a_follower_that_conflicts_before_the_leaders_log_gets_a_snapshot() {
     let mut net = Network::with_logs(&[&[1, 3], &[1, 3], &[1, 2, 2, 2, 2]]);
@@ -128,7 +128,7 @@ fn a_removed_node_can_still_repair_a_damaged_entry() {
     assert_eq!(acknowledged(&node.sent_to(2)), Some((1, Some(2))));
 }
 
-/// If the entries that set the members are damaged, the node uses the members in a snapshot that covers these
+/// If configuration entries are damaged, the node takes its configuration from a snapshot that covers these
 /// entries.
 #[test]
 fn a_snapshot_replaces_a_damaged_configuration() {

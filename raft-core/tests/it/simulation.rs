@@ -76,8 +76,8 @@ fn a_recorded_run_replays_to_the_last_message() {
     }
 }
 
-/// Two heartbeats of one leader can differ only in their read round and their send time. If a replay delivers
-/// the wrong heartbeat, the replay must report that it differs from the recording.
+/// Two heartbeats of one leader may be identical except for `read_seq` and the send time. If a replay
+/// delivers the wrong heartbeat, the replay must report that it differs from the recording.
 #[test]
 fn a_replay_detects_that_another_message_arrives() {
     let (seed, plan) = (1_020, short(1_020));

@@ -129,7 +129,7 @@ pub(crate) const fn request_vote(term: u64, last_entry: EntryId) -> Message {
     Message::RequestVote(RequestVote { term: Term(term), last_entry, pre: false, forced: false })
 }
 
-/// Like [`request_vote`], from a candidate that campaigns because the leader has ordered it.
+/// Like [`request_vote`], from a candidate that campaigns because it has received TimeoutNow.
 pub(crate) const fn forced_request_vote(term: u64, last_entry: EntryId) -> Message {
     Message::RequestVote(RequestVote { term: Term(term), last_entry, pre: false, forced: true })
 }
@@ -188,7 +188,8 @@ const fn append_answer(term: u64, outcome: AppendOutcome) -> Message {
     })
 }
 
-/// The match index and the first damaged entry that the last acknowledgement among `messages` reports.
+/// Finds the last acknowledgement in `messages`. Returns its match index, and the index of the follower's
+/// first damaged entry, if any.
 pub(crate) fn acknowledged(messages: &[Message]) -> Option<(u64, Option<u64>)> {
     messages.iter().rev().find_map(|message| match message {
         Message::AppendEntriesResponse(AppendEntriesResponse {
@@ -210,7 +211,7 @@ pub(crate) const fn heartbeat(term: u64, commit: u64) -> Message {
     })
 }
 
-/// The answer to a heartbeat of read round `read_seq`, from a node that can campaign.
+/// The answer to a heartbeat with the sequence number `read_seq`, from a node that can campaign.
 pub(crate) const fn heartbeat_answer(term: u64, read_seq: u64) -> Message {
     let (sent_at, clock) = (Time::ZERO, Time::ZERO);
     Message::HeartbeatResponse(HeartbeatResponse {
@@ -261,7 +262,7 @@ pub(crate) const fn timeout_now(term: u64) -> Message {
     Message::TimeoutNow(TimeoutNow { term: Term(term), lapses_at: Time::MAX })
 }
 
-/// Whether `message` orders its receiver to campaign.
+/// Whether `message` is a TimeoutNow.
 pub(crate) const fn is_order(message: &Message) -> bool {
     matches!(message, Message::TimeoutNow(_))
 }

@@ -1,4 +1,4 @@
-//! Tests transfers of leadership `[Ongaro §3.10]`, which an operator requests or a failing disk causes.
+//! Tests leadership transfers `[Ongaro §3.10]`, which an operator requests or a failing disk causes.
 
 use raft_core::configuration::MemberRole::{Learner, Voter};
 use raft_core::{EntryId, Input, LogIndex, NodeId, ProposeError, RoleName, TransferError};
@@ -8,7 +8,7 @@ use crate::support::{
     matched, members, voters, voting_answer,
 };
 
-/// The leader sends its successor all missing entries, and then orders it to campaign. The successor wins
+/// The leader sends its successor all missing entries, and then sends it TimeoutNow. The successor wins
 /// without waiting for a timeout.
 #[test]
 fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
@@ -21,8 +21,8 @@ fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
     assert_eq!(net.node(3).log(), [1, 2, 2, 3]);
 }
 
-/// A leader orders its successor to campaign only after the successor has all entries. Without these entries,
-/// the successor could not win.
+/// A leader sends TimeoutNow to its successor only after the successor has all entries. Without these
+/// entries, the successor could not win.
 #[test]
 fn a_successor_that_lacks_entries_is_not_ordered_yet() {
     let mut node = Peer::with_log(&[1]).elected();
@@ -151,7 +151,8 @@ fn a_single_node_stays_leader_while_its_disk_hangs() {
 }
 
 /// If all disks are nearly full, no node is a better leader. The leader transfers leadership only when its
-/// own log writes stall, because it then cannot apply the delete commands that would free space.
+/// own log writes stall, because stalled writes keep it from applying the delete commands that would free
+/// space.
 #[test]
 fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
     let mut net = Network::of(3);
@@ -167,8 +168,8 @@ fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
     assert_eq!((net.node(3).role(), net.node(3).last_applied()), (RoleName::Leader, LogIndex(4)));
 }
 
-/// If the successor crashes before it campaigns, the leader stays, and gives up the transfer after an
-/// election timeout.
+/// If the successor crashes before it campaigns, the leader keeps its leadership, and gives up the transfer
+/// after an election timeout.
 #[test]
 fn a_transfer_to_a_node_that_crashes_is_given_up() {
     let mut net = Network::of(3);
@@ -192,9 +193,8 @@ fn a_transfer_to_a_node_that_crashes_is_given_up() {
     assert_eq!((net.node(3).role(), net.node(3).log()), (RoleName::Follower, vec![1, 2, 2, 3]));
 }
 
-/// Regression test for dragonboat#223: an order to campaign (TimeoutNow) contains the time at which it
-/// expires, by the successor's clock. If the order arrives after the leader has given up the transfer, the
-/// successor ignores the order.
+/// Regression test for dragonboat#223: a TimeoutNow carries an expiry time, measured on the successor's
+/// clock. If the message arrives after the leader has given up the transfer, the successor ignores it.
 #[test]
 fn a_late_order_to_campaign_is_ignored() {
     let mut net = Network::of(3);
@@ -219,8 +219,8 @@ fn a_late_order_to_campaign_is_ignored() {
     assert_eq!((net.node(1).role(), net.node(3).log()), (RoleName::Leader, vec![1, 2, 2]));
 }
 
-/// If the disks of all nodes hang, the leader stays and serves reads, because no other node would be a better
-/// leader.
+/// If the disks of all nodes hang, the leader keeps its leadership and serves reads, because no other node
+/// would be a better leader.
 #[test]
 fn a_leader_whose_disk_hangs_stays_while_all_disks_hang() {
     let mut net = Network::of(3);
@@ -277,8 +277,8 @@ fn a_successor_that_would_lose_the_election_is_not_ordered_to_campaign() {
     assert_eq!(successors_of_a_stuck_leader(entry(2, 9)), []);
 }
 
-/// Returns the successors that a leader with a hanging disk tries. Node 2 can lead. Node 3 only votes, and
-/// only for candidates whose last entry is `least` or later.
+/// Stalls a leader's disk, and returns the nodes to which the leader tries to transfer leadership. Node 2 can
+/// lead. Node 3 cannot lead, and votes only for candidates whose last entry is `least` or later.
 fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
     let mut node = Peer::with_log(&[1]).elected();
     node.disk_stalls();
@@ -324,8 +324,8 @@ fn a_failed_transfer_does_not_prevent_the_next_one() {
     assert_eq!(net.node(1).hands_over_to(None), Ok(id(3)));
 }
 
-/// Regression test for openraft#1747: a leader serves reads during a transfer. The reads do not delay the end
-/// of a transfer that makes no progress.
+/// Regression test for openraft#1747: a leader serves reads during a transfer. The reads do not delay the
+/// timeout of a transfer that makes no progress.
 #[test]
 fn reads_are_served_during_a_transfer_and_do_not_delay_its_end() {
     let mut net = Network::of(3);
@@ -358,8 +358,8 @@ fn a_transfer_ends_with_the_leadership() {
     assert!(!node.sent_to(2).iter().any(is_order));
 }
 
-/// Like `TestLeaderTransferAfterSnapshot` of etcd/raft: if the successor needs a snapshot, the leader orders
-/// it to campaign only after it has the snapshot and all later entries.
+/// Like `TestLeaderTransferAfterSnapshot` of etcd/raft: if the successor needs a snapshot, the leader sends
+/// TimeoutNow only after the successor has the snapshot and all later entries.
 #[test]
 fn a_successor_that_needs_a_snapshot_gets_it_first() {
     let mut net = Network::of(3);

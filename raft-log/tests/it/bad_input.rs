@@ -308,7 +308,8 @@ fn forge(fs: &SimFs, offset: usize, at: usize, byte: u8) {
 
 #[test]
 fn an_unknown_kind_of_batch_is_refused_even_at_the_end_of_the_log() {
-    // `forge` keeps the checksum of the last batch valid, so opening must not discard it as a torn tail.
+    // `forge` keeps the checksum of the last batch valid, so `open` must not discard the batch as an
+    // incomplete write.
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     forge(&world.fs, 4096, 64, 77);
     let error = refused(&world.fs, EntryId::ZERO);
@@ -337,7 +338,8 @@ fn a_full_disk_prevents_creation_but_not_opening() {
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     let used = world.fs.image("/").unwrap().values().map(Vec::len).sum();
     world.fs.set_capacity(Some(used));
-    // The log has no mark yet, so opening has to write one.
+    // Nothing records the last batch as durable yet, so `open` has to write that record (a mark) on the full
+    // disk.
     let opening = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
     assert_eq!(opening.opened.recovered.last.index, LogIndex(2));
     let error = create(Path::new("/data/other"), world.fs.clone(), &SMALL, node_id()).unwrap_err();

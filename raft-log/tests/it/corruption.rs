@@ -1,5 +1,5 @@
 //! Damages the files of a log in many ways: flipped bits, zeros, truncation, misplaced pages, missing files.
-//! The log must report the damage, or lose no durable data. In no case may it return damaged data.
+//! The log must either report the damage or still have all durable data. It must never return damaged data.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,12 +17,14 @@ use crate::world::{Entry, State, Step, World, entries_of, snapshot};
 
 type Image = BTreeMap<String, Vec<u8>>;
 
-/// A closed log with three segments, with or without a mark at its end.
+/// A closed log with three segments. It may end with a mark, an empty batch that records all earlier batches
+/// as durable.
 struct Subject {
     fs: SimFs,
     image: Image,
     state: State,
-    /// The last entry that a later batch records as durable. Opening must never discard it as a torn tail.
+    /// The last entry that a later batch records as durable. Recovery must never discard this entry as an
+    /// incomplete write.
     safe: LogIndex,
 }
 
@@ -60,7 +62,8 @@ impl Subject {
     /// through `safe` must be in the log, and reads must return only what was written.
     fn open(&self, changed: &Image, options: &LogOptions, what: &str) -> (Outcome, String) {
         let fs = self.disk(changed);
-        // An inspection always verifies everything, so compare it with opening only under `Verify::All`.
+        // An inspection always verifies everything, so its verdict is comparable to that of `open` only under
+        // `Verify::All`.
         let is_refused = (options.verify == Verify::All).then(|| inspect_damaged(&fs, what));
         let opening = match open_log(&fs, Path::new(DIR), options, &snapshot(EntryId::ZERO)) {
             Ok(opening) => {
@@ -330,9 +333,9 @@ fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
     Ok(open_log(&fs, dir, &options, &SnapshotMeta::NONE)?.opened.recovered.last)
 }
 
-/// Opens two logs whose last batch of entries is lost. In both, term 3 starts at index 3. In the second log,
-/// the lost batch has also replaced entry 2. If the log returned the old entry 2, its node would apply a
-/// different command from the other nodes.
+/// Opens two logs whose last batch of entries is unreadable. In both, term 3 starts at index 3. In the second
+/// log, the unreadable batch has also replaced entry 2. If the log returned the old entry 2, its node would
+/// apply a different command from the other nodes.
 #[test]
 fn a_lost_batch_does_not_bring_back_an_entry_that_it_has_replaced() {
     assert_eq!(after_a_lost_batch(3, &[3]).unwrap(), EntryId::new(Term(3), LogIndex(3)));

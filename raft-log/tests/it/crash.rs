@@ -88,10 +88,10 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
 struct Aftermath {
     name: String,
     fs: SimFs,
-    /// The metadata slots to damage, each on its own copy of the disk. After a kill of the process, the test
-    /// damages all four slots, because the page cache may hide that a slot is not durable. After a power cut,
-    /// the test damages only one slot to save time, because it checks many possible outcomes of each power
-    /// cut.
+    /// The metadata slots to damage, each on its own copy of the disk. After the process is killed, the test
+    /// damages all four slots, because the page cache can make an unsynced slot look durable. After a power
+    /// cut, the test damages only one slot to save time, because it checks many possible outcomes of each
+    /// power cut.
     slots: Range<usize>,
 }
 
@@ -124,8 +124,8 @@ fn at_every_operation(
     (first..whole.fs.operations()).try_for_each(|operation| with(operation, fresh()))
 }
 
-/// Runs the script many times, each time with a crash at another point: before each file system operation,
-/// and in the middle of each write. Returns the code locations that have called a sync.
+/// Runs the script many times, each time with a crash at a different point: before each file system
+/// operation, and in the middle of each write. Returns the code locations that have called a sync.
 fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeSet<SyncSite>, Violation> {
     let mut sites = BTreeSet::new();
     at_every_operation(script, omitted, |operation, mut world| {
@@ -143,7 +143,8 @@ fn crash_everywhere(script: &[Step], omitted: Option<SyncSite>) -> Result<BTreeS
     Ok(sites)
 }
 
-/// The result of crashing all scripts with no sync omitted. On success, lists the call sites of all syncs.
+/// The result of `crash_everywhere` for all scripts, with every sync enabled. On success, lists the call
+/// sites of all syncs.
 static UNCHANGED_CODE: LazyLock<Result<BTreeSet<SyncSite>, Violation>> = LazyLock::new(|| {
     let mut sites = BTreeSet::new();
     for (name, script) in SCRIPTS {
@@ -200,7 +201,8 @@ fn check_damage_to_one_copy(world: &World, left: &SimFs, slot: usize) -> Checked
     }
 }
 
-/// Checks that after opening, damage to the last entry is not mistaken for a torn tail.
+/// Checks that once the log has been opened, a later recovery does not mistake damage to the last entry for
+/// an incomplete write.
 fn check_damage_to_the_last_entry(world: &World, left: &SimFs) -> Checked {
     let Some(last) = world.recovered().entries.last() else { return Ok(()) };
     let fs = left.kill();
@@ -294,7 +296,8 @@ fn a_batch_that_was_removed_as_a_torn_tail_never_returns() {
     use Step::{Append, Reopen, Truncate, Vote};
     let mut first = World::new(SimFs::new(14));
     first.options.segment_bytes = 10 * 4096;
-    // `Reopen` writes a mark now, so the opening after the crash need not write one.
+    // `Reopen` records the batches so far as durable. So recovery after the crash appends no such record (a
+    // mark), and the repeated batch lands at its original offset.
     first.run(&[Vote, Append(2, 30), Reopen]).unwrap();
     let sync = first.fs.operations() + 1;
     first.fs.crash_at(sync);
@@ -321,8 +324,8 @@ fn a_batch_that_was_removed_as_a_torn_tail_never_returns() {
     assert!(cut > 0, "no power cut left only the second batch");
 }
 
-/// The file of a removed segment is used again, so it contains old batches. Recovery must ignore all bytes
-/// after the end of the log.
+/// The log reuses the files of removed segments, so a segment can contain stale batches. Recovery must ignore
+/// all bytes after the end of the log.
 #[test]
 fn bytes_after_the_end_of_the_log_are_ignored() {
     let mut first = World::new(SimFs::new(15));
@@ -359,8 +362,8 @@ fn fail_everywhere(script: &[Step]) -> Checked {
         }
         world.close();
         let failed = world.fs.operation_log()[operation as usize].kind;
-        // After a failed sync of a folder, the page cache still contains the new file name. So after a kill,
-        // no program can detect that the name is not durable.
+        // After a failed sync of a folder, the page cache still contains the new file name. If the process is
+        // then killed, the next process cannot detect that the name is not durable. Skip this case.
         let undetectable = |left: &Aftermath| left.name == "a kill" && failed == OperationKind::SyncDir;
         aftermaths(&world.fs).into_iter().filter(|left| !undetectable(left)).try_for_each(|left| {
             let name = left.name.clone();
@@ -378,8 +381,8 @@ fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
 }
 
 /// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must resume writing
-/// without being reopened. It may stop only while it is opening, or if it could not remove a file or sync a
-/// file name. Everything that it reported durable must survive.
+/// without being reopened. The error may be fatal only if it occurs while the log is opening, removing a
+/// file, or syncing a folder. Everything that the log reported durable must survive.
 fn refuse_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.full_at(operation);

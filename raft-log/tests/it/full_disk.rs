@@ -19,7 +19,7 @@ use crate::hook_fs::{Call, HookFs};
 use crate::support::{DIR, Opening, SMALL, node_id, open_log};
 use crate::world::block;
 
-/// The longest time to wait for an event. The tests normally take much less.
+/// The timeout when waiting for an event. Events normally arrive much sooner.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn disk() -> SimFs {
@@ -68,7 +68,7 @@ fn the_log_reports_a_full_disk_when_it_has_no_next_spare_and_uses_the_one_it_has
         events += &format!("{} | ", told(&opening.run()));
         while opening.log.prepare() {}
     }
-    // Entries 3 and 4 are in the segment that was created in advance.
+    // Entries 3 and 4 become durable despite the full disk, because they fit into the preallocated segment.
     assert_eq!(events, "D1 | D2 | D3 | full D4 |  |  | ");
     opening.log.submit(vote(7, 1));
     assert_eq!(told(&opening.run()), "", "a vote after entries that wait must wait as well");

@@ -61,7 +61,7 @@ fn state() -> State {
     state
 }
 
-/// Commits each write in its own group, then writes a mark.
+/// Syncs each write separately, then calls `mark` to record all batches as durable. Returns the disk.
 fn written() -> SimFs {
     let fs = SimFs::new(1);
     fs.create_dir_all(Path::new("/data")).unwrap();

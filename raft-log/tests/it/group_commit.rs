@@ -33,8 +33,8 @@ fn vote(write: Write, term: u64) -> Write {
     Write { hard_state: Some(hard_state), ..write }
 }
 
-/// Runs one step. Returns its disk operations as letters: `m` and `M` write and sync the metadata, `w` and
-/// `W` write and sync a segment, `?` is anything else.
+/// Runs one step. Returns its disk operations as letters: `m` is a metadata write, `M` a metadata sync, `w` a
+/// segment write, `W` a segment sync, and `?` is anything else.
 fn operations(fs: &SimFs, opening: &mut Opening<SimFs>) -> (String, Vec<LogEvent>, bool) {
     let before = fs.operations() as usize;
     let more = opening.log.step();
@@ -122,7 +122,7 @@ fn a_full_segment_is_sealed_after_the_next_one_exists() {
     }
     opening.log.submit(entry(3));
     // The log creates a file and fills it with zeros. It writes the header, renames the file, and syncs the
-    // folder. Then it writes the seal, and finally the entry.
+    // folder. Then it writes the batch that closes the old segment, and finally the entry.
     let (letters, events, _) = operations(&fs, &mut opening);
     assert_eq!((letters.as_str(), durable(&events)), ("?wWwW??wWwW", vec![3]));
     assert_eq!(opening.log.stats().unprepared_segments.get(), 1);

@@ -34,7 +34,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Each reopening compares the whole log with the model.
+    /// Each time the script reopens the log, the test compares the whole log with the model.
     #[test]
     fn the_log_matches_the_model(script in prop::collection::vec(step(), 1..60)) {
         let mut world = World::new(SimFs::new(1));
@@ -42,7 +42,7 @@ proptest! {
         world.run_on(&[Step::Reopen]).map_err(TestCaseError::fail)?;
     }
 
-    /// Each recovery from a crash compares the log with the states that the model allows.
+    /// After each crash, the test compares the recovered log with the states that the model allows.
     #[test]
     fn after_a_crash_the_log_matches_a_state_that_the_model_allows(
         script in prop::collection::vec(step(), 1..60),

@@ -13,17 +13,18 @@ pub(crate) enum Step {
     Overwrite(u64),
     /// Removes the last `n` entries.
     Truncate(u64),
-    /// Publishes a snapshot whose last entry is `n` entries after the end of the log. The log then starts
-    /// again after the snapshot, with one new entry.
+    /// Publishes a snapshot whose last entry is `n` entries after the end of the log. Then resets the log to
+    /// start after the snapshot, and appends one entry.
     Reset(u64),
     /// Publishes a snapshot that covers all but the last `n` entries. The log may remove the covered entries.
     Compact(u64),
     /// Runs the log until it is idle.
     Settle,
-    /// Runs the log until it is idle, and then writes a mark.
+    /// Runs the log until it is idle, and then writes a mark (an empty batch that records earlier batches as
+    /// durable).
     Mark,
     /// Flips a bit in the payload of the entry that is `n` entries before the last entry. The batch of this
-    /// entry and a later batch must be durable. Otherwise the damage looks like a torn tail.
+    /// entry and a later batch must be durable. Otherwise the damage looks like an incomplete write.
     Rot(u64),
     /// Like [`Rot`](Self::Rot), but damages the batch that contains the entry: the tables if the second value
     /// is `true`, or else the header.
@@ -35,7 +36,7 @@ pub(crate) enum Step {
     /// Calls `SegmentedLog::prepare` the given number of times, which removes old segments and creates the
     /// next one.
     Prepare(u64),
-    /// Fills the disk. From then on, writes may wait.
+    /// Fills the disk. From then on, writes may have to wait for disk space.
     FillDisk,
     /// Frees disk space again.
     MakeRoom,

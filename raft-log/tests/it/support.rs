@@ -13,11 +13,13 @@ use raft_log::{LogOptions, OpenError, Opened, SegmentedLog, Verify, create, open
 /// The folder of the log under test. Its parent folder exists.
 pub(crate) const DIR: &str = "/data/log";
 
-/// Segments of five pages: a header, two small batches, a mark and a seal.
+/// Segments of five pages: a header, two small batches, and the two pages that every segment reserves at its
+/// end.
 pub(crate) const SMALL: LogOptions =
     LogOptions { segment_bytes: 5 * 4096, group_bytes: 64 << 10, verify: Verify::Tail, idle_mark: NEVER };
 
-/// An `idle_mark` with which an idle log never writes a mark. Only tests about marks set a shorter time.
+/// An `idle_mark` timeout that never expires, so that an idle log writes nothing. Only the tests of
+/// `idle_mark` set a shorter timeout.
 const NEVER: Duration = Duration::MAX;
 
 pub(crate) fn node_id() -> NodeId {

@@ -22,7 +22,7 @@ use crate::world::{block, contents, entries_of};
 /// Segments that have space for all writes of a test.
 const ROOMY: LogOptions = LogOptions { segment_bytes: 64 << 10, ..SMALL };
 
-/// The longest time to wait for an event. The tests normally take much less.
+/// The timeout when waiting for an event. Events normally arrive much sooner.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn spawn<F: Fs>(fs: &F, dir: &Path, floor: &SnapshotMeta) -> (LogThread, Recovered, Receiver<LogEvent>) {
@@ -121,7 +121,7 @@ fn damage_to_the_newest_batch_of_an_idle_log_is_not_mistaken_for_a_torn_tail() {
         for what in ["the append", "the mark"] {
             syncs.recv_timeout(PATIENCE).unwrap_or_else(|_| panic!("{what} was not synced"));
         }
-        // Simulate a kill of the process while the log is idle, so that the log is not closed.
+        // Simulate killing the process while the log is idle, so that the log gets no clean shutdown.
         let corrupted = fs.kill();
         let payload = (number * 2 - 1) * 4096 + 160;
         corrupted.flip_bit("/data/log/0000000000000001.seg", payload as usize * 8).unwrap();

@@ -255,7 +255,7 @@ impl World {
         Ok(())
     }
 
-    /// Replaces damaged entries by intact copies, as the core does after it has received the copies from
+    /// Replaces damaged entries by intact copies, as a Raft node does after it has received the copies from
     /// another node.
     pub(crate) fn mend(&self, opening: &mut Opening<SimFs>) -> Checked {
         let known: Vec<_> = self.states.iter().flat_map(|state| &state.entries).collect();
@@ -345,7 +345,7 @@ impl World {
             current_term: term.next(),
             voted_for: NodeId::new(term.0 + 1),
         };
-        // The core never truncates entries that a snapshot covers.
+        // A Raft node never truncates entries that a snapshot covers, so truncation stops at `held`.
         let held = state.base.index.max(self.floor.index);
         let entry_before_last = |count: u64| {
             let index = LogIndex(last.index.0.saturating_sub(count)).max(held);
@@ -447,7 +447,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a crash at this point may leave the log contents `found`, and returns `found`.
+    /// Checks that `found` is a valid state of the log after a crash at this point, and returns `found`.
     pub(crate) fn judge(&self, found: State) -> Result<State, Violation> {
         let mut allowed = vec![self.states[0].clone()];
         let pending = &self.writes[self.writes.len() + 1 - self.states.len()..];
@@ -471,8 +471,8 @@ impl World {
         ))
     }
 
-    /// A new world for `fs`, the disk after a crash. The model still contains the durable and the submitted
-    /// writes.
+    /// Creates a `World` for `fs`, the disk after a crash. The model still contains the durable and the
+    /// submitted writes.
     pub(crate) fn after_crash(&self, fs: SimFs) -> Self {
         Self {
             fs,
@@ -490,7 +490,7 @@ impl World {
         }
     }
 
-    /// Opens the log after a crash. Its contents become the only durable state of the model. If the crash
+    /// Opens the log after a crash. The model then continues from the recovered contents. If the crash
     /// interrupted the creation of the log, this method creates the log again.
     pub(crate) fn recover(&mut self) -> Checked {
         match self.try_recover() {

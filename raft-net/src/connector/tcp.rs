@@ -14,8 +14,8 @@ use super::{Accepted, BoxStream, Connector, Listener};
 /// long after a network partition has ended.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Like `PEER_TIMEOUT`, for a connection between a client and a node. This limit is longer, because either
-/// end may pause reading. Client and node also have their own timeouts for a stalled connection.
+/// Like `PEER_TIMEOUT`, for a connection between a client and a node. This timeout is longer, because either
+/// end may stop reading for a while. Client and node also have their own timeouts for a stalled connection.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of keepalive probes on an idle connection. The probes detect a peer that has failed without

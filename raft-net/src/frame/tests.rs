@@ -89,8 +89,8 @@ fn each_flipped_bit_in_lengths_checksum_or_head_is_reported_with_the_frames_offs
         buffer[bit / 8] ^= 1 << (bit % 8);
         let mut decoder = FrameDecoder::new(LIMITS);
         assert!(decoder.decode(&mut buffer).unwrap().is_some());
-        // A flipped bit can increase the length of the head. The decoder then finds the error only when as
-        // many bytes have arrived as the damaged length says.
+        // A flipped bit can increase the length of the head. The decoder waits for the whole head before it
+        // checks the CRC, so pad the buffer.
         buffer.put_bytes(0, LIMITS.head_bytes as usize);
         let error = decoder.decode(&mut buffer).unwrap_err();
         let want = 4 + first.len() as u64;

@@ -42,7 +42,7 @@ impl Accepting {
             if self.callers == Callers::Nodes {
                 require_node(&stream)?;
             }
-            // The handshake has verified the certificate, if there is one.
+            // The handshake has already verified any certificate, so its presence is enough to grant access.
             if stream.get_ref().1.peer_certificates().is_some() {
                 self.access.grant();
             }

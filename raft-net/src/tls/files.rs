@@ -17,7 +17,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use super::validity::end_of_validity;
 use super::{Callers, NODE_NAME};
 
-/// The minimum time between two checks whether the files have changed.
+/// The minimum time between two checks for changed files.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The protocols that HTTP clients can negotiate through ALPN.
@@ -47,8 +47,8 @@ pub enum TlsError {
         /// Why the file cannot be read or parsed.
         reason: String,
     },
-    /// The certificate and the key do not belong together, TLS does not support them, or other nodes
-    /// would refuse the certificate.
+    /// The certificate and the key do not match, TLS does not support them, or other nodes would refuse the
+    /// certificate.
     #[error("{}: cannot use the certificate with its key: {source}", path.display())]
     Identity {
         /// The file with the certificate.
@@ -79,7 +79,8 @@ struct Current {
     /// The modification time of each file, to detect when the files must be reloaded.
     changed: Vec<Option<SystemTime>>,
     checked: Instant,
-    /// Whether the last reload has failed. A repair such as `chmod` changes no modification time.
+    /// Whether the last reload has failed. If so, the reload is retried even if the files look unchanged,
+    /// because a fix such as `chmod` does not update the modification time.
     has_failed: bool,
 }
 
@@ -91,7 +92,7 @@ struct Loaded {
     accepting: Option<[Arc<ServerConfig>; 2]>,
     /// When the local certificate expires.
     expires_at: Option<SystemTime>,
-    /// Whether other nodes accept the local certificate as that of a node.
+    /// Whether the local certificate is a valid node certificate, which other nodes accept.
     is_node: bool,
 }
 
@@ -156,7 +157,7 @@ impl TlsFiles {
         [&self.authority].into_iter().chain(identity).map(changed).collect()
     }
 
-    /// Reads the files. With `must_be_node`, fails if other nodes would refuse the certificate.
+    /// Reads the files. If `must_be_node` is true, fails if other nodes would refuse the certificate.
     fn load(&self, must_be_node: bool) -> Result<Loaded, TlsError> {
         let authority = |reason: String| TlsError::Authority { path: self.authority.clone(), reason };
         let mut roots = RootCertStore::empty();

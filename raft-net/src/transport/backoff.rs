@@ -14,7 +14,7 @@ pub struct BackoffBounds {
 }
 
 /// Exponential backoff with jitter. Each pause is a random 50% to 100% of a nominal length, which doubles
-/// after each failure. So the peers of a restarted node do not all reconnect at the same time.
+/// after each failure. The jitter keeps the peers of a restarted node from all reconnecting at the same time.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     bounds: BackoffBounds,

@@ -1,7 +1,7 @@
 //! Cancels a task's work when the task's owner drops a [`CancelOnDrop`].
 //!
-//! Unlike tokio's `abort`, cancellation lets the task continue after the cancelled work. So the task can
-//! still report a result, for example that a snapshot transfer has failed.
+//! Unlike tokio's `abort`, cancellation stops only one future, and the rest of the task keeps running. So the
+//! task can still report a result, for example that a snapshot transfer has failed.
 
 use std::convert::Infallible;
 use std::future::Future;

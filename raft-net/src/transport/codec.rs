@@ -59,7 +59,7 @@ pub enum CodecError {
     /// A block is malformed, or its payload does not match its checksum.
     #[error(transparent)]
     Block(#[from] BlockError),
-    /// A block does not continue at the index after the preceding entry.
+    /// A block does not start at the index after the preceding entry.
     #[error("AppendEntries: block starts at index {found} (expected {expected})")]
     Gap {
         /// First index of the block.
@@ -214,8 +214,8 @@ fn decode_append(
     mut tail: Bytes,
 ) -> Result<AppendEntries, CodecError> {
     const WHAT: &str = "AppendEntries";
-    // The header may contain a wrong number of blocks. So reserve memory only for as many blocks as fit into
-    // the head. Each block takes at least `ROW_BYTES` there.
+    // The block count in the header is untrusted. So reserve memory only for as many blocks as fit into
+    // `head`, where each block takes at least `ROW_BYTES`.
     let mut blocks = Blocks::with_capacity((header.blocks as usize).min(head.len() / ROW_BYTES));
     let mut expected = header.prev_entry.index.next();
     for _ in 0..header.blocks {

@@ -14,13 +14,13 @@ use crate::transport::handshake::{Hello, Lane, Local};
 #[derive(Debug)]
 pub(crate) struct Directory {
     local: Local,
-    /// The cluster of the first cluster member that connected while this node had no cluster. From then on,
-    /// this node refuses callers of other clusters. The node's own hellos (handshake messages) contain this
-    /// cluster id only after [`set_cluster`](Self::set_cluster).
+    /// The first cluster id that a connecting peer presented while this node had no cluster. Once the id is
+    /// set, this node refuses peers from other clusters. The node's own hellos (handshake messages) contain
+    /// this cluster id only after [`set_cluster`](Self::set_cluster).
     greeted: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
-    /// Clusters and addresses from the hellos of callers that are still connected. With these addresses, a
-    /// new node can answer its leader before it has a configuration.
+    /// The cluster id and the address that each currently connected peer sent in its handshake. With these
+    /// addresses, a new node can answer its leader before it has a configuration.
     learned: BTreeMap<NodeId, (ClusterId, String)>,
 }
 
@@ -33,7 +33,7 @@ impl Directory {
         &self.local
     }
 
-    /// The state with which this node decides whether to accept a hello.
+    /// The state that this node needs to accept or refuse an incoming handshake.
     pub(crate) fn receiver(&self) -> Receiver<'_> {
         Receiver {
             node_id: self.local.node_id,
@@ -42,8 +42,8 @@ impl Directory {
         }
     }
 
-    /// The peers to connect to, and their addresses. Empty until this node has a cluster. The configuration's
-    /// address takes precedence over the one from a hello.
+    /// The peers to connect to, and their addresses. Empty until this node has a cluster. An address in the
+    /// configuration overrides the address that the peer sent in its handshake.
     pub(crate) fn addresses(&self) -> BTreeMap<NodeId, String> {
         let Some(own) = self.local.cluster_id else { return BTreeMap::new() };
         let learned = self.learned.iter().filter(|(_, (cluster_id, _))| *cluster_id == own);
@@ -57,8 +57,8 @@ impl Directory {
         addresses
     }
 
-    /// Records an accepted caller. If this node has no cluster yet, returns the caller's cluster id, which
-    /// the transport must report in a `Greeted` event.
+    /// Records the cluster and the address of a peer whose connection was accepted. If this node has no
+    /// cluster yet, returns the peer's cluster id, which the transport must report in a `Greeted` event.
     pub(crate) fn learn(&mut self, caller: &Hello) -> Option<ClusterId> {
         if caller.body.lane == Lane::Greeting {
             return None;
@@ -71,7 +71,7 @@ impl Directory {
         }
     }
 
-    /// Removes a caller that has no connection to this node any more.
+    /// Forgets the address from a peer's handshake, once the peer has no connection to this node.
     pub(crate) fn forget(&mut self, id: NodeId) {
         self.learned.remove(&id);
     }

@@ -28,8 +28,8 @@ pub(crate) struct FramedStream {
 }
 
 impl FramedStream {
-    /// Creates the stream. A write fails if it makes no progress for `stall_timeout`, and so does a wait in
-    /// [`expect_frame`](Self::expect_frame).
+    /// Creates the stream. Writes and [`expect_frame`](Self::expect_frame) fail if they make no progress for
+    /// `stall_timeout`.
     pub(crate) fn new(stream: BoxStream, limits: FrameLimits, stall_timeout: Duration) -> Self {
         Self {
             stream,
@@ -41,8 +41,8 @@ impl FramedStream {
         }
     }
 
-    /// Replaces the frame limits. Call this after the handshake, because the low limits apply only until the
-    /// peer has identified itself.
+    /// Replaces the frame limits. A connection starts with low limits. Call this to raise them once the
+    /// handshake has identified the peer.
     pub(crate) fn set_limits(&mut self, limits: FrameLimits) {
         self.decoder.set_limits(limits);
         self.outbox.set_limits(limits);

@@ -17,8 +17,8 @@ use crate::transport::handshake::{Hello, Lane, Local, Refused};
 pub struct Greeting {
     /// The identity and addresses of the node that has answered.
     pub hello: Hello,
-    /// Why the other node would refuse messages from this one. `None` if it would accept them, or if neither
-    /// node has a cluster yet.
+    /// Why the other node would refuse messages from this one. `None` if the other node would accept the
+    /// messages, or if neither node has a cluster yet.
     pub objection: Option<Refused>,
     connection: FramedStream,
 }
@@ -30,7 +30,8 @@ pub struct Greeting {
 /// `local`, the node has connected to itself.
 ///
 /// # Errors
-/// [`ConnectionError`]: no node answers at the address, or its program is incompatible. Try again later.
+/// [`ConnectionError`]: no node answers at the address, or the node runs an incompatible version. Try again
+/// later.
 pub async fn greet(
     connector: &dyn Connector,
     address: &str,

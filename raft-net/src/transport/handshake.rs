@@ -33,8 +33,8 @@ use crate::transport::codec::CodecError;
 /// The versions of the peer protocol that this program supports.
 pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 1 };
 
-/// The id of the only Raft group. The hello already contains a group id, so that a later version can support
-/// several groups without a new layout of the hello.
+/// The id of the only Raft group. The handshake already contains a group id, so that a later version can
+/// support several groups without changing the handshake format.
 pub const GROUP: u64 = 0;
 
 /// Frame limits during the handshake. They are low because the peer is not known yet.
@@ -133,7 +133,7 @@ pub struct HelloBody {
     pub cluster_id: Option<ClusterId>,
     /// The purpose of the connection.
     pub lane: Lane,
-    /// The node that the sender wants to reach, or `None` on the greeting lane.
+    /// The node that the sender wants to reach, or `None` for `Lane::Greeting`, where any node may answer.
     pub receiver: Option<NodeId>,
     /// The Raft group, always [`GROUP`].
     pub group: u64,
@@ -141,9 +141,9 @@ pub struct HelloBody {
     pub peer_address: String,
     /// `host:port` at which clients reach the sender.
     pub client_address: String,
-    /// The peer addresses that the sender is configured to join. If the list includes the sender's own
-    /// address, the list names the initial members of a new cluster. Otherwise, the list names members of the
-    /// cluster that the sender should join.
+    /// The peer addresses that the sender is configured to contact to find its cluster. If the list includes
+    /// the sender's own address, the list names the initial members of a new cluster. Otherwise, the list
+    /// names members of the cluster that the sender should join.
     pub join: Vec<String>,
 }
 
@@ -171,7 +171,7 @@ pub enum AnswerBody {
     Refused(Refusal),
 }
 
-/// The identity of this node, from which its hellos are built.
+/// The identity of this node, from which its handshake messages (`Hello`) are built.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Local {
     /// The node's id, which is created together with its data folder.
@@ -258,7 +258,7 @@ const fn unreadable(source: postcard::Error) -> CodecError {
 }
 
 impl Opening {
-    /// Appends the opening in the layout that the module describes.
+    /// Appends the opening in the layout that the module documentation describes.
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         let name = self.node.name.as_bytes();
         let found = name.len() as u64;

@@ -127,12 +127,13 @@ async fn read_messages(
     }
 }
 
-/// Logs that a connection was refused, unless the error repeats the last one logged for this caller.
+/// Logs that a connection was refused, unless the error repeats the last one logged for the same remote node
+/// or host.
 fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     shared.statistics.callers_refused.add(1);
     let subject = match error {
         ConnectionError::Refused(refused) => refused.sender.id.to_string(),
-        // Omit the port, because it is different for each attempt.
+        // Omit the port, because it changes with each attempt and would make a repeated error look new.
         _ => remote.rsplit_once(':').map_or(remote, |(host, _port)| host).to_owned(),
     };
     match shared.is_new(&subject, error.to_string()) {
@@ -141,7 +142,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     }
 }
 
-/// Logs that a greeting was accepted, although this node would refuse messages from the same caller. Does not
+/// Logs that this node has exchanged identities with a peer whose Raft messages it would refuse. Does not
 /// repeat the warning.
 fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
     match shared.is_new(&objection.sender.id.to_string(), objection.to_string()) {

@@ -36,12 +36,13 @@ use crate::transport::lane_queue::{LaneQueue, Rejected};
 use crate::transport::shared::Shared;
 
 /// Number of quick attempts to reconnect after the peer has closed a connection. One attempt may not be
-/// enough, because an exiting process can still accept a connection.
+/// enough, because a process that is exiting can briefly accept connections before its port starts to refuse
+/// them.
 const PROMPT_DIALS: u32 = 3;
 
-/// Pause before each quick attempt. When the peer closes this connection, it usually closes its own
-/// connections to this node as well. The pause gives this node time to notice that. If the peer is not in the
-/// configuration, this node then drops the link instead of reconnecting.
+/// Pause before each quick attempt to reconnect. A peer that closes this connection usually closes its own
+/// connections to this node too, and the pause lets this node notice that first. If such a peer is not in the
+/// configuration, this node drops the link instead of reconnecting.
 const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.
@@ -104,7 +105,8 @@ impl Outgoing {
                     let connected_at = Instant::now();
                     let Err(error) = self.write_messages(&mut stream).await;
                     was_closed = error.is_closed_by_peer();
-                    // Do not reconnect quickly to a peer that accepts connections and closes them at once.
+                    // Skip the quick retries after a short-lived connection. Otherwise a peer that closes
+                    // every connection at once would cause a busy loop.
                     let stood = connected_at.elapsed() >= self.shared.options.backoff.shortest;
                     prompt_dials = if stood { PROMPT_DIALS } else { 0 };
                     error
@@ -116,8 +118,8 @@ impl Outgoing {
             };
             self.disconnected(&error).await;
             if was_closed && error.is_refused_connection() {
-                // Report every refused attempt, not only the first. A delayed message from the peer can
-                // arrive after a report, and make the node consider the peer alive again.
+                // Report the peer as gone after every refused attempt, not only the first. A delayed message
+                // from the peer can arrive after a report, and make the node consider the peer alive again.
                 self.report_gone().await;
             }
             if prompt_dials > 0 && error.is_closed_by_peer() {
@@ -130,8 +132,8 @@ impl Outgoing {
         }
     }
 
-    /// Reports that the peer's process has ended. Only the link of the control lane reports it, to avoid a
-    /// duplicate from the append lane.
+    /// Reports that the peer's process has ended. Each peer has a control link and an append link. Only the
+    /// control link reports, to avoid duplicate events.
     async fn report_gone(&self) {
         let peer = self.peer;
         if self.lane == Lane::Control

@@ -10,13 +10,13 @@ use crate::transport::lane_queue::LaneBounds;
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// The longest frame. Use the same limits on every node. The limit of a frame's payload
+    /// Maximum frame size. Use the same limits on every node. The limit of a frame's payload
     /// (`limits.tail_bytes`) must be large enough for the largest AppendEntries that the core sends, and for
     /// a snapshot chunk.
     pub limits: FrameLimits,
-    /// Limits of the control lane's queue, per peer.
+    /// Limits of each peer's queue for control messages (all messages except AppendEntries).
     pub control: LaneBounds,
-    /// Limits of the append lane's queue, per peer.
+    /// Limits of each peer's queue for AppendEntries.
     pub append: LaneBounds,
     /// Time limit for name resolution, connecting and the handshake together.
     pub handshake_timeout: Duration,
@@ -30,7 +30,8 @@ pub struct Options {
     /// the memory that receiving a snapshot needs.
     pub snapshot_window: u32,
     /// Maximum number of incoming connections. Further connections wait in the backlog of the operating
-    /// system. The value must be at least `max_pending_handshakes` plus four for each peer (one per lane).
+    /// system. The value must be at least `max_pending_handshakes` plus four for each peer (one per kind of
+    /// connection, see `Lane`).
     pub max_incoming: usize,
     /// Maximum number of incoming connections without a completed handshake. At the limit, the transport
     /// closes the oldest of them when a new one arrives.

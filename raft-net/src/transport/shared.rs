@@ -28,7 +28,8 @@ use crate::transport::options::Options;
 use crate::transport::snapshot_transfer::Transfers;
 use crate::transport::statistics::Statistics;
 
-/// Maximum number of open greeting connections. At the limit, a new connection replaces the oldest one.
+/// Maximum number of open greeting connections, on which nodes only exchange identities. At the limit, a new
+/// connection replaces the oldest one.
 const MAX_GREETINGS: usize = 64;
 
 /// State that all tasks of a transport share.
@@ -61,7 +62,7 @@ struct PeerLinks {
     append: Link,
 }
 
-/// The record of an incoming connection. There is one per caller and lane.
+/// The record of an incoming connection. There is one per remote node and `Lane`.
 struct IncomingEntry {
     number: u64,
     cluster_id: Option<ClusterId>,
@@ -73,10 +74,10 @@ pub(crate) struct IncomingConnection {
     shared: Arc<Shared>,
     key: (NodeId, Lane),
     number: u64,
-    /// The caller's cluster, if this node has none yet. The transport must report this cluster to the node
-    /// before it delivers any message.
+    /// The remote node's cluster id, if this node has no cluster yet. The transport must report this cluster
+    /// to the node before it delivers any message.
     pub greeted: Option<ClusterId>,
-    /// Cancelled when a newer connection replaces this one, or when the caller leaves the configuration.
+    /// Cancelled when a newer connection replaces this one, or when the remote node leaves the configuration.
     pub cancel: CancelToken,
 }
 
@@ -136,8 +137,8 @@ impl Shared {
         self.state().log_once.is_new(subject, message)
     }
 
-    /// Decides whether to accept a caller. An accepted connection replaces the older one from the same node
-    /// for the same lane.
+    /// Decides whether to accept an incoming connection. An accepted connection replaces the older one from
+    /// the same node for the same lane.
     pub(crate) fn admit(self: &Arc<Self>, caller: &Hello) -> Result<Welcome<IncomingConnection>, Refusal> {
         let (id, lane) = (caller.opening.node.id, caller.body.lane);
         let mut state = self.state();
@@ -187,8 +188,8 @@ impl Shared {
         self.connect_peers(&mut state);
     }
 
-    /// Sets the cluster of this node. If the id has changed, closes all greeting connections, so that the
-    /// callers reconnect and get the new cluster id. Also closes the connections from nodes of other
+    /// Sets the cluster of this node. If the id has changed, closes all `Lane::Greeting` connections, so that
+    /// the remote nodes reconnect and get the new cluster id. Also closes the connections from nodes of other
     /// clusters.
     pub(crate) fn set_cluster(self: &Arc<Self>, cluster_id: ClusterId) {
         let mut state = self.state();
@@ -203,8 +204,8 @@ impl Shared {
         self.connect_peers(&mut state);
     }
 
-    /// Opens and closes links, so that there is one for each known peer and lane, at the peer's current
-    /// address.
+    /// Opens and closes outgoing connections, so that there is one for each known peer and lane, at the
+    /// peer's current address.
     fn connect_peers(self: &Arc<Self>, state: &mut State) {
         if state.shut_down {
             return;

@@ -105,8 +105,8 @@ impl Transfers {
         (id, decided)
     }
 
-    /// Passes the node's decision to the task of the transfer. If the node has accepted, but the sender has
-    /// already closed the connection, returns the `SnapshotReceived` event that reports the failure.
+    /// Passes the node's decision to the task of the transfer. The sender may have disconnected before the
+    /// node accepted the offer. In that case, returns a `SnapshotReceived` event that reports the failure.
     pub(crate) fn decide(&mut self, id: TransferId, decision: Decision) -> Option<TransportEvent> {
         let Offered { from, offer, decision: waiting } = self.offered.remove(&id)?;
         match waiting.send(decision) {

@@ -2,8 +2,7 @@
 
 use raft_core::metrics::Counter;
 
-/// Counters of one transport. Byte counts include the frames of the control and append lanes, and the
-/// snapshot chunks.
+/// Counters of one transport. Byte counts include the frames of all Raft messages, and the snapshot chunks.
 #[derive(Debug, Default)]
 pub struct Statistics {
     /// Messages written to the kernel.

@@ -1,5 +1,5 @@
-//! Tests callers that use another protocol, or that stop in the middle of a message. The node must close
-//! their connections with a specific error. No other connection may be affected.
+//! Tests remote programs that use another protocol, or that stop in the middle of a message. The node must
+//! close their connections with a specific error. No other connection may be affected.
 
 use std::time::Duration;
 
@@ -186,7 +186,7 @@ async fn a_message_on_the_greeting_lane_ends_the_connection() {
     scene.check(caller, &["incoming connection dropped", "n3", "greeting", "unexpected byte"]).await;
 }
 
-/// Callers that stay connected for a day without sending anything must not use up the connection slots that
+/// Programs that stay connected for a day without sending anything must not use up the connection slots that
 /// peers need.
 #[tokio::test(start_paused = true)]
 async fn peers_can_connect_while_hundreds_of_silent_callers_stay() {
@@ -215,8 +215,8 @@ async fn a_new_connection_closes_the_one_that_has_waited_longest_for_its_handsha
         Raw::call(&wires.network, "n1:1", &local(3).hello(Lane::Control, Some(id(1)))).await;
     oldest.closed().await;
     traces.assert_once(&["incoming connection refused", "allowed 2 at a time"]);
-    // The caller with a completed handshake does not count toward the limit of pending handshakes,
-    // so one more silent caller fits.
+    // `identified` has completed its handshake, so only `older` is still pending. One more connection fits
+    // within the limit without evicting `older`.
     let _newer = connect().await;
     older.write(&Preamble::Peer.bytes()).await;
     older.send(|_, out| local(4).hello(Lane::Control, Some(id(1))).encode(out)).await;

@@ -15,8 +15,8 @@ use crate::support::{Node, Wires, local, options};
 /// drains the channel.
 const EVENTS: usize = 1 << 16;
 
-/// How long [`TransportHarness::run`] lets the nodes run. This is longer than any pause between attempts to
-/// connect, and than any handshake.
+/// How long [`TransportHarness::run`] lets the nodes run. This is longer than any reconnect backoff or
+/// handshake.
 const RUN: Duration = Duration::from_secs(6);
 
 /// Stall timeout of the nodes. It must be longer than the time that the suite takes to answer a snapshot
@@ -57,8 +57,8 @@ impl TransportHarness for NetHarness<'_> {
         std::iter::from_fn(|| node.events.try_recv().ok()).collect()
     }
 
-    /// Cuts or repairs all connections to both nodes. This affects only the link between them, because the
-    /// suite then runs no third node.
+    /// Cuts or repairs all connections to both nodes. The suite calls this method only in two-node tests, so
+    /// no other link is affected.
     fn set_link(&mut self, one: u64, other: u64, whole: bool) {
         for number in [one, other] {
             match whole {

@@ -75,7 +75,7 @@ async fn a_peer_that_is_down_is_reported_once_and_connected_when_it_starts() {
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
-    // The transport reports one event for each lane.
+    // Expect two events: one for the control connection and one for the append connection.
     one.unreachable(2).await;
     one.unreachable(2).await;
     let more = timeout(PATIENCE / 2, one.event()).await;
@@ -89,7 +89,7 @@ async fn a_successful_connection_resets_the_backoff() {
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
-    // The transport reports one event for each lane.
+    // Expect two events: one for the control connection and one for the append connection.
     one.unreachable(2).await;
     one.unreachable(2).await;
     let statistics = one.transport.statistics();
@@ -176,7 +176,7 @@ async fn a_node_that_reads_no_events_makes_its_peers_wait_and_loses_no_accepted_
     let configuration = configuration(&locals);
     let [first, second] = locals;
     let bounds = LaneBounds { messages: 50, bytes: 1 << 20 };
-    // Use a timeout that is longer than the test runs.
+    // Use a long stall timeout, so that the blocked connection stays open for the whole test.
     let patient = Options { append: bounds, stall_timeout: Duration::from_secs(3600), ..options() };
     let mut one = Node::start(&wires, first, patient);
     one.transport.set_configuration(&configuration);

@@ -1,4 +1,5 @@
-//! Tests each reason to refuse a caller. The caller must get the reason, and both nodes must log it once.
+//! Tests each reason to refuse a connection. The connecting node must get the reason, and both nodes must log
+//! it once.
 
 use raft_core::transport::Transport;
 use raft_core::types::ClusterId;

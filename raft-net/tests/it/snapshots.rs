@@ -297,8 +297,8 @@ async fn a_transfer_survives_a_receivers_disk_that_is_busy_for_longer_than_the_s
             }
             _ => {}
         }
-        // The receiver sends one `Working` in each quarter of the stall timeout, so six of them outlast the
-        // timeout.
+        // The receiver sends four `Working` keepalives per stall timeout. After six, the disk has been busy
+        // for longer than the timeout.
         if working == 6 {
             release.send(()).unwrap();
         }

@@ -71,7 +71,7 @@ pub(crate) fn heartbeat(number: u64) -> Message {
     Message::Heartbeat(Heartbeat { term, leader_commit, read_seq: number, sent_at })
 }
 
-/// A message of the append lane with one entry.
+/// An AppendEntries with one entry.
 pub(crate) fn append(number: u64, payload: &[u8]) -> Message {
     let mut builder = BlockBuilder::new();
     builder.push(EntryKind::Normal, &[payload]);

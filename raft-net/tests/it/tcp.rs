@@ -80,8 +80,8 @@ async fn a_peer_whose_process_ends_is_reported_gone() {
         Local { peer_address: first_address, ..local(1) },
         Local { peer_address: second_address, ..local(2) },
     ];
-    // The transport reconnects quickly only if the last connection lasted for at least `shortest`. With this
-    // value, every connection lasts long enough.
+    // The transport reconnects quickly only if the last connection lasted for at least `shortest`. Make
+    // `shortest` tiny, so that every connection qualifies.
     let backoff = BackoffBounds { shortest: Duration::from_nanos(2), longest: Duration::from_millis(50) };
     let options = Options { backoff, ..options() };
     let mut one = start(locals[0].clone(), first, options.clone());

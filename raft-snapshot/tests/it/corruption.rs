@@ -1,5 +1,5 @@
-//! Damages each part of a snapshot file. Opening or the reader must report the damage. The store must never
-//! return wrong data.
+//! Damages each part of a snapshot file. The store must report the damage, either when it opens or when the
+//! snapshot is read. The store must never return wrong data.
 
 use std::io::{ErrorKind, Read};
 
@@ -8,7 +8,7 @@ use raft_core::testing::SimFs;
 
 use crate::support::*;
 
-/// A disk with the snapshots 10 and 20, and the path of snapshot 20.
+/// A disk with snapshots at the log indexes 10 and 20, and the path of snapshot 20.
 fn two_snapshots() -> (SimFs, String) {
     let fs = disk();
     let mut store = Store::open(&fs);

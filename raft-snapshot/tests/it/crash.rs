@@ -1,10 +1,10 @@
-//! Kills the process or cuts the power at every operation of several scenarios, and then checks what opening
-//! finds.
+//! Kills the process or cuts the power at every operation of several scenarios, and then checks what the
+//! reopened store finds.
 //!
 //! For each operation, and for each possible state of the disk after it, the following must hold:
 //! * Opening succeeds. It accepts no invalid file, and reports no damage that the scenario has not caused.
-//! * If a snapshot was reported as published, or accepted by an earlier opening, the folder contains it or a
-//!   newer one.
+//! * If a snapshot was reported as published, or was loaded when the store was opened earlier, the folder
+//!   contains that snapshot or a newer one.
 //! * If a transfer had finished before the crash, repeating it sends no chunk.
 //! * Opening again finds the same snapshot. This rule also holds if the first opening crashed, or if the
 //!   power failed right after it.
@@ -25,7 +25,7 @@ use crate::support::*;
 /// What the store reported before the crash.
 #[derive(Default)]
 struct Reported {
-    /// Index of the newest snapshot that was reported as published, or accepted by opening.
+    /// Index of the newest snapshot that was reported as published, or loaded when the store was opened.
     index: u64,
     /// A transfer that was reported as finished.
     finished: Option<SnapshotInfo>,
@@ -71,8 +71,8 @@ fn create_receive_and_publish(fs: &SimFs) -> Reported {
     reported
 }
 
-/// Copies snapshots into the folder without a sync. Once opening has accepted the newest snapshot, no crash
-/// may lose this snapshot.
+/// Copies snapshots into the folder without a sync. Once the store has opened with the newest of them, that
+/// snapshot must survive any crash.
 fn copy_files_then_create(fs: &SimFs) -> Reported {
     let mut reported = Reported { may_be_damaged: &[10, 20], ..Reported::default() };
     if copy_snapshots(fs).is_ok()
@@ -103,7 +103,8 @@ fn damage_the_newest(fs: &SimFs) {
     fs.flip_bit(format!("{DIR}/{}", file_name(20)), 1000).unwrap();
 }
 
-/// Opening renames the damaged file and uses the older snapshot. Then the store creates a newer one.
+/// Opens the store, which renames the damaged file and falls back to the older snapshot. Then creates a newer
+/// one.
 fn create_after_damage(fs: &SimFs) -> Reported {
     let mut reported = Reported { index: 10, may_be_damaged: &[20], ..Reported::default() };
     if let Ok(mut store) = Store::try_open(DIR, fs.clone(), SMALL) {
@@ -189,7 +190,8 @@ impl Explored {
             for next in next {
                 let found = self.open_and_check(&next, reported);
                 let found = found.map_err(|found| format!("opening crashed at {number}: {found}"))?;
-                // A power cut may lose unsynced snapshots, as long as they were never reported.
+                // An older snapshot is acceptable here: a power cut may lose an unsynced snapshot that the
+                // store never reported.
                 if found > newest {
                     return Err(format!("opening crashed at {number}: found {newest}, then {found}"));
                 }

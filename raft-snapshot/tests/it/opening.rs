@@ -1,4 +1,4 @@
-//! Opens folders with damaged, newer, unfinished or foreign files.
+//! Opens folders with files that are damaged, in a newer format, unfinished, or unrelated to the store.
 
 use raft_core::fs::{File, Fs, StdFs};
 use raft_core::storage::SnapshotStore;

@@ -92,7 +92,7 @@ impl<'a> Launch<'a> {
         }
     }
 
-    /// Fails if the process of a node has ended, and that node must run to reach `goal`.
+    /// Fails if a node that `goal` needs has exited.
     fn find_ended(&mut self, goal: Goal) -> Result<(), Failure> {
         for started in &mut self.started {
             let ended = started.child.try_wait().map_err(anyhow::Error::from)?;

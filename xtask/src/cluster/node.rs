@@ -19,7 +19,7 @@ pub(crate) const PEER_PORT_OFFSET: u16 = 100;
 /// Only this many bytes at the end of a log are read.
 const LOG_TAIL_BYTES: u64 = 64 * 1024;
 
-/// A node, whether it runs or not.
+/// A node, running or stopped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub(crate) name: String,

@@ -5,7 +5,7 @@ use comfy_table::{Table, presets};
 use super::{Cluster, ClusterStatus, Node, NodeStatus};
 use crate::command::shown;
 
-/// Renders one line per node. `status` is `None` if no node runs.
+/// Renders one line per node. `status` is `None` if no node is running.
 pub(crate) fn render(cluster: &Cluster, status: Option<&ClusterStatus>) -> String {
     let header = [
         "NODE",

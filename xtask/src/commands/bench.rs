@@ -142,7 +142,7 @@ impl Counters {
     /// Reads the current counters.
     ///
     /// # Errors
-    /// No node leads, or a node does not run. Such a cluster is not measured.
+    /// No node leads, or a node is not running. Such a cluster is not measured.
     fn read(cluster: &Cluster) -> Result<Self> {
         let mut cpu = Duration::ZERO;
         for node in &cluster.nodes {

@@ -1,4 +1,5 @@
-//! `bugs`: plants each seeded bug in a copy of its crate, and reports which check notices it.
+//! `bugs`: inserts each seeded (deliberate) bug into a copy of its crate, and reports which check detects the
+//! bug.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -69,8 +70,8 @@ struct Fate<'a> {
 }
 
 impl Fate<'_> {
-    /// Whether the expected checks have detected the bug. The simulator must detect every bug. The
-    /// exploration must detect the bugs for which the catalogue gives arguments of `explore` (`bounds`).
+    /// Whether the expected checks have detected the bug. The simulator must detect every bug. If a bug has
+    /// `bounds` (arguments for `explore`), the state exploration must detect it too.
     const fn is_noticed(&self) -> bool {
         self.noticed.is_some() && self.planted.bug.bounds.is_some() == self.steps.is_some()
     }

@@ -189,8 +189,8 @@ fn scripts() -> PathBuf {
     workspace::root().join("xtask/clients")
 }
 
-/// Runs a command of xtask for the cluster in the folder `cluster`. `program` is the path of xtask, because
-/// the build may have replaced the executable of this process.
+/// Runs a command of xtask for the cluster in the folder `cluster`. The caller passes the path of xtask as
+/// `program`, because a rebuild may have replaced the executable of the running process.
 fn xtask(program: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
     command::run(Command::new(program).args(arguments).arg("--dir").arg(cluster))
 }

@@ -1,8 +1,7 @@
 //! `cluster-up`: starts a local cluster and waits until it serves requests, or prints why it does
 //! not.
 //!
-//! The command can be repeated. It starts the nodes that do not run, and does not change the
-//! others.
+//! The command is idempotent. It starts stopped nodes and leaves running nodes alone.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -62,7 +61,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
 }
 
-/// The cluster in the folder, or else a new one with the requested nodes.
+/// Returns the existing cluster in the folder, or describes a new one with the requested nodes.
 fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     let nodes = args.nodes.unwrap_or(DEFAULT_NODES);
     let base_port = args.base_port.unwrap_or(DEFAULT_BASE_PORT);
@@ -107,7 +106,7 @@ fn programs(args: &Args) -> Result<PathBuf> {
     command::build_programs(if args.debug { "debug" } else { "release" })
 }
 
-/// Starts the nodes that do not run, waits for a leader, and checks that the cluster works.
+/// Starts the nodes that are not running, waits for a leader, and checks that the cluster works.
 fn bring_up(launch: &mut Launch<'_>, lock: &Lock) -> Result<ClusterStatus, Failure> {
     let begin = Instant::now();
     for position in 0..launch.cluster().nodes.len() {

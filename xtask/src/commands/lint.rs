@@ -20,8 +20,8 @@ pub(crate) fn run() -> Result<ExitCode> {
     tidy::run(&tidy::Args::default())
 }
 
-/// Checks a crate without its features, and with each feature alone. Users of a single crate can
-/// choose these combinations.
+/// Checks a crate without its features, and with each feature alone. A project that depends on the crate may
+/// build it in any of these ways.
 fn check_features(package: &Package) -> Result<()> {
     if package.features.is_empty() {
         return Ok(());

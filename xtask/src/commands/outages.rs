@@ -1,8 +1,8 @@
 //! `outages`: measures how long writes stop when the leader fails.
 //!
 //! In each round, `kvctl bench` writes with 16 callers, and this command injects a [`Fault`] into the leader
-//! meanwhile. The outage is the longest time in which no write succeeded. All nodes run again before the next
-//! round.
+//! meanwhile. The outage is the longest time in which no write succeeded. All nodes are running again before
+//! the next round.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::thread;
@@ -72,7 +72,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Measures one outage. When this function returns, all nodes run again.
+/// Measures one outage. When this function returns, all nodes are running again.
 fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration> {
     let leader = settled_leader(cluster)?;
     let mut bench = cluster.kvctl().command();
@@ -81,7 +81,7 @@ fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration>
     thread::sleep(FAULT_AFTER);
     let process = cluster.nodes[leader].running().context("the leader has ended")?;
     let caused = cause(fault, cluster, process);
-    // `kvctl bench` ends by itself, even if this command could not cause the fault.
+    // Wait for `kvctl bench` even if the fault injection failed. It exits after `SECONDS` in either case.
     let output = bench.wait_with_output().context("kvctl bench")?;
     caused?;
     match fault {
@@ -151,7 +151,7 @@ fn succeed(command: &mut Command) -> Result<()> {
 fn row(fault: Fault, mut outages: Vec<Duration>) -> [String; 5] {
     outages.sort_unstable();
     let shown = |outage: Duration| format!("{:.0}", outage.as_secs_f64() * 1000.0);
-    // The p99 of fewer than 100 rounds is the longest outage.
+    // With fewer than 100 samples, the 99th percentile is the longest outage.
     let p99 = (outages.len() * 99).div_ceil(100) - 1;
     let name = format!("{fault:?}").to_lowercase();
     let (median, longest) = (outages[outages.len() / 2], outages[outages.len() - 1]);

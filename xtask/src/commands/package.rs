@@ -1,7 +1,6 @@
 //! `package`: builds a Debian package with kvd, kvctl and the systemd unit.
 //!
-//! The programs write their own man pages and shell completions. This command needs dpkg and
-//! binutils.
+//! The programs generate their own man pages and shell completions. This command needs dpkg and binutils.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -96,7 +95,7 @@ fn place_of_manual(name: &str) -> String {
 /// The package depends on this machine's version of the C library or a later one, because the programs are
 /// linked against that version.
 fn describe(tree: &Path) -> Result<String> {
-    // Debian sorts 0.2.0~rc.1 before 0.2.0.
+    // Use `~` for pre-releases, because Debian sorts 0.2.0~rc.1 before 0.2.0.
     let version = env!("CARGO_PKG_VERSION").replace('-', "~");
     let architecture = output(Command::new("dpkg").arg("--print-architecture"))?;
     let libc = output(Command::new("dpkg-query").args(["--show", "--showformat=${Version}", "libc6"]))?;

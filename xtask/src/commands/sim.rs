@@ -9,7 +9,8 @@ use anyhow::{Context, Result};
 use crate::command;
 use crate::seeded_bugs::copy::Copy;
 
-/// The seeds that run on raft-log and raft-snapshot instead of simulated storage. They take about 20 seconds.
+/// The simulator seeds to run with raft-log and raft-snapshot instead of simulated storage. They take about
+/// 20 seconds.
 const REAL_LOG_SEEDS: &str = "0..70";
 
 #[derive(Debug, Default, clap::Args)]
@@ -23,7 +24,7 @@ pub(crate) struct Args {
 
 impl Args {
     /// Arguments that run the default seeds, all of which must pass. Together, the seeds must reach every
-    /// mark. A mark is a rare situation that the simulator counts to measure its coverage.
+    /// coverage mark (a rare situation that the simulator counts).
     pub(crate) fn slice() -> Self {
         Self { arguments: ["--report", "--require-marks"].map(OsString::from).to_vec() }
     }

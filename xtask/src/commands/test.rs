@@ -25,8 +25,8 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Whether to run the simulation. The simulation belongs to raft-core, and does not run if particular
-    /// tests are selected.
+    /// Whether to run the simulation. It runs only if raft-core is among the tested crates and there are no
+    /// extra arguments for `cargo test`.
     fn covers_simulation(&self) -> bool {
         let core = self.packages.is_empty() || self.packages.iter().any(|package| package == "raft-core");
         core && self.arguments.is_empty()

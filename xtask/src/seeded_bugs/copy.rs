@@ -66,7 +66,8 @@ impl Copy {
             command::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
         build.args(["--example", "sim", "--example", "explore"]).current_dir(&folder);
         // The build uses the target folder of the workspace, which already contains most dependencies. The
-        // next build of raft-core overwrites the programs in this folder, so the loop below copies them.
+        // next build of raft-core overwrites the programs in this folder, so the loop below copies them to
+        // `folder`.
         command::run(build.env("CARGO_TARGET_DIR", &target))?;
         for program in ["sim", "explore"] {
             let built = target.join("debug/examples").join(program);
@@ -88,7 +89,7 @@ impl Copy {
     }
 
     /// The command that runs the example `program` with a bug. For a bug in raft-log or raft-snapshot, the
-    /// simulator runs on these crates instead of simulated storage.
+    /// simulator uses these two crates instead of simulated storage.
     pub(crate) fn program(&self, program: &str, Planted { home, bug }: &Planted) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.env(CHOICE, &bug.name);

@@ -1,6 +1,5 @@
-//! The rule about circular imports: folders with the same parent do not import each other in a
-//! circle, directly or through other folders. In the root of raft-core, the rule applies to every
-//! module.
+//! The rule about circular imports: folders with the same parent must not form an import cycle, directly or
+//! through other folders. In the root of raft-core, the rule applies to every module.
 //!
 //! A folder and the folder that contains it may use each other.
 
@@ -47,8 +46,8 @@ fn circles(tree: &Tree, name: &str) -> Vec<Finding> {
             }
         }
     }
-    // Every circle contains an import in which the imported module follows the importing one in alphabetical
-    // order. Report only such imports, because one finding for each circle is enough.
+    // Every cycle has at least one import with `from < to` in alphabetical order. Reporting only these
+    // imports finds every cycle with fewer duplicates.
     let closes = |(from, to): &(Module, Module)| from < to && reaches(&imports, to, from);
     let closing = imports.iter().filter(|(edge, _)| closes(edge));
     let finding = |((from, to), (path, line)): (&(Module, Module), &(&str, usize))| {

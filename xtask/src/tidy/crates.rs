@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use super::{Finding, Tree};
 use crate::workspace::Package;
 
-/// Each crate of the workspace, with the crates of the workspace that it may depend on.
-/// Dev-dependencies are not restricted.
+/// Each crate of the workspace, with the other workspace crates that it may depend on. Dev-dependencies are
+/// not restricted.
 const EDGES: [(&str, &[&str]); 7] = [
     ("raft-core", &[]),
     ("raft-log", &["raft-core"]),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Finding, Tree};
 use crate::seeded_bugs::{CRATES, Edit, Fault, catalogue, parse, plant};
 
-/// The catalogues can be read, and all of their edits can be planted.
+/// Checks that the catalogues of seeded bugs can be parsed, and that all their edits apply to the source.
 pub(crate) fn seeded_bugs(tree: &Tree) -> Vec<Finding> {
     CRATES.iter().flat_map(|name| check(tree, name)).collect()
 }

@@ -8,7 +8,7 @@ use std::iter::Peekable;
 use proc_macro2::token_stream::IntoIter;
 use proc_macro2::{Delimiter, Group, Spacing, TokenStream, TokenTree};
 
-/// A word or a punctuation mark. Brackets and braces count as marks.
+/// A word or a punctuation mark. Brackets and braces count as punctuation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
     pub(crate) text: String,
@@ -118,7 +118,7 @@ fn skip_item(rest: &mut Peekable<IntoIter>) -> Option<String> {
     None
 }
 
-/// Returns all words and marks in order, without literals.
+/// Returns all words and punctuation in order, without literals.
 pub(crate) fn flat(stream: &TokenStream) -> Vec<Token> {
     let mut tokens = Vec::new();
     for token in stream.clone() {

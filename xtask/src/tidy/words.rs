@@ -93,7 +93,7 @@ pub(crate) fn unsafe_code(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The code contains no stubs, debug output, calls of `unwrap`, or output from libraries.
+/// The code contains no stubs, debug output, calls of `unwrap`, or print statements in libraries.
 pub(crate) fn banned_code(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust() {

@@ -18,8 +18,9 @@ struct TestCluster {
 
 impl TestCluster {
     fn new() -> Self {
-        // The fake kvd and kvctl open no ports; the port numbers only keep their files separate. The system
-        // never assigns such high ports.
+        // The fake kvd and kvctl open no ports; they use the port numbers only to keep their files separate.
+        // The numbers are above the ephemeral port range, so they do not clash with ports that the system
+        // assigns.
         static NEXT_PORT: AtomicU16 = AtomicU16::new(62_000);
         let cluster = Self {
             folder: tempfile::tempdir().unwrap(),

@@ -61,7 +61,8 @@ pub(crate) enum UserCommand {
 
 fn new_name(text: &str) -> Result<String, &'static str> {
     match text.contains(':') {
-        // HTTP Basic authentication separates the name and the password with a colon. `[RFC 7617 §2]`
+        // A name cannot contain a colon, because HTTP Basic authentication puts a colon between the name and
+        // the password. `[RFC 7617 §2]`
         true => Err("a name cannot contain a colon"),
         false => Ok(text.to_owned()),
     }

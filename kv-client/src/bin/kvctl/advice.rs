@@ -44,7 +44,8 @@ pub(crate) fn of(asked: &[Asked]) -> String {
         );
     }
     let leader = answers().find(|status| status.role == Role::Leader);
-    // If there is a leader, only its own problem is reported. Otherwise any voter's problem can be the cause.
+    // If there is a leader, the advice reports only the leader's problem (its `note`). Without a leader, a
+    // problem on any voter can be the cause.
     let matters = |status: &&NodeStatus| match leader {
         Some(leader) => status.node_id == leader.node_id,
         None => voters.iter().any(|voter| voter.node_id == status.node_id),

@@ -22,8 +22,8 @@ use crate::clients;
 use crate::format::{self, Format};
 use background::BackgroundArgs;
 
-/// The length of the first part of the benchmark, whose requests do not count. In this time, the
-/// clients find the leader, and open their connections and sessions.
+/// The warm-up period, whose requests are not measured. During the warm-up, the clients find the leader, and
+/// open their connections and sessions.
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// The longest latency that the histogram can represent, in microseconds.

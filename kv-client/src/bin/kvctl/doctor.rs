@@ -17,7 +17,7 @@ use crate::cli::Global;
 use crate::exit::Kind;
 use crate::status::{Asked, ask_all, check_login};
 
-/// A sync that takes longer than this time counts as slow.
+/// An fsync that takes longer than this is reported as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 /// A stage of a write (queue, disk, quorum or apply) that takes longer than this time counts as slow.
@@ -26,8 +26,8 @@ const SLOW_STAGE: Duration = Duration::from_millis(20);
 /// A node counts as starved of CPU time if its timers often fire late by more than this time.
 const SLOW_TASK: Duration = Duration::from_millis(20);
 
-/// A connection between members counts as slow if a round trip exceeds both [`SLOW_TASK`] and the
-/// election timeout divided by this number.
+/// A link between two members is reported as slow if its round-trip time exceeds both [`SLOW_TASK`] and
+/// `election timeout / SLOW_CONNECTION_PART`.
 const SLOW_CONNECTION_PART: u32 = 10;
 
 /// The election timeout to assume for a node that does not report its own.
@@ -43,7 +43,8 @@ const ENOUGH: u64 = 10;
 /// The pause between two test writes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// To generate test writes, the command deletes this key only if it does not exist. So no data changes.
+/// The key for test writes. Each test write deletes this key on the condition that the key is absent, so the
+/// write goes through the log but never changes any data.
 const PROBE: &str = "kvctl doctor";
 
 #[derive(Debug, Args)]
@@ -171,7 +172,7 @@ fn slow_stage(leader: &Measured) -> Option<Finding> {
     Some(Finding { node: None, problem, remedy })
 }
 
-/// Returns the problems that a node's status shows without a comparison with other nodes.
+/// Returns the problems that are evident from this node's status alone.
 fn of_one(node: &Measured) -> Vec<Finding> {
     let NodeStatus { note, disk, store, clock_ms, .. } = &node.after;
     let mut findings = Vec::new();
@@ -239,8 +240,8 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
     (!is_equal).then(|| list.collect::<Vec<_>>().join(", "))
 }
 
-/// Examines the connection from the leader to a member. A node that is starved of CPU time answers
-/// late even over a fast connection, so such a delay is not reported here.
+/// Examines the connection from the leader to a member. A slow round trip is not reported if CPU starvation
+/// explains it, because a starved node answers late even over a fast network.
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
         let problem = "the node has lost acknowledged entries, because its disk or its folder was replaced";

@@ -35,8 +35,8 @@ pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
 #[error("a condition does not hold; nothing was changed")]
 pub(crate) struct ConditionsFailed;
 
-/// A `get --prefix` in `kvctl txn` has more keys than one page. The field is the revision after the
-/// transaction.
+/// A `get --prefix` in `kvctl txn` matched more keys than fit into one page of results. The field is the
+/// store's revision after the transaction.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the transaction ran at revision {0}, but only the first keys of a prefix are shown: \

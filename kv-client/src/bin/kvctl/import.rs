@@ -124,8 +124,8 @@ impl Import<'_> {
         }
     }
 
-    /// Waits until the limits allow another put, and until no put of the same key is in flight.
-    /// Then starts the put.
+    /// Starts a put. First waits until the number and the size of the puts in flight are below their limits,
+    /// and no put of the same key is in flight.
     async fn put(&mut self, line: u64, key: Vec<u8>, value: Vec<u8>, window: usize) {
         while self.puts.len() >= window
             || self.bytes_in_flight >= MOST_BYTES_IN_FLIGHT

@@ -88,7 +88,8 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
     Ok(())
 }
 
-/// Renews a lease until it has ended. Retries during an outage, because the lease can survive it.
+/// Keeps renewing a lease for as long as it exists. Retries while the cluster is unavailable, because the
+/// lease may still exist when the cluster recovers.
 async fn keep(client: &Client, lease: u64) -> Result<()> {
     loop {
         let pause = match client.renew_lease(lease).await {

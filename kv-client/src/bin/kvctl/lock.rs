@@ -25,7 +25,7 @@ use job::Job;
 /// The longest grace period between SIGTERM and SIGKILL when `kvctl lock` stops the user's command.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The time after which `kvctl` prints that it waits for a lock.
+/// How long `kvctl` waits for a lock before it tells the user that it is waiting.
 const SILENCE: Duration = Duration::from_secs(1);
 
 const DETAILS: &str = "\

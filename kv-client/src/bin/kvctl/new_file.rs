@@ -19,7 +19,8 @@ pub(crate) struct NewFile {
 impl NewFile {
     /// Creates the temporary file.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
-        // The rename would replace a pipe, a device or a link instead of writing to it.
+        // Only a regular file is accepted, because the rename in `finish` would replace a pipe, a device or a
+        // symlink instead of writing to it.
         if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
             return Err(io::Error::other("the path exists, but is not a regular file; choose another path"));
         }
@@ -33,7 +34,7 @@ impl NewFile {
         let file = self.out.into_inner().map_err(|error| error.into_error())?;
         file.as_file().sync_all()?;
         file.persist(&self.path)?;
-        // The sync of the folder makes the new name durable.
+        // An fsync of the folder makes the rename durable.
         File::open(folder(&self.path))?.sync_all()
     }
 }

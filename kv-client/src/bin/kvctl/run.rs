@@ -14,12 +14,13 @@ use crate::{
 /// Runs a command until it ends or a signal arrives. Prints the error of the command, and returns
 /// its exit code.
 pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u8 {
-    // The clients of a benchmark, whose sessions must be closed even after a signal.
+    // Collects the extra clients that `bench` creates, so that their sessions are closed even if a signal
+    // interrupts the command.
     let mut opened = Vec::new();
     let done = match command {
         // This import handles signals itself: a signal tells it to copy the last changes and finish.
         Command::Import(args) if args.etcd.is_used() => import::follow(client, args.etcd).await,
-        // `lock` forwards signals to the user's command.
+        // `lock` also handles signals itself: it forwards them to the user's command.
         command @ Command::Lock(_) => perform(client, &mut opened, global, command).await,
         command => {
             let is_normal = ends_with_signal(&command);

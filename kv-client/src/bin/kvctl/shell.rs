@@ -62,7 +62,8 @@ pub(crate) fn shell(global: Global, args: ShellArgs) -> Result<u8> {
     // One thread serves the connections while the main thread waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    // The shell always uses exactly-once writes, because it opens only one session for all commands.
+    // The shell always uses exactly-once writes. They need a session, but all commands share that session, so
+    // the cost of opening it is paid only once.
     let client = clients::connect(&global, true)?;
     let shell = Shell { client, global: Global { shell: Some(args), ..global } };
     let done = if io::stdin().is_terminal() {
@@ -108,7 +109,7 @@ impl Shell {
         runtime.spawn(async move {
             while signals.next().await != Stopped::Terminated {}
             clients::close(&global, [client]).await;
-            // The call fails only if the terminal no longer exists.
+            // The error is ignored, because the call fails only if the terminal no longer exists.
             _ = tcsetattr(io::stdin(), OptionalActions::Now, &terminal);
             println!("{END_OF_PASTE_MODE}");
             process::exit(Kind::Terminated as i32)
@@ -124,7 +125,8 @@ impl Shell {
         let Line { timeout, output, action } = match Line::try_parse_from(words) {
             Ok(line) => line,
             Err(error) => {
-                // Printing fails if the output is closed. As outside the shell, `kvctl` ignores that error.
+                // Printing fails if the output is closed. That error is ignored, as it is for a normal
+                // command line.
                 _ = error.print();
                 return ControlFlow::Continue(if error.use_stderr() { Kind::Usage.into() } else { 0 });
             }

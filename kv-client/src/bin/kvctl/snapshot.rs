@@ -24,8 +24,8 @@ use crate::clients::connector;
 use crate::new_file::NewFile;
 use crate::progress;
 
-/// The maximum wait for the next bytes of the backup. The limit is long, because the node measures
-/// the length of its whole state before it sends the first bytes.
+/// The maximum wait for the next bytes of the backup. The limit is long, because the node computes the size
+/// of the whole backup before it sends the first bytes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]

@@ -42,9 +42,9 @@ struct Mismatch {
     hashes: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// Requests the status of the endpoints and of all members that these nodes know. The exit code
-/// shows whether the cluster has a leader, whether the states are equal, and whether all nodes
-/// belong to one cluster. A node that is down changes only the table, and not the exit code.
+/// Requests the status of the endpoints and of all members that the endpoints list. The exit code shows
+/// whether the cluster has a leader, whether the states are equal, and whether all nodes belong to one
+/// cluster. A node that is down changes only the table, and not the exit code.
 pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let asked = ask_all(client, &global.endpoints).await;
     check_login(&asked)?;
@@ -267,7 +267,7 @@ fn role(status: &NodeStatus) -> &'static str {
 }
 
 impl Row {
-    /// Whether the node belongs to another cluster than the first node that answered.
+    /// Whether the node belongs to a different cluster from the first node that answered.
     const fn is_stray(&self) -> bool {
         matches!(&self.status, Err(NodeError { problem: Problem::WrongCluster { .. }, .. }))
     }

@@ -12,7 +12,8 @@ use raft_core::rng::Rng;
 use super::{Recorder, encode};
 use crate::record::Record;
 
-/// The number of keys of each type: registers `r`, lists `l`, counters `c` and accounts `a`.
+/// The number of keys of each type. A key's first letter is its type: `r` for a register (overwritten by
+/// puts), `l` for a list (appended to), `c` for a counter, and `a` for an account (used in transfers).
 const KEYS_OF_A_TYPE: u64 = 5;
 /// The number of changes after which a list is deleted.
 const MAX_LIST_CHANGES: u64 = 40;
@@ -25,8 +26,8 @@ pub(super) struct Caller {
     rng: Rng,
     /// The highest revision that this caller has seen.
     revision: u64,
-    /// The last register that this caller has read. The next compare-and-swap expects the value of
-    /// this register.
+    /// The register key that this caller read last, with its value. The next compare-and-swap expects that
+    /// value.
     register: Option<Register>,
 }
 
@@ -56,8 +57,8 @@ impl Caller {
         format!("{kind}{}", self.rng.below(KEYS_OF_A_TYPE))
     }
 
-    /// Returns a random write. Its values contain a unique number, so the judge can tell which call wrote
-    /// them.
+    /// Returns a random write. Its values contain a unique number, so the checker (module `judge`) can tell
+    /// which call wrote them.
     fn write(&mut self) -> Vec<u8> {
         let id = self.recorder.shared.next_id();
         let (value, token, delta) = (id.to_string(), format!("{id};"), id.cast_signed());
@@ -70,8 +71,8 @@ impl Caller {
             2 => Transaction::of(append),
             3 | 4 => Transaction::of(increment(counter.as_bytes(), delta)),
             5 | 6 => return self.swap(&value),
-            // Incrementing a non-empty list fails, because its value is not a number. Then the store
-            // must also reject the put of the same transaction.
+            // Tests atomicity. The increment fails if the key `list` is not empty, because its value is not a
+            // number. The store must then also discard the put in the same transaction.
             7 => Transaction::of(put).then(increment(list.as_bytes(), delta)),
             8 | 9 => {
                 let keys = Keys::One(list.as_bytes());
@@ -91,7 +92,8 @@ impl Caller {
         encode(transaction)
     }
 
-    /// Returns a compare-and-swap that sets the last register read, if it is unchanged since that read.
+    /// Returns a compare-and-swap on the key in `self.register`. The swap succeeds if the key still has the
+    /// value that this caller last read.
     fn swap(&self, value: &str) -> Vec<u8> {
         let (key, comparison) = match &self.register {
             Some(Register { key, value, .. }) => (&key[..], Comparison::equal(key, Target::Value(value))),

@@ -57,7 +57,7 @@ async fn live(mut recorder: Recorder, rng: &mut Rng) -> Vec<Call> {
         }
         let key = lock.key().to_vec();
         let Target::Lease(lease) = lock.fence().target else { unreachable!("a fence compares the lease") };
-        // If the release fails, the lease expires.
+        // Errors are ignored, because the lock is also freed when its lease expires.
         _ = lock.release().await;
         write(&mut recorder, Comparison::equal(&key, Target::Lease(lease))).await;
     }

@@ -50,7 +50,7 @@ impl Owner {
         let mut lease = Lease { owner, id, ttl, renewed, left: renewed, revoked: None, missing: None };
         self.set_keys(id).await;
         for _ in 0..self.rng.below(MAX_RENEWALS) {
-            // Some renewals arrive after half of the time to live, to test renewals after the
+            // The pause is 20% to 60% of the TTL. The longer pauses test renewals that arrive after the
             // leader has written the lease's deadline to the log.
             sleep(ttl * (2 + self.rng.below(5) as u32) / 10).await;
             self.renew(&mut lease).await;
@@ -61,7 +61,7 @@ impl Owner {
         }
         if self.rng.below(3) == 0 {
             lease.revoked = Some(self.recorder.shared.now());
-            // If the call fails, the lease expires.
+            // Errors are ignored, because a lease that is not revoked expires by itself.
             _ = self.recorder.client.revoke_lease(id).await;
         }
         lease.left = self.recorder.shared.now();

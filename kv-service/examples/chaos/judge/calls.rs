@@ -12,21 +12,20 @@
 //!    revision is not lower than the revision of the other call. If the later call has changed the
 //!    store, its revision is higher.
 //!
-//! A run is strictly serializable if such an order exists. The judge does not need to check (2) for
-//! calls with the same revision. The call that has created the revision comes first, because by (2)
-//! no call with that revision can have ended before the creating call began. The order of the other
-//! calls does not affect their answers.
+//! A run is strictly serializable if such an order exists. Calls with the same revision need no further
+//! real-time check. It is safe to put the call that created the revision first: by rule 2, none of the other
+//! calls ended before it began. The other calls change nothing, so their order does not affect their answers.
 //!
-//! Exactly one call has created each revision. If no answer contains the revision, a write with an
-//! unknown outcome must have created it. Each change writes a value that no other call writes, so
-//! only one call can explain the revision. The judge matches each such call to at most one revision. It never
+//! Exactly one call has created each revision. If no answer contains the revision, a write with an unknown
+//! outcome must have created it. Every write uses a unique value, so at most one call matches the changes at
+//! that revision. The judge matches each write with an unknown outcome to at most one revision. It never
 //! matches a write that was reported as not applied.
 //!
 //! Some revisions are not created by a recorded call: the end of a lease deletes keys, and each
 //! candidate for a lock creates a key.
 //!
-//! Serializable reads can be older than the newest state, so (2) holds only among the reads that the same
-//! node has answered without a restart in between.
+//! Serializable reads may be stale. For them, rule 2 (real-time order) applies only among reads that the same
+//! node answered without a restart in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -56,8 +55,8 @@ pub(super) fn judge(Record { calls, history, .. }: &Record) -> Vec<String> {
     violations
 }
 
-/// For each time at which a call ended, the call with the highest revision among all calls that had
-/// ended by this time.
+/// The highest revision returned to any client, as a function of time. Each element holds the end time of a
+/// call, the highest revision returned by then, and the call that returned it.
 pub(super) struct Returned<'a>(Vec<(Duration, u64, &'a Call)>);
 
 impl<'a> Returned<'a> {
@@ -74,7 +73,7 @@ impl<'a> Returned<'a> {
         Self(all)
     }
 
-    /// Returns the highest revision that a call had returned before `time`, and this call.
+    /// Returns the highest revision that any call had returned before `time`, and the call that returned it.
     pub(super) fn before(&self, time: Duration) -> Option<(u64, &'a Call)> {
         let at = self.0.partition_point(|(ended, ..)| *ended < time).checked_sub(1)?;
         Some((self.0[at].1, self.0[at].2))
@@ -158,8 +157,8 @@ impl Replay<'_> {
         }
     }
 
-    /// Finds the cause of a revision that no answer reports. The cause is the end of a lease, a new
-    /// candidate for the lock, or a write with an unknown outcome.
+    /// Finds the cause of a revision that no acknowledged write has created. Valid causes are the end of a
+    /// lease, the key of a client that queues for the lock, and a write with an unknown outcome.
     fn explain(&mut self, revision: u64, before: &Pairs, changes: &Changes) -> Result<(), String> {
         if leases_have_ended(before, changes) || is_candidate(changes) {
             return Ok(());
@@ -201,8 +200,8 @@ fn leases_have_ended(before: &Pairs, changes: &Changes) -> bool {
     !ended.contains(&0) && changes.values().all(Option::is_none) && keys.count() == changes.len()
 }
 
-/// Whether the only change is the new key of a candidate for the lock. The name of such a key
-/// contains the id of the lease.
+/// Whether the only change creates the key with which a client queues for the lock. The name of that key
+/// contains the id of its lease.
 fn is_candidate(changes: &Changes) -> bool {
     let Some((key, Some((KeyMeta { version: 1, lease, .. }, _)))) = changes.first_key_value() else {
         return false;

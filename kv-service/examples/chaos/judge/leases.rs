@@ -16,8 +16,8 @@ use std::time::Duration;
 use super::calls::Returned;
 use crate::record::{Call, History, Lease, Outcome, Record, Source, text};
 
-/// The cluster counts as serving for at most this time between two successful writes. The rest of a
-/// longer gap counts as an outage.
+/// The longest gap between two successful writes that counts fully as uptime. In a longer gap, the time
+/// beyond this limit counts as an outage.
 const GAP: Duration = Duration::from_millis(250);
 /// How long a lease may outlive its expected expiry before the judge reports a violation.
 const SLACK: Duration = Duration::from_secs(3);
@@ -99,11 +99,11 @@ fn late(lease: &Lease, end: Option<u64>, clock: &Clock<'_>) -> Option<String> {
 /// A timeline, derived from the calls, of when revisions were created and when the cluster was available.
 struct Clock<'a> {
     returned: Returned<'a>,
-    /// For each revision in an answer: among the calls that have returned this revision or an
-    /// earlier one, the call that began last.
+    /// Pairs `(r, call)`, sorted by the revision `r`. Of all calls that returned a revision of at most `r`,
+    /// `call` began last.
     begun: Vec<(u64, &'a Call)>,
-    /// For each successful write: the time of its end, the total time for which the cluster had
-    /// served by then, and the highest term.
+    /// For each successful write: its end time, the cluster's total uptime until then, and the highest term
+    /// seen until then.
     service: Vec<(Duration, Duration, u64)>,
 }
 
@@ -136,8 +136,8 @@ impl<'a> Clock<'a> {
         Some((self.begun[at].1.began, self.begun[at].1))
     }
 
-    /// Returns for how long the cluster had served requests, and the highest term, as of the last
-    /// write that ended before `time`.
+    /// Returns the cluster's total uptime and the highest term seen, as of the last write that ended by
+    /// `time`.
     fn at(&self, time: Duration) -> (Duration, u64) {
         let at = self.service.partition_point(|(ended, ..)| *ended <= time).saturating_sub(1);
         (self.service[at].1, self.service[at].2)

@@ -1,9 +1,9 @@
 //! Checks that the lock never had two holders at the same time.
 //!
-//! The judge uses revisions instead of times, so suspended holders need no special rule. At each
-//! revision, the candidate with the lowest create revision holds the lock. Some calls succeed only
-//! if the fence of a candidate holds. At the revision of such a call, this candidate must have held
-//! the lock.
+//! The check uses revisions instead of wall-clock times, so a suspended lock holder is not a special case. A
+//! *candidate* is a client that has created a key to queue for the lock. At each revision, the candidate with
+//! the lowest create revision holds the lock. A *fenced* write is conditional on a candidate's key. If a
+//! fenced write succeeds, that candidate must have held the lock at the write's revision.
 
 use kv_client::command::{Keys, Transaction};
 
@@ -49,8 +49,8 @@ fn is_candidate(key: &[u8]) -> bool {
     key.strip_prefix(LOCK.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-/// If the transaction compares the key of a candidate (a *fence*), returns that key. No two candidates have
-/// the same key.
+/// If the transaction is conditional on the key of a lock candidate, returns that key. The key identifies the
+/// candidate uniquely.
 fn fence<'a>(transaction: &Transaction<'a>) -> Option<&'a [u8]> {
     transaction.compare.iter().find_map(|comparison| match comparison.keys {
         Keys::One(key) if is_candidate(key) => Some(key),

@@ -13,8 +13,8 @@ use kv_client::model::Model;
 use super::judge;
 use crate::record::{Call, Changes, Outcome, Record, Source, difference, pairs};
 
-/// A run of a correct store. Each call takes one second, and begins one second after the end of the
-/// previous call.
+/// A synthetic recording of calls to a correct store. Each call takes one second, and begins one second after
+/// the end of the previous call.
 struct Run {
     model: Model,
     record: Record,
@@ -77,8 +77,8 @@ fn leased<'a>(key: &'a [u8], value: &'a [u8], lease: u64) -> Transaction<'a> {
 /// message.
 type Case = (&'static str, fn(&mut Run), &'static str);
 
-/// Checks that the judge accepts the correct run, and finds the expected violation after each
-/// change.
+/// Checks that `judge` accepts the run that `correct` returns. Then corrupts a fresh run with each of
+/// `cases`, and checks that `judge` reports the expected violation.
 fn check(correct: fn() -> Run, cases: &[Case]) {
     assert_eq!(judge(&correct().record), [""; 0]);
     for (name, damage, expected) in cases {

@@ -17,12 +17,12 @@ use crate::sandbox;
 /// The time limit for a restarted node to receive the committed entries that it lacks. After this
 /// time, the node is replaced.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
-/// A node has caught up if it lacks fewer committed entries than this number.
+/// A node counts as caught up if it lags by fewer than this many committed entries.
 const MAX_LAG: u64 = 200;
 
 impl Nemesis {
-    /// Makes one sync of a member fail, or one sync and all later syncs. Unless the error is a full disk, the
-    /// node must exit, because the kernel may have dropped the data.
+    /// Makes fsync fail on one member, either once or on every call from some point on. Unless the error is
+    /// `ENOSPC`, the node must exit, because the kernel may have dropped the unwritten data.
     pub(crate) fn fail_syncs(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         let when = format!("{}{}", 1 + self.below(60), self.pick(&["", "+"]));

@@ -1,4 +1,4 @@
-//! Changes of the leader and of the members. Some changes are interrupted by other faults.
+//! Leadership transfers and membership changes. Some of them are interrupted by other faults.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -82,8 +82,8 @@ impl Nemesis {
             self.kill_during(arguments)?;
         }
         for _ in 0..ATTEMPTS {
-            // With exit code 3, `kvctl` reports that the member does not exist, because an earlier
-            // attempt has removed it.
+            // Exit code 3 (no such member) also counts as success: an earlier attempt has already removed the
+            // member.
             if matches!(self.cluster.kvctl(arguments)?, Some(0 | 3)) {
                 return Ok(true);
             }

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, NODES, name};
 use crate::sandbox::{self, CLIENTS, NETWORK};
 
 impl Nemesis {
-    /// Separates a member from the other nodes, but not from the clients.
+    /// Partitions a member from the other nodes. Clients can still reach it.
     pub(crate) fn part(&mut self, target: Target) -> Result<()> {
         let (node, name) = self.choose(target)?;
         self.cluster.say(format!("separate {name} from the other nodes"));
@@ -25,7 +25,7 @@ impl Nemesis {
         self.heal_after(500, 7000)
     }
 
-    /// Separates two members from each other. Both members still reach the third member.
+    /// Cuts the network link between two members. Both members still reach the third member.
     pub(crate) fn cut_one_link(&mut self) -> Result<()> {
         let (node, first) = self.choose(Target::Any)?;
         let other = self.other_member(node);
@@ -56,7 +56,7 @@ impl Nemesis {
 }
 
 impl Cluster {
-    /// Separates a node from all other nodes, but not from the clients.
+    /// Partitions a node from all other nodes. Clients can still reach it.
     pub(crate) fn separate(&self, node: usize) -> Result<()> {
         (0..NODES).filter(|other| *other != node).try_for_each(|other| cut(node, other))
     }

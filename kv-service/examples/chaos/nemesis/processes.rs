@@ -64,7 +64,8 @@ impl Nemesis {
     pub(crate) fn overlap(&mut self) -> Result<()> {
         let (leader, name) = self.choose(Target::Leader)?;
         match self.rng.below(3) {
-            // This fault kills another member before the separated leader has caught up.
+            // Partitions the leader from the other nodes, and kills another member just before the partition
+            // heals.
             0 => {
                 self.cluster.say(format!("separate {name}, then kill another member"));
                 self.cluster.separate(leader)?;
@@ -75,7 +76,7 @@ impl Nemesis {
                 self.wait_between(300, 2000)?;
                 self.cluster.start(next)
             }
-            // This fault kills each of four leaders soon after its election.
+            // Kills four leaders in a row, each soon after its election.
             1 => {
                 self.cluster.say(format!("kill {name}, and the three leaders after it"));
                 for _ in 0..4 {

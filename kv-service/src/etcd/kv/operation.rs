@@ -56,15 +56,15 @@ pub(super) fn transaction(request: &TxnRequest) -> Result<Transaction<'_>, Statu
 fn operation(operation: &RequestOp) -> Result<Operation<'_>, Status> {
     match &operation.request {
         Some(Request::RequestRange(request)) if request.revision < 0 => {
-            // Outside of transactions, a negative revision means the current one. In a transaction,
-            // etcd treats a negative revision as an old revision, so the node reads revision 1.
+            // Outside a transaction, a negative revision means the current revision. Inside a transaction,
+            // etcd treats it as a past revision. To match etcd, the node reads revision 1.
             query(&RangeRequest { revision: 1, ..request.clone() }).map(Operation::Read)
         }
         Some(Request::RequestRange(request)) => query(request).map(Operation::Read),
         Some(Request::RequestPut(request)) => put(request),
         Some(Request::RequestDeleteRange(request)) => delete(request),
         Some(Request::RequestTxn(request)) => transaction(request).map(Operation::Transaction),
-        // etcd also returns this text for an operation without a request.
+        // The message is misleading, but it is what etcd returns for an empty operation.
         None => Err(invalid("etcdserver: key not found")),
     }
 }
@@ -80,9 +80,8 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
         | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
         _ => 0,
     };
-    // The store compares unsigned numbers. A key's version, revisions and lease are greater than a negative
-    // operand, but less than that operand cast to `u64`. So `Less` and `Greater` are swapped for a negative
-    // operand.
+    // The store compares unsigned numbers, so a negative operand becomes a huge `u64`. That reverses its
+    // order relative to a key's version, revisions and lease. Swapping `Less` and `Greater` compensates.
     let is_negative = number < 0;
     let relation = match known(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
@@ -121,8 +120,8 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
         limit: if request.count_only { 1 } else { limit },
         order,
         keys_only: request.keys_only || request.count_only,
-        // Without a limit and without bounds for the revisions, the result contains all keys of the
-        // range. The store then does not need to count them separately.
+        // Requests a separate count only if the result may omit keys of the range. Without a limit
+        // or a revision filter, the count is simply the number of returned keys.
         total: request.count_only || limit > 0 || bounds != RevisionBounds::default(),
         bounds,
     }))
@@ -146,7 +145,7 @@ fn order(request: &RangeRequest) -> Result<Order, Status> {
 }
 
 pub(super) fn bounds(request: &RangeRequest) -> RevisionBounds {
-    // A negative minimum revision admits all keys, and a negative maximum revision admits no key.
+    // A negative minimum revision matches all keys, and a negative maximum revision matches no key.
     let least = |revision: i64| u64::try_from(revision).unwrap_or(0);
     let most = |revision: i64| (least(revision), if revision < 0 { u64::MAX } else { 0 });
     let (most_mod, no_mod) = most(request.max_mod_revision);

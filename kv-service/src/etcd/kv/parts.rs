@@ -20,7 +20,8 @@ const NESTED: u32 = 4;
 /// Whether an encoded transaction has too many comparisons and operations.
 pub(in crate::etcd) fn too_many(encoding: Encoding, message: &[u8]) -> bool {
     match encoding {
-        // Keys and values are in Base64, so each `{` starts a JSON object. One part can need several objects.
+        // Keys and values are in Base64, so each `{` starts a JSON object. The factor 3 allows for
+        // operations that consist of several objects.
         Encoding::Json => message.iter().filter(|byte| **byte == b'{').count() > 3 * MOST,
         Encoding::Grpc => {
             let mut left = MOST;
@@ -30,9 +31,9 @@ pub(in crate::etcd) fn too_many(encoding: Encoding, message: &[u8]) -> bool {
     }
 }
 
-/// Subtracts the parts of a transaction, or of an operation, from `left`. Stops at 0, and at the
-/// first invalid field, because decoding the message fails there as well. An odd `depth` means that
-/// the message is an operation.
+/// Counts the comparisons and operations in `message`, and subtracts the count from `left`. Stops
+/// when `left` is 0, or at the first invalid field, where decoding would fail too. `message` is a
+/// transaction if `depth` is even, and an operation if `depth` is odd.
 fn count(mut message: &[u8], depth: usize, left: &mut usize) {
     while depth > 0 && message.has_remaining() && *left > 0 {
         let Ok((field, kind)) = decode_key(&mut message) else { return };

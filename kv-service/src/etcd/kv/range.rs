@@ -100,7 +100,8 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
         let count = if query.total { total } else { kvs.len() as i64 };
         return Ok(Found::Whole(RangeResponse { kvs, more, count, ..head }));
     }
-    // The store may have changed since the first read, so the response has the revision of the copy.
+    // The range has several pages, so it is read again from a copy of the store. The copy may be
+    // newer than the page that was read above, so the response reports the revision of the copy.
     let store = call.api.service.copy().await.map_err(|refusal| errors::refused(&refusal))?;
     let rights = store.access().rights(call.api.user);
     let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
@@ -137,7 +138,7 @@ impl Long {
         self.head.more = follows;
         self.head.count = count;
         if self.needs_total {
-            // Counts again, because the store may have changed between the first read and the copy.
+            // Recounts the keys, because `self.store` may be newer than the state that `read` counted.
             let counting =
                 RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
             self.head.count = self.store.range(&counting).total.cast_signed();
@@ -150,8 +151,8 @@ impl Long {
         let measure = move || {
             let pages = Pages::new(&self);
             let length = self.measure(pages.clone())?;
-            // This thread holds the permit until now, because it keeps running if the client cancels the
-            // call.
+            // The closure owns the permit, so that the permit is held until the work ends, even if
+            // the client cancels the call.
             drop(permit);
             Ok::<_, Status>((self.head, pages, length))
         };
@@ -166,8 +167,8 @@ impl Long {
             );
             return Err(Status::new(Code::ResourceExhausted, text));
         }
-        // In Protobuf, concatenated messages have the same meaning as one message with all their
-        // fields.
+        // The head and the pages can be encoded separately, because Protobuf decodes concatenated
+        // messages as one merged message.
         answers.send_part(&prefix(length));
         answers.send_part(&head.encode_to_vec());
         let mut following = pages.read().await?;
@@ -221,8 +222,8 @@ struct Pages {
 enum Rest {
     /// All keys after this one, in ascending order.
     After(Vec<u8>),
-    /// All keys in the requested order, and the position of the next one. This variant is used unless the
-    /// range is sorted by ascending key.
+    /// All keys in the requested order, and the position of the next one. This variant is used for
+    /// every order except ascending by key.
     Keys(Arc<[Bytes]>, usize),
 }
 
@@ -236,7 +237,7 @@ impl Pages {
         Self { store, query, rest: Some(rest), left: long.limit }
     }
 
-    /// Reads the next page on another thread, because a page can need a search through many keys.
+    /// Reads the next page on another thread, because filling a page can require scanning many keys.
     async fn read(mut self) -> Result<Option<(Vec<KeyValue>, Self)>, Status> {
         let read = move || Ok(self.next()?.map(|(kvs, _more)| (kvs, self)));
         spawn_blocking(read).await.map_err(|_panicked| unexpected())?

@@ -42,7 +42,7 @@ pub(super) struct Follower {
     pub(super) accepts_fragments: bool,
     /// The reserved memory for the watch and for the changes in `held`.
     pub(super) memory: Vec<Share>,
-    /// The first changes of a revision whose remaining changes the watch has not read yet.
+    /// The buffered changes of a partly read revision. They are sent once the whole revision has been read.
     pub(super) held: Vec<Event>,
     /// Whether the last response contained only a part of the changes of its revision.
     pub(super) is_within_revision: bool,
@@ -125,9 +125,9 @@ impl Follower {
                         Some(turn) => turn,
                         None if answered.data.is_empty() => self.turn().await,
                         None => {
-                            // Another watch holds the lock. The changes in `answered` count towards the
-                            // stream's limit of unsent bytes, and so could block the lock holder. So this
-                            // watch drops its changes, and reads them again later.
+                            // Another watch holds the stream's send lock. The data in `answered` counts
+                            // towards the stream's limit of unsent bytes, so keeping it could block that
+                            // watch. This watch drops the data, and reads it again once it has the lock.
                             drop(answered.data);
                             self.kept_turn = Some(self.turn().await);
                             continue;
@@ -165,7 +165,8 @@ impl Follower {
         }
     }
 
-    /// Waits until no other watch of the stream is between the fragments of a revision.
+    /// Acquires the stream's send lock. A watch holds this lock until it has sent all fragments of
+    /// a revision.
     async fn turn(&mut self) -> OwnedMutexGuard<()> {
         match self.turn_now() {
             Some(turn) => turn,
@@ -223,7 +224,7 @@ impl Follower {
     }
 
     fn cancel(&self, reason: &str, compact_revision: i64) {
-        // When etcd cancels a watch without a request from the client, the response contains no revision.
+        // The revision is 0 to match etcd, which sends no revision when the server cancels a watch.
         let header = Some(self.api.header(0, self.api.service.observe().borrow().term.0));
         self.answers.send(&WatchResponse {
             header,

@@ -27,15 +27,14 @@ struct Range {
 pub(super) struct Ranges {
     /// Each tree has more than twice as many ranges as the next one.
     trees: Vec<Tree>,
-    /// The number of new ranges since all trees were merged.
+    /// The number of ranges added since the last merge of all trees into one.
     added: usize,
 }
 
 #[derive(Debug)]
 struct Tree {
     sorted: Vec<Range>,
-    /// For each position in `sorted`, the position of the range with the greatest end in the
-    /// subtree of this position.
+    /// For the subtree rooted at each index of `sorted`: the index of its range with the greatest end.
     last_end: Vec<usize>,
 }
 
@@ -54,7 +53,8 @@ impl Ranges {
     pub(super) fn add(&mut self, start: Vec<u8>, end: Vec<u8>, id: u64, is_wanted: impl Fn(u64) -> bool) {
         let end = if end.is_empty() { End::Never } else { End::Before(end) };
         let mut sorted = vec![Range { start, end, id }];
-        // Only a merge discards removed ranges, and large trees rarely merge. So all are merged at intervals.
+        // Removed ranges are freed only by a merge, and large trees are rarely merged. So all trees
+        // are merged once the number of added ranges reaches the size of the largest tree.
         let all = self.trees.first().is_some_and(|largest| self.added >= largest.sorted.len());
         self.added = if all { 0 } else { self.added + 1 };
         while let Some(tree) = self.trees.pop_if(|tree| all || tree.sorted.len() <= 2 * sorted.len()) {

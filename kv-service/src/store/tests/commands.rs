@@ -168,7 +168,7 @@ fn compaction_ends_reads_of_the_past_and_frees_the_history() {
     assert_eq!(store.get_at(b"k", 110).unwrap().value, 99u64.to_le_bytes()[..]);
     let past = one(Operation::Read(Query::Range(RangeQuery { revision: 109, ..RangeQuery::default() })));
     assert_eq!(apply(&mut store, &past), Outcome::Compacted { oldest: 110 });
-    // Each entry removes a part of the history from memory.
+    // Applies no-op entries, because the store frees compacted history only while it applies entries.
     apply_all(&mut store, &vec![Entry::no_op(); 10]);
     assert!(store.stats().history_bytes + store.stats().compacted_bytes < 400, "{:?}", store.stats());
 }
@@ -216,7 +216,7 @@ fn a_put_takes_long_if_many_keys_of_its_lease_need_a_check() {
 }
 
 /// A node applies a deletion of many keys on a background thread. After a compaction, later entries
-/// remove its history in small steps.
+/// free the history of these keys in small steps.
 #[test]
 fn a_deletion_of_many_keys_takes_long_and_is_one_revision() {
     let mut store = Store::new();

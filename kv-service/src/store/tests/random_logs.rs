@@ -20,8 +20,8 @@ struct Step {
     /// A command that closes a session contains a random number. [`for_each`] replaces this number
     /// by the id of a session.
     command: Command<'static>,
-    /// The number of the session, the sequence number, and its distance to the lowest
-    /// unacknowledged sequence number.
+    /// The parts of the session tag: a number that selects the session, the sequence number, and
+    /// how far the lowest unacknowledged sequence number is below it.
     tag: Option<(u8, u64, u64)>,
     time: u64,
 }
@@ -147,14 +147,15 @@ fn logs() -> impl Strategy<Value = Vec<Step>> {
     })
 }
 
-/// Calls `visit` with the tag, time and command of each step. The session id of a step is the index
-/// of an entry that should open a session, or an unknown id.
+/// Calls `visit` with the tag, time and command of each step. The session id in a tag is the index
+/// of an earlier `OpenSession` entry, or the unknown id 9999.
 fn for_each(
     log: &[Step],
     mut visit: impl FnMut(Option<SessionTag>, u64, &Command<'_>) -> Result<(), TestCaseError>,
 ) -> Result<(), TestCaseError> {
     let (mut sessions, mut grants) = (vec![9999], [0u64; 9]);
-    // Most commands for a lease contain the index of the last entry that should grant this lease.
+    // Lease commands name the entry that granted the lease. This closure usually returns the index
+    // of the lease's last `GrantLease` entry, but returns a wrong index if `below` is 2.
     let entry = |grants: &[u64; 9], lease: u64, below: u64| grants[lease as usize].saturating_sub(below / 2);
     for (step, index) in log.iter().zip(1u64..) {
         let session = |choice: u8| sessions[usize::from(choice) % sessions.len()];
@@ -202,7 +203,7 @@ fn entries(log: &[Step]) -> Vec<Entry> {
     entries
 }
 
-/// Calculates the state hash from the current pairs, and from the other records of a snapshot.
+/// Calculates the state hash from the current key-value pairs, and from the other records of a snapshot.
 fn hash_of_parts(store: &Store) -> u128 {
     let mut sum = 0u128;
     for record in KeyValues::new(&store.range(&RangeQuery::default()).records) {
@@ -228,8 +229,8 @@ fn reply(applied: &Applied) -> model::Reply {
     model::Reply { outcome, results, revision }
 }
 
-/// All properties in which two stores could differ, except for the memory of the history. Applying
-/// entries releases this memory in steps, and a restore releases it at once.
+/// Returns everything that the tests compare between two stores. `compacted_bytes` is excluded,
+/// because applying entries frees this memory gradually, whereas a restore frees it at once.
 fn all_of(store: &Store) -> (super::super::Checkpoint, super::super::Stats, Vec<u8>) {
     let stats = super::super::Stats { compacted_bytes: 0, ..store.stats() };
     (store.checkpoint(), stats, snapshot(store))

@@ -27,7 +27,7 @@ pub(super) async fn ask(address: &str, path: &str, body: Option<&Value>) -> (u16
     if !head.contains("transfer-encoding: chunked") {
         return (status, body.to_owned());
     }
-    // In a chunked body, each part follows a line with the length of the part.
+    // In chunked encoding, length lines alternate with data, so this keeps every second line.
     (status, body.split("\r\n").skip(1).step_by(2).collect())
 }
 

@@ -152,7 +152,8 @@ async fn extreme_values_do_not_stop_a_node() {
     }
 }
 
-/// Makes a call that can fail, but that the node must answer.
+/// Makes a call that the node may reject. Panics on the gRPC codes for a timeout (4), an internal error (13)
+/// and an unavailable node (14).
 async fn try_call<Q: Message, A: Message + Default>(grpc: &Grpc, method: &str, request: Q) {
     if let Err(error) = grpc.call::<Q, A>(&format!("etcdserverpb.{method}"), request).await {
         assert!(![4, 13, 14].contains(&error.code), "{method}: {error:?}");

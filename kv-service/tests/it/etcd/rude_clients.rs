@@ -32,7 +32,8 @@ async fn unread_changes_need_little_memory_and_delay_no_other_call() {
         assert!(watches.expect().await.created);
     }
     let before = cluster.nodes[at].memory("VmRSS");
-    // The small value fills the HTTP/2 window of the stream, so that the node cannot send the later values.
+    // The client does not read, so this first value fills the stream's HTTP/2 flow-control window. The node
+    // then cannot send the large values that follow.
     put(&grpc, "key", vec![b'v'; 5000]).await;
     for _ in 0..15 {
         put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
@@ -90,7 +91,7 @@ async fn incomplete_requests_delay_no_other_client() {
     let began = Instant::now();
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-    // The other calls of the same connection do not wait either.
+    // The incomplete requests do not block other calls on their own connection either.
     put(&rude, "key", vec![b'v'; MEGABYTE]).await;
 }
 
@@ -106,7 +107,7 @@ async fn long_requests_are_refused_while_the_memory_is_used_up() {
         calls.spawn(async move { call.next().await });
     }
     assert_eq!(calls.join_next().await.unwrap().unwrap(), Err(failed(8, "etcdserver: too many requests")));
-    // The refused request has released its memory.
+    // This put succeeds, because the node has freed the memory of the refused request.
     put(&grpc, "key", vec![b'v'; MEGABYTE]).await;
 }
 

@@ -178,7 +178,8 @@ async fn changes_of_one_revision_arrive_together() {
     assert_eq!(ids, [0, 1, 2]);
 }
 
-/// The node pauses a client's watches above 4 MiB of unread answers. A larger revision must still arrive.
+/// The node pauses a client's watches once the client has more than 4 MiB of unread answers. A single
+/// revision whose changes exceed that limit must still be delivered.
 #[tokio::test]
 async fn watches_of_one_stream_receive_a_revision_that_is_larger_than_the_limit_for_unread_answers() {
     let (_cluster, grpc) = start().await;

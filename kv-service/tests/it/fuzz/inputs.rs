@@ -65,7 +65,8 @@ impl Inputs {
         format!("{{{}}}", fields.join(","))
     }
 
-    /// Creates a Protobuf message. As in most requests, the first fields are keys or nested messages.
+    /// Creates a random Protobuf message. The lowest field numbers hold keys or nested messages, as they do
+    /// in most etcd requests.
     pub(super) fn protobuf(&mut self, depth: u32) -> Vec<u8> {
         let (mut message, texts) = (Vec::new(), self.pick(&[0, 2, 2, 4]));
         for field in 1..14 {

@@ -5,8 +5,8 @@
 //! Invariant (overlap): each quorum of a configuration and each quorum of the next one have a voter in
 //! common.
 //!
-//! Invariant (nested): of two successive configurations, one contains all members of the other. So the larger
-//! configuration contains all nodes that a leader must reach.
+//! Invariant (nested): of two successive configurations, one contains all members of the other. During a
+//! change, the larger of the two therefore lists every node that the leader must replicate to.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,8 @@ pub enum ChangeError {
         /// The id of the member.
         id: NodeId,
     },
-    /// The requested role exists only in joint configurations, or is `Promotable` although the member votes.
+    /// The role cannot be requested: either it exists only in joint configurations, or it is `Promotable` and
+    /// the member is already a voter.
     #[error(
         "node {id}: role {role:?} cannot be requested (expected Voter or Learner, or Promotable for a non-voter)"
     )]
@@ -63,8 +64,8 @@ pub enum ChangeError {
     /// The change would leave no voter.
     #[error("no voter would be left (expected at least one)")]
     NoVoter,
-    /// There would be too many members. Members that leave count until the change is complete. Divide the
-    /// change into several changes.
+    /// There would be too many members. Members that are being removed count towards the limit until the
+    /// change is complete. Divide the change into several changes.
     #[error("{found} members, with those that leave (expected at most {limit})")]
     TooManyMembers {
         /// The number of members, including those that leave.
@@ -121,7 +122,8 @@ impl Configuration {
     pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
         if found > limit {
-            // The next configuration would list at least one member for each change, even for a removal.
+            // Each change names a different member, and a joint configuration also lists the removed members.
+            // So this many changes would exceed the member limit.
             return Err(ChangeError::TooManyMembers { found, limit });
         }
         let requested = self.requested(changes)?;
@@ -139,7 +141,7 @@ impl Configuration {
         Self::new(cluster_version, members).map_err(|error| match error {
             ConfigurationError::Name { id, .. } => ChangeError::BadText { id },
             ConfigurationError::TooMany { found, limit } => ChangeError::TooManyMembers { found, limit },
-            // Only a lack of voters remains: the ids are unique, and the other errors come from decoding.
+            // `NoVoter` is the only other error to expect: the ids are unique, and nothing is decoded here.
             _ => ChangeError::NoVoter,
         })
     }

@@ -1,4 +1,4 @@
-//! Adds the configurations of the log to a node's fingerprint.
+//! Adds the configurations of the log to the node's fingerprint (the hash of its state).
 
 use super::Configurations;
 use crate::fingerprint::Mixer;

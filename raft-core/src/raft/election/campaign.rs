@@ -50,8 +50,8 @@ impl Campaign {
         if self.is_pre() {
             server.send(voter, request);
         } else {
-            // Enforces vote-requests-are-durable: the request waits until this node's vote for itself is
-            // durable.
+            // Enforces invariant `vote-requests-are-durable`: the request waits until this node's vote for
+            // itself is durable.
             server.send_when_vote_is_durable(voter, request);
         }
     }
@@ -77,7 +77,7 @@ impl Campaign {
         self.request.pre
     }
 
-    /// Whether a rival that has sent the pre-vote `request` could still vote for this node.
+    /// Whether a competing pre-candidate, which has sent `request`, could still vote for this node.
     pub(in crate::raft) fn can_win_against(&self, request: RequestVote) -> bool {
         request.term == self.request.term && (!self.is_pre() || request.last_entry < self.request.last_entry)
     }

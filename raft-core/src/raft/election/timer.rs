@@ -20,7 +20,7 @@ pub(in crate::raft) struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    /// A timer that starts a campaign at `moment`.
+    /// A timer that starts a campaign at `moment`, without the extra wait of one heartbeat interval.
     pub(in crate::raft) const fn at(moment: Time) -> Self {
         Self { expires_at: moment, has_warned: true }
     }
@@ -30,8 +30,8 @@ impl ElectionTimer {
     pub(in crate::raft) fn started(now: Time, options: &Options, rng: &mut Rng) -> Self {
         let spread = u64::try_from(options.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         let jitter = Duration::from_nanos(rng.below(spread));
-        // The difference cannot be negative. `Options::validate` limits the heartbeat interval to half of the
-        // election timeout.
+        // `has_run_out` adds one heartbeat interval later, so it is subtracted here. The subtraction cannot
+        // underflow: `Options::validate` limits the interval to half of the election timeout.
         let until_warning = options.election_timeout - options.heartbeat_interval + jitter;
         Self { expires_at: now + until_warning, has_warned: false }
     }

@@ -4,9 +4,9 @@
 //! hangs or is full, when it has lost log entries, or when it is no longer a voter.
 //!
 //! First the target of the transfer, the *successor*, confirms in a heartbeat response that it can lead. The
-//! leader then refuses proposals, and sends the successor all missing entries and an *order to campaign*
-//! (`TimeoutNow`). The leader continues to lead until the successor has won. If the successor has not won
-//! within an election timeout, the leader gives up the transfer and accepts proposals again.
+//! leader then refuses proposals, and sends the successor all missing entries and `TimeoutNow`, which makes
+//! the successor campaign at once. The leader continues to lead until the successor has won. If the successor
+//! has not won within an election timeout, the leader gives up the transfer and accepts proposals again.
 
 use crate::error::TransferError;
 use crate::membership::quorum::VoteResult;
@@ -17,8 +17,9 @@ use crate::raft::{Raft, Server};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// After a failed transfer, automatic transfers avoid the same successor for this many election timeouts. The
-/// leader refuses proposals during a transfer, so failed transfers must be rare.
+/// After a failed leadership transfer, the leader does not pick the same successor for an automatic transfer
+/// for this many election timeouts. The leader refuses proposals during a transfer, so failed transfers must
+/// be rare.
 const PASSED_OVER: u32 = 10;
 
 /// A transfer of leadership that has not ended yet.
@@ -27,10 +28,10 @@ pub(in crate::raft) struct Transfer {
     pub(in crate::raft) to: NodeId,
     /// When the leader gives up the transfer.
     pub(in crate::raft) until: Time,
-    /// When the order to campaign expires, on the successor's clock. `None` until the successor has answered
-    /// that it can lead.
+    /// When the `TimeoutNow` message expires, on the successor's clock. `None` until the successor has
+    /// answered that it can lead.
     pub(in crate::raft) lapses_at: Option<Time>,
-    /// Whether the leader has ordered the successor to campaign since the last heartbeat.
+    /// Whether the leader has sent `TimeoutNow` to the successor since the last heartbeat.
     pub(in crate::raft) ordered: bool,
 }
 
@@ -55,14 +56,14 @@ impl Leader {
         let until = server.now + server.options.election_timeout;
         self.transfer = Some(Transfer { to, until, lapses_at: None, ordered: false });
         // The answer to this heartbeat contains a reading of the successor's clock. The leader needs that
-        // reading to calculate `lapses_at`.
+        // reading to calculate `lapses_at`, the expiry time of its `TimeoutNow` message.
         server.send(to, self.heartbeat(server));
         Ok(to)
     }
 
     /// The voter with the highest match index, among those that could win an election now. Voters with free
-    /// disk space are preferred. A voter that cannot win is never chosen: its higher term would make this
-    /// leader step down, and the cluster would have no leader.
+    /// disk space are preferred. A voter that cannot win is never chosen: its campaign would raise the term
+    /// and make this leader step down, and the cluster would have no leader.
     fn best_successor(&self, server: &Server, is_welcome: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.configurations.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
@@ -90,11 +91,12 @@ impl Leader {
     }
 
     /// Records the state that a peer reports with a heartbeat response. If the peer is the successor, this
-    /// method also sets the time limit for the order to campaign.
+    /// method also sets the expiry time of the `TimeoutNow` message.
     ///
-    /// Invariant (order-lapses): an order to campaign has expired by the time the leader gives up the
-    /// transfer. The order expires at `response.clock` plus the time that is left for the transfer. The
-    /// successor read `response.clock` before now, so the order expires no later than the transfer ends.
+    /// Invariant (order-lapses): a `TimeoutNow` message has expired by the time the leader gives up the
+    /// transfer. The expiry time is on the successor's clock: `response.clock` plus the time left for the
+    /// transfer. That clock has advanced since the response was sent, so the expiry is early rather than
+    /// late.
     pub(in crate::raft) fn note_readiness(
         &mut self,
         server: &Server,
@@ -125,16 +127,17 @@ impl Leader {
         };
         if self.progress.get(to).is_some_and(is_ready) {
             self.transfer = self.transfer.map(|transfer| Transfer { ordered: true, ..transfer });
-            // Enforces lease: voters may elect the successor before the lease ends, so lease reads must stop.
+            // Enforces invariant `lease`: voters may elect the successor before the lease ends, so lease
+            // reads must stop.
             self.lease_is_off = true;
             let term = server.hard_state.current_term;
             server.send(to, Message::TimeoutNow(TimeoutNow { term, lapses_at }));
         }
     }
 
-    /// Continues a transfer at each heartbeat. The leader repeats the order to campaign, because the message
-    /// may be lost. The leader gives up a transfer that takes too long. If no transfer is under way, the
-    /// leader starts one if necessary.
+    /// Continues a transfer at each heartbeat. The leader resends `TimeoutNow`, because the message may be
+    /// lost. The leader gives up a transfer that takes too long. If no transfer is under way, the leader
+    /// starts one if necessary.
     pub(in crate::raft) fn tick_transfer(&mut self, server: &mut Server) {
         match &mut self.transfer {
             Some(transfer) if server.now < transfer.until => transfer.ordered = false,
@@ -156,20 +159,20 @@ impl Leader {
         if !must_leave && !server.disk_is_full {
             return;
         }
-        // If `must_leave` is true, even a successor with a nearly full disk is better than this leader. Such
-        // a successor can still apply commands that delete data.
+        // A successor with a nearly full disk is acceptable only if this leader has a worse problem
+        // (`must_leave`). Such a successor can at least apply commands that delete data.
         let is_welcome = |progress: &Progress| {
             server.now >= progress.passed_over_until && (must_leave || !progress.disk_is_full)
         };
         if let Some(successor) = self.best_successor(server, is_welcome) {
-            // The only possible error is that a transfer is already under way.
+            // The result is ignored, because the only possible error is that a transfer is already under way.
             let _begun = self.begin_transfer(server, Some(successor));
         }
     }
 
     fn must_leave(&self, server: &Server) -> bool {
-        // The disk counts as hanging only if it also hung at the previous heartbeat. After this process was
-        // suspended, writes can seem pending only because the node has not processed their completion yet.
+        // The disk must appear to hang at two consecutive heartbeats. One check can be wrong: after this
+        // process was suspended, a finished write still looks pending until its completion event is handled.
         let disk_hangs = self.disk_hung && server.disk_hangs();
         let is_whole = server.damage.is_whole(server.terms.last());
         let is_removed = server.configurations.latest_index() <= server.commit_index && !server.is_voter();
@@ -187,7 +190,7 @@ impl Progress {
 
     /// Predicts the last entry of the peer's log after replication has finished. The result is usually the
     /// entry at `last_sendable`. If the leader's log is damaged, the peer may already have a more up-to-date
-    /// entry. The result is then the entry that the peer has reported in `votes_from`.
+    /// entry. The result is then `votes_from`, which is the peer's own report of its last entry.
     fn last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);
         let sent = server.terms.term_at(index).map(|term| EntryId::new(term, index));
@@ -201,29 +204,30 @@ impl Progress {
 }
 
 impl Server {
-    /// Returns the least up-to-date last entry with which a candidate can get this node's vote. `None` if the
-    /// disk is too slow to store a vote soon, or if the node has lost unknown entries and must never vote.
+    /// Returns this node's voting threshold: a candidate's last entry must be at least as up-to-date as this
+    /// entry. `None` if the disk is too slow to store a vote soon. Also `None` if the node must never vote,
+    /// because it does not know which entries it has lost.
     pub(in crate::raft) fn votes_from(&self) -> Option<EntryId> {
         let lags = self.disk_lags(self.options.election_timeout / 2);
         self.damage.floor_above(self.terms.last()).filter(|_| !lags)
     }
 
-    /// Whether this node would obey an order to campaign.
+    /// Whether this node would campaign if it received `TimeoutNow`.
     ///
     /// The node refuses if its disk has stalled for half an election timeout. A leader starts a transfer only
-    /// after its own disk has stalled for a whole election timeout. So if all disks stall at the same time,
-    /// all followers already refuse by then, and no useless transfer takes place.
+    /// after its own disk has stalled for a whole election timeout. The followers' shorter limit prevents a
+    /// useless transfer when all disks stall at the same time.
     pub(in crate::raft) fn can_take_over(&self) -> bool {
         self.may_campaign() && !self.disk_lags(self.options.election_timeout / 2)
     }
 }
 
 impl Raft {
-    /// Handles the leader's order to campaign.
+    /// Handles `TimeoutNow`, with which the leader asks this node to campaign at once.
     pub(in crate::raft) fn on_timeout_now(&mut self, from: NodeId, order: TimeoutNow) {
         let TimeoutNow { term, lapses_at } = order;
         let is_by_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
-        // Enforces order-lapses: the node ignores an order whose time has passed.
+        // Enforces invariant `order-lapses`: the node ignores an expired `TimeoutNow`.
         if is_by_leader && self.server.now < lapses_at && self.server.can_take_over() {
             self.campaign(true);
         }

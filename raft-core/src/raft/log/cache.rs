@@ -41,7 +41,7 @@ impl Cache {
 
     /// Removes the oldest durable blocks until at most `limit` bytes remain.
     pub(crate) fn evict(&mut self, limit: usize, durable: LogIndex) {
-        // Enforces cache: a block is evicted only after its last entry is durable.
+        // Enforces invariant `cache`: a block is evicted only after its last entry is durable.
         while self.bytes > limit && self.blocks.front().is_some_and(|block| block.last_index() <= durable) {
             if let Some(oldest) = self.blocks.pop_front() {
                 self.bytes -= oldest.encoded_bytes();

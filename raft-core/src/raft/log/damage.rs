@@ -1,8 +1,9 @@
 //! Records which log entries this node has lost: those that are damaged on the disk, or missing at the end of
-//! the log. The node may have acknowledged these entries, so a leader may have counted them for a commit.
+//! the log. The node may have acknowledged these entries, so a leader may have relied on this node's copies
+//! to commit them.
 //!
-//! A *hole* is a damaged entry. A *fill* replaces holes by copies from the leader. The *floor* is the last
-//! entry that the node may ever have acknowledged.
+//! A *hole* is a damaged entry. A *fill* is a write that replaces damaged entries with intact copies from the
+//! leader. The *floor* is the last entry that the node may ever have acknowledged.
 //!
 //! Invariant (no-ack-over-hole): a node that has lost entries acknowledges and applies only the entries
 //! before the first lost one. Until the log is complete again, the node neither campaigns nor accepts
@@ -35,8 +36,8 @@ impl Damage {
     }
 
     /// The first lost entry: the first damaged one, or the first one that is missing at the end of the log.
-    /// `last` is the last entry of the log. If the floor is unknown, the node assumes that entries are
-    /// missing after `last`.
+    /// `last` is the last entry of the log. If the node does not know where its log once ended
+    /// (`VoteFloor::Unknown`), it assumes that entries are missing after `last`.
     pub(crate) fn first_hole(&self, last: EntryId) -> Option<LogIndex> {
         let missing = self.floor_above(last) != Some(last);
         self.holes.first().copied().or_else(|| missing.then(|| last.index.next()))
@@ -47,9 +48,10 @@ impl Damage {
         self.holes.is_empty() && self.floor_above(last) == Some(last)
     }
 
-    /// Returns the more up-to-date of two entries: the floor, and the log's last entry (`last`). A candidate
-    /// gets this node's vote only if its last entry is at least as up-to-date as the result. Returns `None`
-    /// if the node must never vote again, because it does not know which entries it has lost.
+    /// Returns the last entry that this node may have acknowledged. That is the log's last entry, `last`,
+    /// unless the log has lost a more up-to-date one. A candidate gets this node's vote only if its last
+    /// entry is at least as up-to-date as the result. Returns `None` if the node must never vote again,
+    /// because it does not know which entries it has lost.
     pub(crate) fn floor_above(&self, last: EntryId) -> Option<EntryId> {
         match self.floor {
             VoteFloor::LastEntry => Some(last),
@@ -100,12 +102,13 @@ impl Damage {
         self.filling.iter().any(|(_, first, last)| (*first..=*last).contains(&hole))
     }
 
-    /// Whether any fill is not durable yet.
+    /// Whether a repair of damaged entries is still waiting to become durable.
     pub(crate) fn is_filling(&self) -> bool {
         !self.filling.is_empty()
     }
 
-    /// Marks damaged entries as repaired if their replacements are now durable. Returns whether any were.
+    /// Marks damaged entries as repaired if their replacements are now durable. Returns true if at least one
+    /// entry was repaired.
     pub(crate) fn filled(&mut self, is_durable: impl Fn(WriteId) -> bool) -> bool {
         let before = self.holes.len();
         while let Some((_, first, last)) = self.filling.pop_front_if(|(id, ..)| is_durable(*id)) {
@@ -114,8 +117,7 @@ impl Damage {
         self.holes.len() < before
     }
 
-    /// The log has removed the entry at `from` and all entries after it. This method forgets the holes and
-    /// the pending fills in the removed part.
+    /// Forgets the damaged entries and pending repairs from `from` on, because the log was truncated there.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         drop(self.holes.split_off(&from));
         self.filling.retain(|(_, first, _)| *first < from);

@@ -27,8 +27,8 @@ impl LogSizes {
         }
     }
 
-    /// Records that the log has removed the entries from `from` on. `total` falls back to the last remaining
-    /// sample, so it also omits the entries between that sample and `from`.
+    /// Records that the log has removed the entries from `from` on. `total` is reset to the last sample
+    /// before `from`. This undercounts slightly, by the entries between that sample and `from`.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.marks.pop_back_if(|(index, _)| *index >= from).is_some() {}
         self.total = self.marks.back().map_or(0, |(_, total)| *total);

@@ -3,8 +3,8 @@
 //!
 //! Entries with the same term form a *run*.
 //! Invariant (runs): `base` is the entry before the first one. The first run starts at `base.index + 1`, and
-//! the last run ends at `last`. Both the indexes and the terms of the runs ascend strictly. No run has an
-//! earlier term than `base`.
+//! the last run ends at `last`. Each run has a later first index and a later term than the previous run. No
+//! run has an earlier term than `base`.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -54,11 +54,12 @@ impl LogTerms {
     }
 
     /// Returns the last entry whose index and term are both at most those of `other`. If there is no such
-    /// entry, returns the base.
+    /// entry, returns `base`, the entry just before the log.
     ///
-    /// All entries after the result, up to `other.index`, have later terms than `other`. A log that contains
-    /// `other` therefore contains none of these entries. The leader and the follower both use this method to
-    /// skip conflicting entries, as in the optimization at the end of `[Raft §5.3]`.
+    /// The skipped entries (after the result, through `other.index`) have later terms than `other`. Terms
+    /// never decrease along a log, so a log that contains `other` cannot contain the skipped entries. The
+    /// leader and the follower both use this method to skip conflicting entries, as in the optimization at
+    /// the end of `[Raft §5.3]`.
     pub(crate) fn last_not_after(&self, other: EntryId) -> EntryId {
         let mut index = other.index.min(self.last.index);
         let mut after = self.runs.partition_point(|run| run.first <= index);
@@ -77,8 +78,8 @@ impl LogTerms {
         block.last_index() <= self.last.index && self.first_mismatch(block).is_none()
     }
 
-    /// The first entry of `block` that this log does not contain. Entries before the base count as matching,
-    /// because they were committed before the log removed them.
+    /// The first entry of `block` that this log does not contain. Compacted entries (before `base`) count as
+    /// matching, because only committed entries are compacted.
     pub(crate) fn first_mismatch(&self, block: &Block) -> Option<LogIndex> {
         let runs = block.runs();
         let ends = runs[1..].iter().map(|run| run.first.prev()).chain([block.last_index()]);
@@ -94,7 +95,7 @@ impl LogTerms {
         None
     }
 
-    /// The last index of the run that contains `index`.
+    /// The last index of the run (consecutive entries of one term) that contains `index`.
     fn run_end(&self, index: LogIndex) -> LogIndex {
         let after = self.runs.partition_point(|run| run.first <= index);
         self.runs.get(after).map_or(self.last.index, |run| run.first.prev())
@@ -127,7 +128,7 @@ impl LogTerms {
         self.last = EntryId::new(term, self.last.index.min(from.prev()));
     }
 
-    /// Removes all entries through `through`, which becomes the base.
+    /// Removes all entries through `through`, which becomes the new `base` (the entry just before the log).
     pub(crate) fn compact(&mut self, through: LogIndex) {
         let Some(term) = self.term_at(through) else { return };
         while self.runs.get(1).is_some_and(|next| next.first <= through.next()) {

@@ -18,7 +18,8 @@ use crate::storage::Write;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, WriteId};
 
-/// The open write, the pending writes, and the durable state.
+/// Tracks the write that is still collecting changes (`open`), the submitted writes (`pending`), and the
+/// state that is already durable.
 #[derive(Clone, Debug)]
 pub(crate) struct Writes {
     open: Option<Write>,
@@ -36,7 +37,7 @@ pub(crate) struct Writes {
     durable_last: LogIndex,
 }
 
-/// The changes that a closed write makes to the durable state.
+/// The changes that a submitted write will make to the durable state.
 #[derive(Clone, Debug)]
 struct Pending {
     id: WriteId,
@@ -70,20 +71,20 @@ impl Writes {
         self.open.get_or_insert_with(|| Write { id, ..Write::default() })
     }
 
-    /// Adds a new term, vote or cluster id to the open write.
+    /// Adds a new term, vote or cluster id to the next disk write.
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         let open = self.open();
         open.hard_state = Some(hard_state);
         self.hard_state_write = open.id;
     }
 
-    /// Adds new entries, which follow the last entry of the log, to the open write.
+    /// Adds new entries, which follow the last entry of the log, to the next disk write.
     pub(crate) fn append(&mut self, block: Block) {
         self.open().append.push(block);
     }
 
-    /// Adds intact replacements for damaged entries to the open write. The log already contains entries with
-    /// the same index and term.
+    /// Adds intact replacements for damaged entries to the next disk write. The log already contains entries
+    /// with the same index and term.
     pub(crate) fn fill(&mut self, block: Block) {
         self.open().fill.push(block);
     }
@@ -96,7 +97,7 @@ impl Writes {
     /// Removes the entry at `from` and all entries after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         let open = self.open();
-        // A fill (the repair of damaged entries) may rewrite only entries that are still in the log.
+        // Drops the queued repairs (`fill`) of truncated entries. A repair must not rewrite a removed entry.
         open.fill =
             open.fill.drain(..).filter_map(|block| kept(&block, block.first_index(), from.prev())).collect();
         while let Some(block) = open.append.pop() {
@@ -116,7 +117,8 @@ impl Writes {
         self.cut(from.prev());
     }
 
-    /// The log has removed the entries through `through`, so the open write need not repair any of them.
+    /// Drops the repairs of entries through `through` from the next disk write, because the log has compacted
+    /// these entries.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         if let Some(open) = &mut self.open {
             open.fill = open
@@ -137,16 +139,20 @@ impl Writes {
         self.cut(LogIndex::ZERO);
     }
 
-    /// Records that the open write removes the entries after `keeps`, so they no longer count as durable.
+    /// Records that the next disk write removes the entries after `keeps`, so they no longer count as
+    /// durable.
     fn cut(&mut self, keeps: LogIndex) {
         self.open_cut = Some(self.open_cut.map_or(keeps, |cut| cut.min(keeps)));
-        // Enforces durable-prefix: `durable_last` decreases at once, before the truncation reaches the disk.
+        // Enforces invariant `durable-prefix`: `durable_last` decreases at once, before the truncation
+        // reaches the disk.
         self.durable_last = self.durable_last.min(keeps);
     }
 
-    /// Closes and returns the open write, if there is one. `last` is the last entry of the log in memory.
+    /// Returns the changes collected since the last call as one write, if there are any, and records the
+    /// write as pending. `last` is the last entry of the log in memory.
     pub(crate) fn take(&mut self, last: LogIndex, now: Time) -> Option<Write> {
-        // There is usually no open write. The early return avoids a copy of the large, empty `Option`.
+        // Usually there is nothing to write. Checking first is faster, because `take` copies the whole large
+        // `Option` even if it is `None`.
         self.open.as_ref()?;
         let write = self.open.take()?;
         let touches_log = write.reset.is_some() || write.truncate_from.is_some() || !write.append.is_empty();
@@ -171,7 +177,8 @@ impl Writes {
             self.hard_state = write.hard_state.unwrap_or(self.hard_state);
             self.durable_last = write.last.unwrap_or(self.durable_last);
         }
-        // Enforces durable-prefix: entries that an open or pending write will remove do not count as durable.
+        // Enforces invariant `durable-prefix`: entries that an unfinished write will remove do not count as
+        // durable.
         let cuts = self.pending.iter().filter_map(|write| write.cut).chain(self.open_cut);
         self.durable_last = cuts.fold(self.durable_last, LogIndex::min);
         true
@@ -194,8 +201,8 @@ impl Writes {
 
     /// When the disk started to work on the oldest pending write. `None` if no write is pending.
     ///
-    /// The result is never before the completion of the previous write. The time that a write spends queued
-    /// behind other writes does not mean that the disk hangs.
+    /// This is when the write was submitted or when the previous write completed, whichever is later. Time
+    /// spent queued behind other writes is excluded, because it does not mean that the disk hangs.
     pub(crate) fn stalled_since(&self) -> Option<Time> {
         self.pending.front().map(|write| write.submitted_at.max(self.completed_at))
     }

@@ -66,7 +66,7 @@ impl Forwarded {
 
     /// Removes and returns the reads of an answered request.
     pub(crate) fn answered(&mut self, request: u64) -> Vec<Ticket> {
-        // Answers usually arrive in the order of the requests, so the first request usually matches.
+        // A linear search is fast here, because responses usually arrive in the order of the requests.
         let at = self.sent.iter().position(|sent| sent.request == request);
         let tickets = at.and_then(|at| self.sent.remove(at)).map_or_else(Vec::new, |sent| sent.tickets);
         self.sent_reads -= tickets.len();

@@ -37,12 +37,12 @@ pub(crate) enum Reader {
 pub(crate) struct Reads {
     /// Reads that have no read index yet, because no entry of the leader's term is committed.
     parked: Vec<Reader>,
-    /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a round that
-    /// began after the read got its index.
+    /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a heartbeat
+    /// round that began after the read got its index.
     waiting: VecDeque<Waiting>,
-    /// The newest round that has begun. 0 if there is none.
+    /// The number of the newest heartbeat round that has begun. 0 if there is none.
     round: u64,
-    /// The newest round that a quorum has answered.
+    /// The number of the newest heartbeat round that a quorum has answered.
     confirmed: u64,
 }
 
@@ -54,7 +54,8 @@ struct Waiting {
 }
 
 impl Reads {
-    /// The newest round that has begun. Each heartbeat and AppendEntries contains this number.
+    /// The number of the newest heartbeat round that has begun. Each heartbeat and AppendEntries contains
+    /// this number.
     pub(crate) const fn round(&self) -> u64 {
         self.round
     }
@@ -76,27 +77,29 @@ impl Reads {
         }
     }
 
-    /// Gives the parked reads `commit_index` as their read index. An entry of this term must be committed.
+    /// Assigns `commit_index` as the read index of the reads that have none yet (`parked`). Call this only
+    /// after an entry of the leader's term is committed.
     pub(crate) fn unpark(&mut self, commit_index: LogIndex) {
         for reader in std::mem::take(&mut self.parked) {
             self.push(reader, Some(commit_index));
         }
     }
 
-    /// Whether reads wait for a new round, and no round is under way.
+    /// Whether reads wait for a new heartbeat round, and no round is under way.
     pub(crate) fn wants_round(&self) -> bool {
         self.confirmed == self.round && self.waiting.back().is_some_and(|read| read.round > self.round)
     }
 
-    /// Begins a new round if reads wait for one, and no round is under way. Returns whether a round has
-    /// begun.
+    /// Begins a new heartbeat round if reads wait for one, and no round is under way. Returns whether a round
+    /// has begun.
     pub(crate) fn begin_round(&mut self) -> bool {
         let begins = self.wants_round();
         self.round += u64::from(begins);
         begins
     }
 
-    /// A quorum has answered `round`. Removes and returns the reads that this answer confirms, in order.
+    /// Records that a quorum has answered the heartbeat round `round`. Removes and returns the reads that
+    /// were waiting for this round or an earlier one, oldest first.
     pub(crate) fn confirm(&mut self, round: u64) -> impl Iterator<Item = (Reader, LogIndex)> {
         self.confirmed = self.confirmed.max(round.min(self.round));
         let proven = self.waiting.partition_point(|read| read.round <= self.confirmed);

@@ -49,7 +49,8 @@ impl Server {
     /// Passes committed entries to the state machine. Pauses while the backlog of passed but unapplied
     /// entries is at least [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
     pub(in crate::raft) fn emit_applies(&mut self) {
-        // Enforces apply-durable: `intact_through` is the last entry that is durable and undamaged.
+        // Enforces invariant `apply-durable`: `intact_through` is the last entry that is durable and
+        // undamaged.
         let through = self.commit_index.min(self.intact_through());
         while self.applying.next <= through
             && self.applying.bytes < self.options.max_applying_bytes

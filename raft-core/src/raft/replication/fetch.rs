@@ -39,7 +39,8 @@ impl Raft {
 }
 
 impl Server {
-    /// Starts to read the entries `from..=through`, and returns the id of the read. The result may end early.
+    /// Starts to read the entries `from..=through`, and returns the id of the read. The read stops early at
+    /// the size limit, or before an entry that is damaged or not durable.
     pub(in crate::raft) fn fetch(&mut self, what: Fetch, from: LogIndex, through: LogIndex) -> u64 {
         let id = self.next_fetch;
         self.next_fetch += 1;
@@ -73,9 +74,9 @@ impl Server {
         next > from
     }
 
-    /// Handles a failed read of the log. The node records a damaged entry, to get an intact copy from another
-    /// member. The node halts if there is no other member, or if the log store has compacted the entry.
-    /// Returns true if the caller must report the damage to the leader.
+    /// Handles a failed read of the log. If an entry is damaged, the node records this, so that it can get an
+    /// intact copy from another member. The node halts if there is no other member, or if the log store has
+    /// compacted the entry. Returns true if the caller must report the damage to the leader.
     pub(in crate::raft) fn on_unreadable(&mut self, from: LogIndex, reason: ReadFailure) -> bool {
         let is_other = |member: &Member| member.id != self.id;
         let has_others = self.configuration().is_some_and(|members| members.members().iter().any(is_other));

@@ -63,7 +63,8 @@ pub(crate) struct Progress {
     pub(crate) state: ProgressState,
     /// When the peer last answered. If it has not answered yet, when the leader started to replicate to it.
     pub(crate) heard_at: Time,
-    /// The highest `read_seq` that the peer has echoed. The leader confirms waiting reads with this number.
+    /// The highest `read_seq` that the peer has echoed. Once a quorum has echoed a number, the leader can
+    /// serve the reads that wait for that round of heartbeats.
     pub(crate) read_seq: u64,
     /// The newest `sent_at` that the peer has echoed, which is the basis of the leader's lease. The peer has
     /// promised to vote for no other candidate for one election timeout after this time.
@@ -81,13 +82,13 @@ pub(crate) struct Progress {
     pub(crate) was_heard: bool,
     /// Whether the peer can take over leadership, according to its last heartbeat response.
     pub(crate) can_lead: bool,
-    /// Whether the peer's disk was full or had little room when it last answered a heartbeat.
+    /// Whether the peer's disk was full or nearly full when it last answered a heartbeat.
     pub(crate) disk_is_full: bool,
-    /// The least up-to-date last entry with which a candidate can get the peer's vote. `None` if the peer
-    /// could not vote when it last answered a heartbeat.
+    /// The peer votes only for a candidate whose last entry is at least as up-to-date as this entry. `None`
+    /// if the peer could not vote when it last answered a heartbeat.
     pub(crate) votes_from: Option<EntryId>,
-    /// Until this time, the leader does not choose this peer for a leadership transfer that the leader starts
-    /// itself. Set when a transfer to the peer fails.
+    /// Set when a leadership transfer to this peer fails. Until this time, the leader does not pick the peer
+    /// for an automatic transfer (one that no operator has requested).
     pub(crate) passed_over_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
     pub(crate) knows_commit: bool,
@@ -161,9 +162,10 @@ impl Progress {
         }
     }
 
-    /// Two estimates of the index after which the peer will need entries, lowest first. Compaction tries to
-    /// keep these entries. Each estimate is the match index, or the last index of a snapshot sent to the
-    /// peer. The estimates differ, for example, if the peer is still installing an earlier snapshot.
+    /// Returns two indexes at which compaction could stop so that the peer can still catch up from the log.
+    /// Each is the peer's match index, or the last index of a snapshot sent to the peer. The caller prefers
+    /// the first, lower index, and falls back to the second if the first would keep too much of the log. The
+    /// two differ, for example, while the peer is still installing a snapshot.
     pub(crate) fn has_through(&self) -> [LogIndex; 2] {
         let received = self.match_index.max(self.received);
         match self.state {
@@ -184,15 +186,15 @@ impl Progress {
         !self.knows_commit && self.is_idle()
     }
 
-    /// Makes the leader probe the peer again, starting from the last entry that is known to match.
+    /// Switches to the state `Probe`: the leader resends from `match_index + 1`, one AppendEntries at a time.
     pub(crate) fn probe(&mut self) {
         self.next_index = self.match_index.next();
         self.state = ProgressState::Probe { retry_at: None };
         self.fetching = None;
     }
 
-    /// Skips the next entry if it is damaged in the leader's log. The next probe then has the damaged entry
-    /// as its `prev_entry`, and so asks whether the peer already has that entry.
+    /// Skips the next entry if it is damaged in the leader's log. The next AppendEntries then has the damaged
+    /// entry as its `prev_entry`, and so asks whether the peer already has that entry.
     pub(crate) fn skip_hole(&mut self, damage: &Damage) {
         let has_answered = matches!(self.state, ProgressState::Probe { .. }) || self.is_idle();
         if has_answered && damage.next_hole(self.next_index) == Some(self.next_index) {
@@ -216,7 +218,7 @@ impl Progress {
     pub(crate) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
         let news = match_index > self.match_index;
         self.lost_acknowledged &= match_index < self.match_index;
-        // Enforces progress: a delayed acknowledgement does not lower the match index.
+        // Enforces invariant `progress`: a delayed acknowledgement does not lower the match index.
         self.match_index = self.match_index.max(match_index);
         self.next_index = self.next_index.max(self.match_index.next());
         match &mut self.state {
@@ -262,7 +264,8 @@ pub(crate) struct Inflights {
 struct Inflight {
     last: LogIndex,
     bytes: usize,
-    /// The start of this message's timeout: its send time, or the peer's latest progress if it is the oldest.
+    /// When this message's acknowledgement timeout started. This is initially the send time. For the oldest
+    /// message in flight, it is reset whenever the peer's match index advances.
     since: Time,
 }
 

@@ -27,8 +27,8 @@ use crate::types::{LogIndex, NodeId, Term};
 pub(in crate::raft) enum Installing {
     /// The transport is still receiving the chunks of the snapshot file.
     Receiving(SnapshotInfo),
-    /// The snapshot is complete. The node publishes the snapshot once the sender's term (the second field) is
-    /// durable on this node.
+    /// The snapshot is complete. The node publishes it (makes it the store's newest snapshot) once the
+    /// sender's term (the second field) is durable on this node.
     Received(SnapshotInfo, Term),
     /// The snapshot store is publishing the snapshot.
     Publishing,
@@ -62,7 +62,7 @@ impl Raft {
         }
     }
 
-    /// The snapshot store has published a snapshot of this node's own state.
+    /// Compacts the log after the snapshot store has durably stored a snapshot of this node's own state.
     pub(in crate::raft) fn on_snapshot_created(&mut self, meta: SnapshotMeta) {
         if meta.last.index > self.server.snapshot.last.index {
             let needed_after = match &self.role {
@@ -83,12 +83,12 @@ impl Raft {
         if self.server.terms.contains(meta.last) {
             self.server.retain_after(meta);
         } else if meta.last.index > self.server.commit_index {
-            // Enforces leader-append-only: only a follower replaces its log.
+            // Enforces invariant `leader-append-only`: only a follower replaces its log.
             if !matches!(self.role, Role::Follower(_)) {
                 self.become_follower(self.server.hard_state.current_term, None);
             }
-            // Enforces publish-before-reset: the snapshot store has just reported that the snapshot is
-            // published.
+            // Enforces invariant `publish-before-reset`: the log can be discarded, because the store has just
+            // reported that the snapshot is durable.
             self.server.restart_from(meta);
         }
         self.acknowledge_committed();
@@ -102,8 +102,8 @@ impl Raft {
 }
 
 impl Server {
-    /// Removes entries that the newest snapshot covers. The log keeps all entries after `needed_after`. If
-    /// the disk has room, the log also keeps the last
+    /// Removes entries that the newest snapshot covers. The log keeps all entries after `needed_after`.
+    /// Unless the disk is full or nearly full, the log also keeps the last
     /// [`Options::retained_entries`](crate::Options::retained_entries) entries that the snapshot covers. Slow
     /// peers can then continue without a snapshot.
     pub(in crate::raft) fn compact(&mut self, needed_after: Option<LogIndex>) {
@@ -111,12 +111,12 @@ impl Server {
         let retained = if self.disk_is_full { 0 } else { self.options.retained_entries };
         let unneeded = LogIndex(covered.0.saturating_sub(retained));
         let unneeded = needed_after.map_or(unneeded, |needed| unneeded.min(needed));
-        // If the snapshot covers a damaged entry, compaction extends through that entry, despite the limits
-        // above. A peer that needs the removed entries gets the snapshot.
+        // If the snapshot covers a damaged entry, compaction removes that entry and all before it, regardless
+        // of `retained` and `needed_after`. A peer that needs the removed entries gets the snapshot.
         let unneeded = self.damage.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
         // The log keeps the entries that the state machine still has to receive, even if a snapshot from the
-        // leader covers them. The log also keeps the entries after `durable_last`. While a truncation is
-        // pending, the disk can still have outdated entries at those indexes.
+        // leader covers them. The log also keeps the entries after `durable_last`, because the disk can still
+        // hold outdated entries at those indexes while a truncation is pending.
         let through = unneeded.min(self.applying.emitted()).min(self.writes.durable_last());
         if through > self.terms.base().index {
             self.terms.compact(through);
@@ -146,7 +146,8 @@ impl Server {
 
     pub(in crate::raft) fn publish_when_durable(&mut self) {
         let durable_term = self.writes.durable_hard_state().current_term;
-        // Enforces stores-agree: the leader's term is durable before the snapshot is published.
+        // Enforces invariant `stores-agree`: the node stores the leader's term before it publishes the
+        // snapshot. A crash then cannot leave a snapshot whose term is later than the stored term.
         match &self.installing {
             Some(Installing::Received(info, term)) if durable_term >= *term => {
                 self.effects.push(Effect::PublishSnapshot(info.clone()));

@@ -1,9 +1,9 @@
 //! The actions of a simulated cluster. An action is anything that can happen to a node.
 //!
 //! An action contains all its random choices. A list of actions with their times therefore determines a run.
-//! The simulator can record, repeat, reduce and draw such a list.
+//! The simulator can record, replay, shrink and visualize such a list.
 //!
-//! Actions identify nodes by their place in the cluster, counted from 0. Actions identify messages by their
+//! Actions identify nodes by their index in the cluster, counted from 0. Actions identify messages by their
 //! content, so that an action keeps its meaning when other actions are removed from the list.
 
 use std::time::Duration;
@@ -33,13 +33,13 @@ pub enum Action {
     FailSnapshot,
     /// The state machine completes its background job: loading a snapshot, or applying expensive entries.
     Restore,
-    /// The node receives the next step of a snapshot transfer. The number is the place of the sender.
+    /// The node receives the next step of a snapshot transfer. The number is the index of the sender.
     Transfer(usize, TransferStep),
-    /// The node learns whether its snapshot transfer has succeeded. The number is the place of the receiver.
+    /// The node learns whether its snapshot transfer has succeeded. The number is the index of the receiver.
     EndTransfer(usize),
-    /// The transport reports that messages to a peer may have been lost. The number is the peer's place.
+    /// The transport reports that messages to a peer may have been lost. The number is the peer's index.
     Unreachable(usize),
-    /// The transport reports that the process of a peer has ended. The number is the peer's place.
+    /// The transport reports that the process of a peer has ended. The number is the peer's index.
     Gone(usize),
     /// An operator creates the cluster.
     Initialize,
@@ -49,21 +49,20 @@ pub enum Action {
     Read(ReadProof),
     /// An operator changes the members.
     ChangeMembers(Vec<MemberChange>),
-    /// An operator transfers leadership. The number is the place of the successor. With `None`, the leader
+    /// An operator transfers leadership. The number is the index of the successor. With `None`, the leader
     /// chooses its successor.
     TransferLeadership(Option<usize>),
     /// An operator requests a snapshot.
     TriggerSnapshot,
     /// The power fails.
     Crash(Loss),
-    /// The power fails after the node has passed this many more requests to its stores and its transport.
+    /// Schedules a power failure after this many more calls from the node to its stores and its transport.
     CrashAfter(u32, Loss),
     /// The node starts with the data on its disks. The number is the random seed of its election timeouts.
     Restart(u64),
     /// The node and its disks are permanently lost.
     Wipe,
-    /// A node with empty disks starts at the next free place. The number is the random seed of its election
-    /// timeouts.
+    /// A new node with empty disks starts. The number is the random seed of its election timeouts.
     Join(u64),
     /// An entry on disk becomes damaged. The number is its distance from the last entry.
     Damage(u64),
@@ -71,7 +70,7 @@ pub enum Action {
     LoseTail {
         /// The number of lost entries.
         count: u64,
-        /// Whether the log still knows the index and the term of the last lost entry.
+        /// Whether the log still records the index and the term of the last lost entry.
         known: bool,
     },
     /// Sets whether the disk is full.
@@ -80,7 +79,7 @@ pub enum Action {
     Pause,
     /// The process continues, and handles all waiting inputs at once.
     Resume,
-    /// Sets the rate of the clock, in thousandths of the true rate.
+    /// Sets the speed of the node's clock in thousandths: 1000 is normal speed.
     ClockRate(u32),
     /// The clock jumps forward.
     ClockJump(Duration),
@@ -89,7 +88,7 @@ pub enum Action {
 /// Identifies the message that [`Action::Deliver`] delivers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The place of the sender.
+    /// The index of the sending node.
     pub from: usize,
     /// The kind of the message.
     pub kind: &'static str,
@@ -110,7 +109,7 @@ pub enum TransferStep {
     Break,
 }
 
-/// The pending work that survives a power failure.
+/// Selects which unfinished disk writes survive a power failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Loss {
     /// The pending writes of the log that survive.

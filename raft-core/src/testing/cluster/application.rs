@@ -34,8 +34,8 @@ pub struct Started {
 
 /// The part of an application that uses a node, like the server of a database.
 pub trait Service: Send {
-    /// Encodes a command that a client sends to this node. `first` is the index of the entry with
-    /// the client's first command, if that command has taken effect. An application can use this
+    /// Encodes a command that a client sends to this node. `first` is the log index at which the client's
+    /// first command took effect, or `None` if it has not yet. An application can use a client's first
     /// command to open a session.
     fn encode(&mut self, view: View, command: Command, first: Option<LogIndex>) -> Vec<u8>;
 
@@ -44,7 +44,7 @@ pub trait Service: Send {
     /// next step.
     ///
     /// # Errors
-    /// Describes a broken rule of the application. The run ends.
+    /// A description of the application invariant that was violated. The error ends the simulation.
     fn step(
         &mut self,
         view: View,

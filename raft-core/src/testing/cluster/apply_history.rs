@@ -27,7 +27,7 @@ pub(super) struct Proposal {
     pub(super) command: Command,
     /// The entry that contains the proposal, and the reply. `None` until a node has applied the entry.
     pub(super) applied: Option<(EntryId, u64)>,
-    /// Whether the client knows that the proposal will never be applied.
+    /// Whether a node has answered that the proposal will never be applied.
     pub(super) is_refused: bool,
 }
 
@@ -41,8 +41,8 @@ pub(super) struct ApplyHistory {
 }
 
 impl ApplyHistory {
-    /// Checks an entry that a node applies after the entry `after`. `ticket` is the ticket of the proposal
-    /// that the entry contains, if there is one.
+    /// Checks an `entry` that a node applies. `after` is the node's previous applied index. If the entry
+    /// comes from a proposal, `ticket` identifies that proposal.
     pub(super) fn applied(
         &mut self,
         after: LogIndex,

@@ -1,8 +1,8 @@
 //! Checks the safety rules after every step of a simulated cluster.
 //!
 //! The checker observes the entries that the nodes write, commit and apply, and the messages that they send.
-//! [`rules`](crate::testing::rules) lists the rules. The check of a step takes constant time, and additional
-//! constant time for each written entry.
+//! [`rules`](crate::testing::rules) lists the rules. The time to check a step grows only with the number of
+//! entries written in that step.
 
 mod clients;
 mod members;
@@ -52,7 +52,7 @@ pub(in crate::testing) struct Checker {
     /// For each read without an answer, the last entry that any node had committed when the read began.
     reads: BTreeMap<Ticket, LogIndex>,
     pub(super) cluster_id: Option<ClusterId>,
-    /// The last entry that a client knows to be applied.
+    /// The highest log index of a proposal that was acknowledged to a client.
     pub(in crate::testing) acknowledged_through: LogIndex,
 }
 
@@ -92,9 +92,9 @@ impl Checker {
         let Some(running) = &node.running else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
             node.with_disk(LogImage::recovered);
-        // A power failure can tear the write that creates a cluster, so that term 1 survives without an
-        // entry. The node then starts in term 0. Losing term 1 is a violation only if the node has sent
-        // messages in it, which the check of `promised` below detects.
+        // A power failure during the write that creates a cluster can leave term 1 on disk with an empty log.
+        // The node then starts in term 0, so expect that term. Losing term 1 is a violation only if the node
+        // has sent messages in that term, which the check of `promised` below detects.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
         if is_empty && hard_state.current_term == Term(1) && hard_state.voted_for.is_none() {
             hard_state = HardState::default();
@@ -169,7 +169,7 @@ impl Checker {
         if term < view.term || (term == view.term && view.vote.is_some() && vote != view.vote) {
             return Err(term_fell(raft.id(), view.term, term));
         }
-        // A leader that leads again in a later term counts as a new leader.
+        // Clear `leads`, so that the election checks run again if the node also leads the new term.
         if view.leads && term > view.term {
             mark!(LeaderDeposed);
             view.leads = false;
@@ -265,7 +265,7 @@ impl Checker {
     /// previous configuration, if the leader has appended a new one in the same step.
     fn check_election_quorum(&self, place: usize, leader: &Raft) -> Result<(), Violation> {
         let (id, term) = (leader.id(), leader.hard_state().current_term);
-        // `votes` is filled from messages, so it lacks the own vote of a sole voter, which sends none.
+        // `votes` records only votes seen in messages. A sole voter sends none, so assume the self-vote.
         let votes_for_it = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
         let mut in_force = leader.configuration().into_iter().chain(&self.views[place].replaced);
         let what = || format!("{} leads term {term} without the votes of a quorum", name(id));
@@ -304,7 +304,7 @@ impl Checker {
     }
 
     /// Checks the commit index of a node. This check is also necessary if a power failure has interrupted the
-    /// step, because other nodes may have learned the commit index.
+    /// step, because the node may already have sent its commit index to other nodes.
     pub(super) fn check_commit_index(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
         let Some(raft) = nodes[place].raft() else { return Ok(()) };
         let after = raft.commit_index();
@@ -323,8 +323,8 @@ impl Checker {
     fn check_commit_quorum(&self, place: usize, raft: &Raft, nodes: &[SimNode]) -> Result<(), Violation> {
         let Some(entry) = self.history.committed_at(raft.commit_index()) else { return Ok(()) };
         let Some(configuration) = raft.configuration() else { return Ok(()) };
-        // A leader does not count its own disk if it knows of a damaged entry there. The disk of another node
-        // counts if it had the entry when that node acknowledged the entry.
+        // The leader does not count toward the quorum if it has found damage at or before `entry` in its log.
+        // Another node counts if `entry` was on its disk when it acknowledged the entry.
         let is_damaged = raft.status().first_hole.is_some_and(|hole| hole <= entry.index);
         let has_on_disk = |id: NodeId| {
             nodes.get(place_of(id)).is_some_and(|node| node.counts_for(entry))

@@ -11,7 +11,7 @@ use crate::time::Time;
 pub(super) struct Clock {
     /// The true (global) time of the last jump or change of rate, and the time that the clock showed then.
     since: (Time, Time),
-    /// The rate of the clock, in thousandths of the true rate.
+    /// The speed of the clock in thousandths: 1000 is normal speed.
     permille: u32,
 }
 

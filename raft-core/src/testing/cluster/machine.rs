@@ -1,8 +1,8 @@
 //! The state machine of a simulated node: a hash of all applied entries, and a session for each client.
 //!
-//! The payload of a command is the ticket of its proposal, and then padding or a command of the
-//! [`Application`](super::Application). All nodes share an [`ApplyHistory`], which maps tickets to
-//! commands, and checks the entries that each state machine applies.
+//! The payload of a command starts with the id (`Ticket`) of its proposal, followed by padding or by a
+//! command of the [`Application`](super::Application). All nodes share an [`ApplyHistory`], which maps
+//! tickets to commands, and checks the entries that each state machine applies.
 
 use std::io;
 use std::sync::{Arc, Mutex};

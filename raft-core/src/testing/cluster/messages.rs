@@ -26,15 +26,15 @@ pub const fn kind(message: &Message) -> &'static str {
     }
 }
 
-/// A hash of `message` without its timestamps and its read round (`read_seq`). These fields can change when
-/// earlier actions are removed from a run, and a replay must still find the message.
+/// A hash of `message` without its timestamps and its `read_seq`. These fields can change when the shrinker
+/// removes earlier actions from a recording, and a replay must still find the message.
 pub(super) fn content(message: &Message) -> u64 {
     let mut hash = TraceHash::default();
     hash.write(facts(message).as_bytes());
     hash.value()
 }
 
-/// A hash of the whole `message`. Messages with equal hashes on the same link are interchangeable.
+/// A hash of the whole `message`. Messages with equal hashes between the same nodes are interchangeable.
 pub(super) fn digest(message: &Message) -> u64 {
     let mut mixer = Mixer::new(&AsNamed);
     message.mix(&mut mixer);
@@ -61,7 +61,7 @@ pub fn summary(message: &Message) -> String {
     facts(message) + &round
 }
 
-/// The description of `message` without its read round.
+/// The description of `message` without its timestamps and its `read_seq`.
 fn facts(message: &Message) -> String {
     match message {
         Message::RequestVote(request) => {

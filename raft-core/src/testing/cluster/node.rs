@@ -32,7 +32,7 @@ pub(in crate::testing) struct SimNode {
     pub(in crate::testing) incarnation: u64,
     /// Whether the node is permanently lost. The checker still needs its disks.
     pub(in crate::testing) is_gone: bool,
-    /// Whether entries were damaged since the node started. The node may not know of this damage yet.
+    /// Whether entries were damaged since the node started. The node may not have detected this damage yet.
     pub(super) latent_damage: bool,
     pub(super) running: Option<Running>,
     pub(super) log_image: LogImage,
@@ -189,7 +189,7 @@ impl SimNode {
         self.running.as_ref().map_or(0, |running| running.unanswered.len())
     }
 
-    /// The true time of the node's next deadline, but not before `now`.
+    /// The global simulation time at which the node's timer is next due, or `now` if it is overdue.
     pub(in crate::testing) fn timer(&self, now: Time) -> Option<Time> {
         Some(self.clock.moment_of(self.running.as_ref()?.driver.next_deadline(), now))
     }
@@ -206,7 +206,7 @@ impl SimNode {
         (running.snapshots.queue.pending(), running.restoring.is_some())
     }
 
-    /// Whether the log's writes wait until the disk has free space.
+    /// Whether log writes are blocked by a full disk.
     pub(in crate::testing) fn waits_for_room(&self) -> bool {
         self.running.as_ref().is_some_and(|running| match &self.real {
             Some(real) => real.waits_for_room(&running.log),
@@ -266,8 +266,9 @@ impl SimNode {
             || entry.index <= self.snapshot_on_disk()
     }
 
-    /// Whether `entry` is on disk, or was durable until damage removed it. A lost entry still counts for a
-    /// commit, because the node votes only for candidates that have the entry.
+    /// Whether this node counts toward the commit quorum of `entry`: the entry is on disk, or was durable
+    /// until disk damage removed it. A lost entry counts because the node still votes only for candidates
+    /// that have the entry.
     pub(super) fn counts_for(&self, entry: EntryId) -> bool {
         self.disk_holds(entry) || self.with_disk(|image| image.has_lost(entry))
     }

@@ -1,4 +1,4 @@
-//! Counts the rare states that are visible from outside the nodes, as [marks](crate::marks).
+//! Increments the [coverage counters](crate::marks) for rare states that are visible from outside the nodes.
 
 use super::node::Running;
 use crate::driver::Outcome;

@@ -21,8 +21,8 @@ use crate::types::LogIndex;
 const LEAST_PADDING: usize = 6;
 
 impl Cluster {
-    /// Performs an action on the node at place `node`, and checks all rules. `at` is the true time, which
-    /// never decreases. To deliver a message, call [`deliver`](Self::deliver) instead.
+    /// Performs an action on the node with index `node`, and checks all rules. `at` is the global simulation
+    /// time, which never decreases. To deliver a message, call [`deliver`](Self::deliver) instead.
     ///
     /// Returns whether the action was possible. An impossible action, such as a crash of a node that is down,
     /// changes nothing.
@@ -96,7 +96,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers a message at the true time `at`. Returns `false` if the receiver is down.
+    /// Delivers a message at the global simulation time `at`. Returns `false` if the receiver is down.
     pub(in crate::testing) fn deliver(&mut self, at: Time, sent: Sent) -> Result<bool, Violation> {
         let Sent { from, to, digest, message } = sent;
         self.now = self.now.max(at);
@@ -112,12 +112,11 @@ impl Cluster {
         self.report(to, TransportEvent::Message { from: node_id(from), message })
     }
 
-    /// Passes an event of the transport to a node.
     fn report(&mut self, node: usize, event: TransportEvent) -> Result<bool, Violation> {
         self.input(node, Waiting::Event(Event::Transport(event)))
     }
 
-    /// Passes one input to a node and flushes the node. Returns `false` if the node is down.
+    /// Passes one input to a node and processes its output. Returns `false` if the node is down.
     fn input(&mut self, node: usize, input: Waiting) -> Result<bool, Violation> {
         self.enter(node, input);
         self.settle(node)
@@ -145,8 +144,8 @@ impl Cluster {
     fn lose_tail(&mut self, node: usize, count: u64, known: bool) -> bool {
         let was_running = self.crash(node, Loss::default());
         if self.setup.stores.is_some() {
-            // Damage does not shorten a real log, which keeps the indexes of damaged entries. The simulator
-            // therefore damages an entry instead of removing the end of the log.
+            // A real log store keeps the indexes of damaged entries, so damage never shortens its log. With
+            // real stores, damage one entry instead of removing the end of the log.
             return self.damage(node, count.saturating_sub(1)) || was_running;
         }
         let lost = self.nodes[node].log_image.lose_tail(count, known);

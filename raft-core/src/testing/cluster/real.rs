@@ -1,8 +1,8 @@
 //! Runs the nodes of a simulated cluster on real log and snapshot stores.
 //!
-//! [`Setup::stores`](super::Setup::stores) opens the stores of each node on simulated disks. [`SimLog`] and
-//! [`SimSnapshots`] then only queue the requests of the driver. The real stores process these requests when
-//! the cluster performs an action on a disk. The driver receives the events of the real stores.
+//! [`Setup::stores`](super::Setup::stores) opens the stores of each node on simulated disks. In this mode,
+//! [`SimLog`] and [`SimSnapshots`] only queue the driver's requests. The real stores process these requests
+//! at the next matching disk action, such as `Action::Sync`, and the driver receives their events.
 //!
 //! [`SimLog`] also serves as the model of what the real log must contain. After a power failure, the real log
 //! must recover a state that the contract of [`LogStore`] allows.
@@ -73,8 +73,8 @@ struct State {
     submitted: WriteId,
     /// The last entry of the newest snapshot that the store has reported or recovered.
     published: EntryId,
-    /// Whether a disk has failed or was full since the stores were opened. After such a fault, the log may
-    /// not know which data is durable.
+    /// Whether a disk has failed or was full since the stores were opened. After such a fault, the log may be
+    /// unable to determine which data is durable.
     is_troubled: bool,
     dice: Dice,
 }
@@ -278,9 +278,9 @@ impl State {
         (self.submitted, self.is_troubled) = (WriteId(0), false);
     }
 
-    /// Chooses at random which data survives a crash. In one of six cases only the process ends, and the page
-    /// cache survives. That case is excluded after a disk fault: the cache can then contain directory entries
-    /// that no later sync makes durable, which no store can detect.
+    /// Chooses at random which data survives a crash. One time in six, only the process dies and the page
+    /// cache survives, unless a disk fault has occurred. After a disk fault, the cache can hold directory
+    /// entries that no later fsync makes durable. A store cannot detect this state.
     fn draw_leaves(&mut self) -> Leaves {
         let choice = self.dice.next_u64();
         match self.dice.below(6) {
@@ -298,7 +298,6 @@ struct Events {
     snapshots: Receiver<SnapshotEvent>,
 }
 
-/// Opens the stores, and creates channels for their events.
 fn opened(open: OpenStores, id: NodeId, disks: &Disks) -> (Result<OpenedStores, StoreError>, Events) {
     let ((log_sink, log), (snapshot_sink, snapshots)) = (channel(), channel());
     (open(id, disks, log_sink, snapshot_sink), Events { log, snapshots })

@@ -12,7 +12,7 @@ use crate::testing::rules::name;
 
 pub(super) struct Serving {
     service: Box<dyn Service>,
-    /// The requests that the node has not received.
+    /// The requests that the service has created but that are not yet submitted to the node.
     new: Vec<Request>,
     /// For each unanswered request: its ticket, and the id that the service has given it.
     waiting: BTreeMap<Ticket, u64>,

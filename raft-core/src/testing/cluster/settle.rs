@@ -14,8 +14,8 @@ use crate::transport::{TransferId, TransportEvent};
 use crate::types::NodeId;
 
 impl Cluster {
-    /// Flushes a node, checks it, and processes its messages and answers, unless the node is paused. Returns
-    /// `false` if the node was already down.
+    /// Finishes a step: flushes the node's driver, checks the rules, and collects the node's messages and
+    /// answers. Does nothing if the node is paused. Returns `false` if the node was already down.
     pub(super) fn settle(&mut self, node: usize) -> Result<bool, Violation> {
         if !self.nodes[node].is_awake() {
             return Ok(self.nodes[node].is_up());
@@ -56,7 +56,7 @@ impl Cluster {
             if (running.disk_failed && matches!(halt, Halt::LogFailed(_)))
                 || (running.snapshot_failed && matches!(halt, Halt::SnapshotStoreFailed(_)))
             {
-                // A node must stop when its disk fails.
+                // Halting is the correct response to an injected disk failure, so treat it as a crash.
                 mark!(DiskFailed);
                 self.crash(node, loss);
                 return Ok(());
@@ -108,8 +108,7 @@ impl Cluster {
     ) {
         let link = (from, place_of(to));
         if self.transfers.contains_key(&link) {
-            // The link already has a transfer, so the new one fails. The sender learns this with its next
-            // event.
+            // A transfer to this peer is in progress, so queue a failure event for the new transfer.
             let event = TransportEvent::SnapshotSent { to, info: offer.info, complete: false };
             if let Some(running) = &self.nodes[from].running {
                 lock(&running.events).push_back(Event::Transport(event));

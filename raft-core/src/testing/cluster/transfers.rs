@@ -10,7 +10,7 @@ pub(super) struct Transfer {
     pub(super) state: TransferState,
     /// Whether no chunk has arrived yet.
     pub(super) fresh: bool,
-    /// The sender's `incarnation` when the transfer began. It shows whether the sender has restarted since.
+    /// The sender's start count (`incarnation`) when the transfer began, used to detect a restart.
     pub(super) sender: u64,
 }
 
@@ -21,7 +21,7 @@ pub(in crate::testing) enum TransferState {
     Deciding,
     /// The receiver has accepted the offer, and receives chunks.
     Accepted(Box<dyn ChunkSink>),
-    /// The transfer has ended. The receiver knows this, but the sender does not.
+    /// The transfer has ended for the receiver, but the sender has not been notified yet.
     Ended { complete: bool },
 }
 

@@ -26,8 +26,8 @@ pub(super) enum Event {
     Heartbeat,
     /// The oldest write becomes durable.
     Sync,
-    /// The power fails. The disk has the first `keeps` pending writes. If `part`, it also has the term and
-    /// the vote of the next write.
+    /// The power fails. The first `keeps` pending writes survive. If `part` is set, the term and the vote of
+    /// the next write survive too.
     Crash { keeps: u8, part: bool },
     /// The node starts with the data on its disk.
     Restart,

@@ -11,7 +11,7 @@ pub struct Bounds {
     /// The number of commands that each log can have.
     pub entries: u8,
     /// The maximum number of messages in flight, at most 6. If an event would exceed this maximum, the search
-    /// tries to make room by losing each message in turn.
+    /// instead tries dropping each of the messages in flight.
     pub messages: u8,
     /// The total number of crashes.
     pub crashes: u8,
@@ -23,16 +23,16 @@ pub struct Bounds {
     pub repeats: u8,
     /// Whether a write can stay pending while other events happen. Otherwise writes are durable at once.
     pub slow_disks: bool,
-    /// Whether election timers can fire while a write is pending, and other events can happen before an
-    /// overdue timer fires. Otherwise election timers fire only when no write is pending.
+    /// If `true`, an election timer can fire while a write is pending, and other events can happen before an
+    /// overdue timer fires. If `false`, an election timer fires only when no write is pending.
     pub late_timers: bool,
     /// Whether leaders send heartbeats.
     pub heartbeats: bool,
-    /// Whether pre-vote messages can be delayed or lost like others. Otherwise voters answer them at once.
+    /// Whether pre-vote messages can be delayed or lost. If `false`, voters answer them at once.
     pub questions: bool,
-    /// The terms of the entries in the log of each voter at the start. If this is empty, every log is `[1]`.
-    /// All voters start in the highest of these terms. The logs must be possible in a cluster that has
-    /// committed only the first entry.
+    /// The initial log of each voter, as the terms of its entries. If the list is empty, every log is `[1]`.
+    /// All voters start in the highest of these terms. A real cluster must be able to reach these logs while
+    /// only the first entry is committed.
     pub logs: Vec<Vec<u64>>,
     /// The search stops after this many states.
     pub states: u64,

@@ -18,8 +18,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Checks a node after an event. `members` is the state, `before` or `after`, whose configuration the
-    /// node has used to commit entries in this event.
+    /// Checks a node, given its states `before` and `after` an event. `members` is one of these two states.
+    /// It holds the configuration under which the node committed entries during the event.
     pub(super) fn observe<'a>(
         &mut self,
         [before, after]: [&Node; 2],
@@ -37,9 +37,9 @@ impl History {
         let checked = if is_changed { LogIndex::ZERO } else { before.commit() };
         if self.permanent.advance(raft, before.commit(), checked, others.clone().filter_map(Node::raft))? {
             let commit = usize::try_from(after.commit().0).expect("explored logs are short");
-            // If the leader has appended a configuration in this step, both configurations are checked. A
-            // quorum of the old one must have the committed entries through the old configuration entry. A
-            // quorum of the new one must have all committed entries.
+            // If the leader has appended a configuration in this step, check both configurations. A quorum of
+            // the old configuration must have the committed entries up to and including that configuration's
+            // own entry. A quorum of the new configuration must have all committed entries.
             let [earlier, later] = [members, after].map(configured_at);
             let length = if earlier < later { earlier.min(commit) } else { commit };
             check_quorum(after, length, members, others.clone())?;

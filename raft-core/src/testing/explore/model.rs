@@ -67,7 +67,7 @@ impl Model {
         let configuration = founder(voters, 0);
         let logs = if self.bounds.logs.is_empty() { &vec![vec![1]; voters] } else { &self.bounds.logs };
         let current_term = Term(logs.iter().flatten().max().copied().unwrap_or_default());
-        // The first node with an entry of the highest term counts as the former leader of that term. All
+        // The first node with an entry of the highest term is treated as the former leader of that term. All
         // voters have voted for this node.
         let leader = logs.iter().position(|log| current_term > Term(1) && log.contains(&current_term.0));
         let cluster_id = Some(configuration.cluster_id());
@@ -85,8 +85,8 @@ impl Model {
         Ok(State::new(&nodes, history))
     }
 
-    /// All possible actions except the loss of a message. Never delivering a message has the same effect as
-    /// losing it, so the search needs losses only to make room for other messages.
+    /// Lists all possible actions except message loss. Never delivering a message has the same effect as
+    /// losing it, so the search drops messages only to stay within the limit of messages in flight.
     pub(super) fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         actions.clear();
         let history = self.histories.get(state.history);
@@ -110,8 +110,9 @@ impl Model {
         if node.raft().is_none() {
             return add(Event::Restart);
         }
-        // If a write takes an election timeout, the node assumes that its disk hangs, and does not campaign.
-        // With `late_timers`, the pending write can have started just before the timer fires.
+        // A node whose write has been pending for an election timeout assumes a hung disk and does not
+        // campaign, so skip its timeout. The exception is `late_timers`, where the write may have started
+        // just before the timer fires.
         let may_campaign = node.term() <= Term(u64::from(bounds.terms));
         if node.leads() || (may_campaign && (node.pending() == 0 || bounds.late_timers)) {
             add(Event::Timeout);
@@ -178,14 +179,14 @@ impl Model {
         Ok(all_fit.then_some(next))
     }
 
-    /// Adds the messages of node `slot` to the messages in flight. Pre-votes get their answers at once,
-    /// unless the bounds treat them as messages in flight. Returns whether there was room for all messages.
+    /// Puts the messages that node `slot` has sent in flight. Pre-vote requests are answered at once instead,
+    /// unless `Bounds::questions` is set. Returns `false` if the messages exceed the in-flight limit.
     fn post(&mut self, state: &mut State, slot: usize, sent: Sent) -> Result<bool, Violation> {
         let (mut all_fit, mut answers) = (true, Sent::new());
         for message in sent {
             let envelope = self.messages.get(message);
-            // The message `Committed` contains a commit index that the next heartbeat also contains. If the
-            // bounds exclude heartbeats, the search also excludes this message.
+            // `Committed` only announces the commit index ahead of the next heartbeat, so a search without
+            // heartbeats drops `Committed` too.
             if !self.bounds.heartbeats && matches!(&envelope.message, Message::Committed(_)) {
                 continue;
             }
@@ -235,9 +236,9 @@ impl Model {
             let others = state.nodes().iter().enumerate().filter(|(other, _)| *other != slot);
             let others = others.map(|(_, node)| self.nodes.get(*node));
             let [was, is] = [before, reaction.node].map(|node| self.nodes.get(node));
-            // A leader that gets a request to change the members uses the new configuration at once. In any
-            // other event, the leader appends a configuration only after it has committed entries with the
-            // previous one.
+            // Select the configuration that governs commits in this event. On `ChangeMembers`, the leader
+            // uses the new configuration at once. In any other event, the leader first commits under the old
+            // configuration, and only then appends a new one.
             let members = if matches!(event, Event::ChangeMembers(_)) { is } else { was };
             history.observe([was, is], members, others)?;
             state.history = self.histories.number(history, &self.renamings);
@@ -264,7 +265,7 @@ impl Model {
 
     /// A fingerprint of the state. States that differ only in the ids of the nodes have equal fingerprints.
     pub(super) fn fingerprint(&self, state: &State) -> u64 {
-        // The fingerprint of each part includes the ids of its nodes, so the order of the parts does not matter.
+        // Node and message fingerprints already include node ids, so an order-independent sum is enough.
         let mut sums = SmallVec::<[u64; 6]>::from_slice(self.histories.prints(state.history));
         let sums = &mut sums[..];
         let mut add = |prints: &[u64]| {

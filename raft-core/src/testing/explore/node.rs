@@ -1,9 +1,9 @@
 //! A node of the exploration: the real [`Raft`], a simulated disk, and a clock.
 //!
 //! The clock advances only in steps of two sizes. A short step is a heartbeat interval. A long step exceeds
-//! every timeout. A search is too short for its short steps to add up to a timeout. Time therefore affects a
-//! node only through a few flags, for example whether a timer is overdue. The fingerprint contains these
-//! flags instead of the time.
+//! every timeout. No search goes deep enough for the heartbeat intervals to add up to a timeout. Time
+//! therefore affects a node only through a few flags, for example whether a timer is overdue. The fingerprint
+//! contains these flags instead of the time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -112,13 +112,13 @@ impl Node {
         match event {
             Event::Deliver(message) => node.deliver(messages.get(message), &mut sent)?,
             Event::Timeout => {
-                // If the timer is already overdue, it fires without a further delay, so that a pending write
-                // does not count as hanging. Without a pending write, the clock can safely advance.
+                // Advance the clock past the timeout, unless the timer is already overdue and a write is
+                // pending. In that case, a further delay would make the node assume that its disk hangs.
                 if node.queue.is_empty() || !node.is_overdue() {
                     node.clock = node.clock + ELECTION_TIMEOUT * 2;
                 }
-                // An election timer must fire twice before the node campaigns. Messages that a leader sends
-                // at the first tick are lost.
+                // Tick twice, because a node campaigns only at the second tick after its timeout. Messages
+                // that a leader sends at the first tick are discarded.
                 node.step(Input::Tick, &mut Vec::new())?;
                 node.clock = node.clock + HEARTBEAT;
                 node.step(Input::Tick, &mut sent)?;

@@ -3,7 +3,7 @@
 pub(super) const NODES: usize = 5;
 pub(super) const MESSAGES: usize = 6;
 
-/// Marks an unused place for a node or a message.
+/// Marks an unused element of `State::nodes` or `State::messages`.
 const NONE: u32 = u32::MAX;
 
 /// A state of the cluster. Each number is an index into the model's table of nodes, messages or histories.
@@ -42,7 +42,7 @@ impl State {
         self.messages[MESSAGES - 1] = NONE;
     }
 
-    /// Adds a message, unless it is in flight already. Returns `false` if there is no room for it.
+    /// Adds a message, unless it is in flight already. Returns `false` if that would exceed `limit`.
     pub(super) fn add_message(&mut self, message: u32, limit: usize) -> bool {
         let in_flight = self.messages();
         let Err(place) = in_flight.binary_search(&message) else { return true };

@@ -1,8 +1,8 @@
-//! Detects states that differ only in the ids of the nodes. Such states have the same future, so the search
+//! Detects states that differ only in the ids of the nodes. Such states behave identically, so the search
 //! continues from only one of them.
 //!
 //! The fingerprint of a state is the smallest one over all renamings (permutations of the ids) of the initial
-//! voters. Renamed states have the same future, because [`Raft`](crate::Raft) treats all peers alike. `Raft`
+//! voters. Renamed states behave identically, because [`Raft`](crate::Raft) treats all peers alike. `Raft`
 //! uses the order of the ids only to iterate over the peers.
 
 use crate::fingerprint::Naming;
@@ -17,8 +17,9 @@ use crate::types::NodeId;
 pub(super) struct Renaming {
     /// The new id of each node, by its old id. The first element is unused, because no node has id 0.
     ids: Vec<u64>,
-    /// For each start of each node: the node's start count, and the id of its first read request. Request ids
-    /// differ between nodes, so fingerprints use only the start count and the distance from this first id.
+    /// One pair per node start: the node's start count, and the id of its first read request. Raw request ids
+    /// differ between nodes, so a fingerprint encodes an id as the start count and the offset from that first
+    /// id.
     first_requests: Vec<(u64, u64)>,
 }
 

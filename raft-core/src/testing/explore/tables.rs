@@ -11,14 +11,13 @@ use super::symmetry::Renaming;
 use crate::fingerprint::Naming;
 use crate::testing::hash::TraceHash;
 
-/// A map with a fast hasher.
 pub(super) type Table<K, V> = HashMap<K, V, BuildHasherDefault<TraceHash>>;
 
-/// Values with their numbers, and the fingerprints of each value under all renamings of the nodes.
+/// A table of distinct values. Also stores each value's fingerprint under every permutation of the node ids.
 pub(super) struct Interned<T> {
     values: Vec<T>,
-    /// The fingerprints of the first value, then those of the second, and so on. The first renaming keeps all
-    /// ids.
+    /// The fingerprints of the first value, then those of the second, and so on. Each value has one
+    /// fingerprint per permutation of the node ids, starting with the identity.
     prints: Vec<u64>,
     renamings: usize,
     numbers: Table<u128, u32>,
@@ -30,7 +29,7 @@ impl<T> Interned<T> {
         Self { values: Vec::new(), prints: Vec::new(), renamings, numbers: Table::default(), fingerprint }
     }
 
-    /// The number of `value`. Values with equal fingerprints have the same number.
+    /// Interns `value` and returns its index. Values with equal fingerprints share an index.
     pub(super) fn number(&mut self, value: T, renamings: &[Renaming]) -> u32 {
         let own = (self.fingerprint)(&value, &renamings[0]);
         if let Some(&number) = self.numbers.get(&own) {
@@ -48,7 +47,7 @@ impl<T> Interned<T> {
         &self.values[number as usize]
     }
 
-    /// The fingerprints of a value under all renamings.
+    /// The fingerprints of a value under all permutations of the node ids.
     pub(super) fn prints(&self, number: u32) -> &[u64] {
         &self.prints[number as usize * self.renamings..][..self.renamings]
     }

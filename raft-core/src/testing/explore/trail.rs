@@ -10,7 +10,7 @@ use crate::membership::configuration::MemberChange;
 use crate::testing::cluster::{kind, summary};
 use crate::testing::rules::Violation;
 
-/// The number of a state, counted in the order of discovery, and an action in that state.
+/// An edge of the state graph: the index of a state in discovery order, and an action taken from that state.
 pub(super) type Edge = (u32, Action);
 
 /// A shortest sequence of actions that breaks a rule.

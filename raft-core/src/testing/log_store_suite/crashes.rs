@@ -6,7 +6,7 @@ use super::session::Session;
 use super::{Checked, LogHarness, LogSentence};
 use crate::testing::suite::{Crash, crash_everywhere};
 
-/// Returns the sentences of the contract that the harness cannot test.
+/// Runs the crash checks. Returns the requirements that were skipped because the harness cannot test them.
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<LogSentence>> {
     for (name, groups) in scripts() {
         let can_crash = crash_everywhere(|crash| {

@@ -7,7 +7,7 @@ use crate::storage::{LogEvent, ReadFailure, Recovered};
 use crate::testing::suite::Crash;
 use crate::types::LogIndex;
 
-/// Returns the sentences of the contract that the harness cannot test.
+/// Runs the fault checks. Returns the requirements that were skipped because the harness cannot test them.
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<LogSentence>> {
     let mut skipped = Vec::new();
     if !failed_sync(Session::open("a failed sync", fresh())?)? {
@@ -76,7 +76,7 @@ fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
 }
 
 /// Repairs a damaged entry with `Write::fill`, as `Raft` does when it receives a copy from another node. The
-/// fill also contains entries that need no repair. Neither later writes nor a restart may undo the repair.
+/// write also includes undamaged entries. Neither later writes nor a restart may undo the repair.
 fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     let through = (index + 2).min(20);
     session.submit(fill([block(1, index, through)]));
@@ -97,7 +97,7 @@ fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.reopen()
 }
 
-/// Checks that the whole log is readable through `last`, after a fill of entry `index`.
+/// Checks that the whole log is readable through `last`, after the repair of entry `index`.
 fn expect_filled<H: LogHarness>(session: &mut Session<H>, index: u64, last: u64) -> Checked {
     let read = session.expect_read(1, last, usize::MAX);
     read.map_err(|failure| {

@@ -1,5 +1,5 @@
-//! Checks whether the contract allows the log that a store has recovered. If not, finds the sentence that the
-//! store breaks.
+//! Checks whether the contract allows the log that a store has recovered. If not, determines which
+//! requirement the store violates.
 
 use super::session::Session;
 use super::{Checked, LogHarness, LogSentence, SuiteFailure};
@@ -21,7 +21,7 @@ impl<H: LogHarness> Session<H> {
         log.ok_or_else(|| self.convict(recovered, &allowed))
     }
 
-    /// Checks whether a store with `log` on its disk may report `recovered` when it opens. If so, returns
+    /// Checks that `recovered` is a valid result of opening a store whose disk holds `log`. If so, returns
     /// `log` without the entries that the store has dropped.
     fn matching(&self, log: &LogImage, recovered: &Recovered) -> Option<LogImage> {
         let mut log = log.clone();
@@ -37,7 +37,7 @@ impl<H: LogHarness> Session<H> {
         (log.recovered() == *recovered).then_some(log)
     }
 
-    /// The violation of a store whose recovered log is none of the `allowed` ones.
+    /// Determines which requirement the store has violated, given that `recovered` matches no `allowed` log.
     fn convict(&self, recovered: &Recovered, allowed: &[LogImage]) -> SuiteFailure<LogSentence> {
         let with_other_vote = |log: &LogImage| {
             let recovered = Recovered { hard_state: log.hard_state, ..recovered.clone() };

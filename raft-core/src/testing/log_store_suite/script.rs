@@ -1,4 +1,4 @@
-//! The writes that the suite submits. `Raft` could submit each of them.
+//! The writes that the suite submits. All of them are valid writes that `Raft` could produce.
 
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::storage::Write;

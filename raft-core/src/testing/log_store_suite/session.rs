@@ -89,8 +89,7 @@ impl<H: LogHarness> Session<H> {
         self.settle()
     }
 
-    /// Publishes a snapshot that ends with `through`. The store may then remove all entries that the snapshot
-    /// covers.
+    /// Simulates a snapshot whose last entry is `through`, and asks the store to compact up to that entry.
     pub(super) fn compact(&mut self, through: EntryId) {
         self.floor = snapshot(through);
         self.may_drop = through.index;
@@ -212,8 +211,8 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// Reads the model's first entry from the store, which may compact at any time. If the store has removed
-    /// this entry, compacts the model to the same index.
+    /// Updates the model after a compaction, which the store may perform at any time. Reads the model's first
+    /// entry from the store. If the entry is gone, compacts the model to the store's first index.
     fn learn_base(&mut self) -> Checked {
         let first = self.durable.base().index.next();
         if first > self.may_drop {

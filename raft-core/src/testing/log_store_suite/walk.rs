@@ -112,8 +112,7 @@ impl<H: LogHarness> Walk<H> {
         self.session.expect_read(from, through, max_bytes)
     }
 
-    /// Publishes a snapshot that ends with a durable entry. The store may then remove all entries that the
-    /// snapshot covers.
+    /// Simulates a snapshot at a random durable entry, and asks the store to compact up to that entry.
     fn compact(&mut self) -> Checked {
         self.session.settle()?;
         let entries: Vec<_> = self.session.durable.entries().collect();

@@ -26,7 +26,7 @@ pub(in crate::testing) trait Sender {
 }
 
 impl Needs {
-    /// The requirement of `message`, which node `from` sends to node `to`.
+    /// What must be on the disk of node `from` before it sends `message` to node `to`.
     pub(in crate::testing) fn of(from: NodeId, to: NodeId, message: &Message) -> Self {
         match message {
             Message::RequestVote(request) if !request.pre => Self::Vote(from),
@@ -68,8 +68,8 @@ impl Needs {
     }
 }
 
-/// The violation of a node that does something before the necessary data is on its disk. `does` is a verb
-/// phrase for the error text.
+/// Creates the `Violation` for a node that acts before the necessary data is on its disk. `does` describes
+/// the action for the error message, for example "applies entry 5".
 pub(in crate::testing) fn not_durable(node: &impl Sender, does: &str) -> Violation {
     let what = format!("{} {does}, but its disk holds {}", name(node.id()), node.describe_disk());
     Violation::new(Rule::Durability, what)

@@ -40,8 +40,8 @@ impl History {
     }
 
     /// Checks Leader Completeness: the log of a leader has all entries that were committed in earlier terms.
-    /// A leader can lack entries that were committed in later terms. Delayed votes can complete its election
-    /// when a later term already has a leader.
+    /// A leader can lack entries that were committed in later terms, because delayed votes can complete its
+    /// election when a later term already has a leader.
     fn check_complete(&self, leader: &Raft) -> Result<(), Violation> {
         let known = usize::try_from(leader.commit_index().0).unwrap_or(usize::MAX);
         let leads = leader.hard_state().current_term;

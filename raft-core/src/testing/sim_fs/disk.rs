@@ -1,4 +1,4 @@
-//! A simulated disk: files, names, locks and planned faults.
+//! A simulated disk: files, directory entries, locks and planned faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -74,7 +74,7 @@ impl Disk {
         self.files.get_mut(&node).expect("a file lives as long as its disk")
     }
 
-    /// The files that have a name, or can have one after a power failure.
+    /// The files that have a directory entry, or can have one after a power failure.
     fn named_files(&self) -> impl Iterator<Item = (Node, &FileData)> {
         let named = self.names.files();
         self.files.iter().filter(move |(node, _)| named.contains(node)).map(|(&node, file)| (node, file))

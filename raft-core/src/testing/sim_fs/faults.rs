@@ -45,7 +45,7 @@ pub struct Crashed {
     pub operation: u64,
 }
 
-/// The error code of a medium that fails.
+/// The `errno` value of an I/O error.
 const EIO: i32 = 5;
 
 #[derive(Default)]
@@ -69,8 +69,8 @@ impl Faults {
         self.crashed.map_or(Ok(()), |crashed| Err(io::Error::other(crashed)))
     }
 
-    /// Begins an operation. After an outer error, the operation has no effect at all. The inner result is
-    /// that of an operation that runs: a write that fails can still write some of its bytes.
+    /// Begins an operation. `Err(_)` means that the process has crashed, and the operation has no effect.
+    /// `Ok(Err(_))` means that the operation runs but fails, so a write can still store some of its bytes.
     pub(super) fn begin(&mut self, kind: OperationKind, path: &Path) -> io::Result<io::Result<()>> {
         self.check_alive()?;
         let operation = self.log.len() as u64;

@@ -1,4 +1,4 @@
-//! The contents of one file, in the cache and on the medium.
+//! The contents of one file, in the page cache and on disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl FileData {
     pub(super) fn set_len(&mut self, length: usize) {
         let old = self.cached.len();
         Arc::make_mut(&mut self.cached).resize(length, 0);
-        // The medium can still have old bytes from before a truncation. The new zeros replace them, so these
+        // The disk can still have old bytes from before a truncation. The new zeros replace them, so these
         // sectors are dirty.
         self.dirty.extend(old / SECTOR_BYTES..length.min(self.durable.len()).div_ceil(SECTOR_BYTES));
         self.dirty.split_off(&length.div_ceil(SECTOR_BYTES));
@@ -78,7 +78,7 @@ impl FileData {
         self.dirty.clear();
     }
 
-    /// Drops the cache of clean sectors. Later reads get the bytes of the medium.
+    /// Evicts clean sectors from the cache, so that later reads of them return the bytes on disk.
     pub(super) fn drop_cache(&mut self) {
         let mut medium = Arc::clone(&self.durable);
         if !self.dirty.is_empty() || self.length_is_unsynced() {
@@ -91,15 +91,14 @@ impl FileData {
         self.cached = medium;
     }
 
-    /// Flips a bit in every copy of `pattern`, in the cache and on the medium. Returns the number of copies
-    /// in the cache.
+    /// Flips a bit in every copy of `pattern`, cached or on disk. Returns the number of cached copies.
     pub(super) fn damage(&mut self, pattern: &[u8]) -> usize {
         flip_each(&mut Arc::make_mut(&mut self.durable)[..], pattern);
         flip_each(&mut Arc::make_mut(&mut self.cached)[..], pattern)
     }
 
-    /// The bytes on the medium after a power failure. `keep_length` determines whether an unsynced length
-    /// survives. `survives` returns for each unsynced sector how many of its first bytes survive.
+    /// The bytes on disk after a power failure. `keep_length` determines whether an unsynced length survives.
+    /// `survives` returns for each unsynced sector how many of its first bytes survive.
     pub(super) fn after_power_cut(&self, keep_length: bool, mut survives: impl FnMut() -> usize) -> Vec<u8> {
         let (old, new) = (self.durable.len(), self.cached.len());
         let mut image = self.durable.to_vec();

@@ -1,4 +1,4 @@
-//! The directory entries ("names") of a simulated disk, and those that survive a power failure.
+//! The directory entries ("names") of a simulated disk. Tracks which of them survive a power failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -15,8 +15,7 @@ pub(super) enum Entry {
     File(Node),
 }
 
-/// A name that was created, moved or removed. After a power failure, the whole change has survived or none of
-/// it.
+/// The creation, rename or removal of a directory entry. A power failure keeps or undoes it atomically.
 #[derive(Clone)]
 struct Change {
     entry: Entry,
@@ -31,8 +30,8 @@ type Entries = BTreeMap<PathBuf, Entry>;
 
 /// All names on a disk.
 ///
-/// Invariant (names): `cached` equals `durable` after the changes in `pending`, unless a sync of a folder has
-/// failed.
+/// Invariant (names): applying the `pending` changes to `durable` gives `cached`, unless a sync of a folder
+/// has failed.
 #[derive(Clone)]
 pub(super) struct Names {
     cached: Entries,
@@ -62,7 +61,7 @@ impl Names {
         }
     }
 
-    /// The names below a folder, with their paths relative to this folder.
+    /// All files and folders under a folder, with their paths relative to this folder.
     pub(super) fn below(&self, folder: &Path) -> io::Result<impl Iterator<Item = (&Path, Entry)>> {
         match self.find(folder)?.ok_or(ErrorKind::NotFound)? {
             Entry::Folder => {}
@@ -72,7 +71,7 @@ impl Names {
         Ok(entries.filter_map(move |(path, entry)| Some((path.strip_prefix(folder).ok()?, *entry))))
     }
 
-    /// Changes names in the cache. The change is durable when each folder that it affects was synced.
+    /// Adds, moves or removes a directory entry. The change is durable once all affected folders are synced.
     pub(super) fn change(&mut self, entry: Entry, removed: Option<PathBuf>, added: Option<PathBuf>) {
         let folders = removed.iter().chain(&added).filter_map(|path| path.parent());
         let waits_for = folders.map(Path::to_owned).collect();
@@ -86,7 +85,7 @@ impl Names {
         self.pending.len()
     }
 
-    /// Makes the names in `folder` durable.
+    /// Makes the directory entries in `folder` durable.
     pub(super) fn sync(&mut self, folder: &Path) {
         for change in &mut self.pending {
             change.waits_for.remove(folder);
@@ -103,14 +102,14 @@ impl Names {
         self.pending.retain(|change| !change.waits_for.contains(folder));
     }
 
-    /// Makes all names durable.
+    /// Makes all directory entries durable.
     pub(super) fn settle(&mut self) {
         self.pending.clear();
         self.durable.clone_from(&self.cached);
     }
 
-    /// The names after a power failure. `survives` is called for each pending change, in order, and returns
-    /// whether the change survives.
+    /// The directory entries after a power failure. `survives` is called for each pending change, in order,
+    /// and returns whether the change survives.
     pub(super) fn after_power_cut(&self, mut survives: impl FnMut() -> bool) -> Self {
         let mut all = self.durable.clone();
         self.pending.iter().filter(|_| survives()).for_each(|change| apply(&mut all, change));
@@ -119,7 +118,7 @@ impl Names {
         Self { cached: durable.clone(), durable, pending: Vec::new() }
     }
 
-    /// The files that have a name, or can have one after a power failure.
+    /// The files that have a directory entry, or can have one after a power failure.
     pub(super) fn files(&self) -> BTreeSet<Node> {
         let entries = self.cached.values().chain(self.durable.values());
         let entries = entries.chain(self.pending.iter().map(|change| &change.entry));

@@ -57,7 +57,7 @@ impl PowerLoss {
             .collect()
     }
 
-    /// Whether effect `number` survives.
+    /// Whether the unsynced change with index `number` survives.
     pub(super) fn keeps(self, seed: u64, number: usize) -> bool {
         match self {
             Self::NothingUnsynced => false,
@@ -69,7 +69,7 @@ impl PowerLoss {
         }
     }
 
-    /// The number of bytes that survive at the start of a sector. `number` is the number of its effect.
+    /// How many leading bytes of a sector survive. `number` is the sector's index among the unsynced changes.
     pub(super) fn sector(self, seed: u64, number: usize) -> usize {
         match (self.keeps(seed, number), self) {
             (false, _) => 0,

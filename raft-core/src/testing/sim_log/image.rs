@@ -20,9 +20,9 @@ pub struct LogImage {
     blocks: VecDeque<Block>,
     /// The entries whose payloads are damaged.
     rotten: BTreeSet<LogIndex>,
-    /// What the log knows about durable entries that damage has removed from its end.
+    /// Records whether damage has removed durable entries from the end of the log, which restricts voting.
     floor: VoteFloor,
-    /// These lost entries. Only the checker uses this set. A real log would not know them.
+    /// The entries that damage has removed. Only the checker uses them; a real log has no such record.
     lost: BTreeSet<EntryId>,
 }
 
@@ -110,7 +110,7 @@ impl LogImage {
         }
     }
 
-    /// All logs that a crash can leave while `writes` are pending, starting with this log.
+    /// All logs that can result from a crash while `writes` are pending. The first item is the unchanged log.
     pub(in crate::testing) fn crash_outcomes(&self, writes: &VecDeque<Write>) -> impl Iterator<Item = Self> {
         let mut before = self.clone();
         std::iter::once(self.clone()).chain(writes.iter().flat_map(move |write| {
@@ -143,8 +143,8 @@ impl LogImage {
         }
     }
 
-    /// Whether `found` describes this log. The store that has reported `found` can still have entries that
-    /// this log has compacted.
+    /// Whether `found`, which a real store has recovered, matches this log. `found` may also include entries
+    /// that this log has already compacted.
     pub(in crate::testing) fn is_recovered_as(&self, found: &Recovered) -> bool {
         if (self.hard_state, self.last()) != (found.hard_state, found.last) || found.base > self.base {
             return false;
@@ -164,7 +164,7 @@ impl LogImage {
             && found.floor == expected.floor
     }
 
-    /// Forgets the lost entries once the log is again at least as up-to-date as before the loss.
+    /// Clears the record of entries lost to damage, once the log is at least as up-to-date as before.
     fn make_up_for_lost(&mut self) {
         if matches!(self.floor, VoteFloor::Entry(floor) if self.last() >= floor) {
             (self.floor, self.lost) = (VoteFloor::LastEntry, BTreeSet::new());
@@ -173,7 +173,7 @@ impl LogImage {
     }
 
     /// Removes up to `count` durable entries from the end of the log, as damage can do. If `known` is set,
-    /// the log still knows the last lost entry. Returns whether the log has lost any entries.
+    /// the log records the id of the last lost entry. Returns whether the log has lost any entries.
     pub fn lose_tail(&mut self, count: u64, known: bool) -> bool {
         let last = self.last();
         let from = LogIndex(last.index.0.saturating_sub(count)).max(self.base.index).next();

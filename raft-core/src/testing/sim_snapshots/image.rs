@@ -23,7 +23,6 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Writes `view` to a file.
     pub(super) fn create(meta: SnapshotMeta, view: &dyn SnapshotView) -> io::Result<Self> {
         let mut bytes = Vec::new();
         view.write_to(&mut bytes)?;
@@ -41,7 +40,7 @@ impl SnapshotFile {
     }
 }
 
-/// The digest of a file. The digest is a CRC instead of a BLAKE3 hash, because only this store computes it.
+/// The digest of a file. A CRC can replace the usual BLAKE3 hash, because no other store verifies the digest.
 fn digest(bytes: &[u8]) -> [u8; 32] {
     let mut digest = [0; 32];
     digest[..4].copy_from_slice(&crc32fast::hash(bytes).to_le_bytes());

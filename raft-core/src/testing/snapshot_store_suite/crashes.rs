@@ -5,7 +5,7 @@ use super::{Checked, SnapshotHarness, SnapshotSentence};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::suite::{Crash, crash_everywhere};
 
-/// Returns the sentences of the contract that the harness cannot test.
+/// Runs the crash checks. Returns the requirements that were skipped because the harness cannot test them.
 pub(super) fn check<H: SnapshotHarness>(
     fresh: &mut impl FnMut() -> H,
     shipment: &Shipment,

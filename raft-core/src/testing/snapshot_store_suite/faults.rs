@@ -5,7 +5,7 @@ use super::{Checked, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::{SnapshotEvent, SnapshotStore};
 
-/// Returns the sentences of the contract that the harness cannot test.
+/// Runs the fault checks. Returns the requirements that were skipped because the harness cannot test them.
 pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<SnapshotSentence>> {
     let mut skipped = Vec::new();
     failing_state(Session::open("a state that cannot be written", fresh())?)?;
@@ -21,7 +21,7 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checke
     Ok(skipped)
 }
 
-/// Creates a snapshot that must fail. The state machine causes the failure if `bad_state` is set.
+/// Checks that creating a snapshot fails. If `bad_state` is set, the state machine causes the failure.
 fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_state: bool) -> Checked {
     session.begin_create(index, bad_state);
     let event = session.event()?;

@@ -31,7 +31,7 @@ fn unfinished<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) 
     session.expect_no_publish(&shipment.info)?;
     session.send(shipment, Some(1))?;
     session.reopen()?;
-    // The sink finishes, but the store gets no call to publish the snapshot.
+    // Transfer the whole snapshot without calling `publish`. The store must keep serving the old snapshot.
     session.send(shipment, None)?;
     session.expect_serves(SnapshotSentence::Ignored)?;
     session.reopen_damaged(None)?;

@@ -26,7 +26,7 @@ impl SnapshotView for State {
     }
 }
 
-/// The state at `index`, with about 10 KiB. All states are different.
+/// About 10 KiB of test data for the snapshot at `index`. Each index gives different data.
 pub(super) fn state(index: u64) -> Vec<u8> {
     (0..1250 + index).flat_map(|word| draw(index, 6, word).to_le_bytes()).collect()
 }
@@ -47,8 +47,8 @@ impl Shipment {
         SnapshotOffer { term: Term(99), info: self.info.clone() }
     }
 
-    /// Sends the missing chunks in descending order, and finishes the sink. With `only`, sends the first
-    /// `only` missing chunks, and does not finish.
+    /// Sends the missing chunks in descending order, and calls `finish` on the sink. If `only` is `Some(n)`,
+    /// sends just the first `n` missing chunks and does not call `finish`.
     pub(super) fn send(&self, store: &mut impl SnapshotStore, only: Option<usize>) -> io::Result<()> {
         let mut sink = store.sink(&self.offer());
         let have = sink.have()?;
@@ -166,7 +166,7 @@ impl<H: SnapshotHarness> Session<H> {
         self.expect_serves(SnapshotSentence::Served)
     }
 
-    /// Sends all chunks of a snapshot, or the first `only` missing ones. The store must accept these chunks.
+    /// Sends the missing chunks of a snapshot, which the store must accept. `only` limits their number.
     pub(super) fn send(&mut self, shipment: &Shipment, only: Option<usize>) -> Checked {
         shipment.send(self.store(), only).map_err(|error| {
             let found = format!("a sound transfer is refused: {error}");
@@ -247,8 +247,7 @@ impl<H: SnapshotHarness> Session<H> {
     }
 }
 
-/// All chunks of the newest snapshot. Fails if a chunk does not have the length that the snapshot's
-/// description specifies.
+/// Reads all chunks of the newest snapshot. Fails if a chunk's length does not match the `SnapshotInfo`.
 fn ship(store: &impl SnapshotStore) -> Result<Shipment, String> {
     let (info, mut source) = store.source().ok_or("source gives nothing")?;
     let mut chunks = Vec::new();

@@ -12,8 +12,7 @@ use crate::time::Time;
 use crate::transport::{SendError, Transport, TransportEvent};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// The number of messages that must be enough to fill the queue of a transport, and the approximate length of
-/// each command in these messages.
+/// A message count, and the approximate bytes per command. This load must fill any transport's send queue.
 const FLOOD: (u64, usize) = (20_000, 500);
 
 pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
@@ -127,7 +126,7 @@ fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
         session.require(is_refused, Sentence::UnknownPeer, format!("sending to node {to} gives {found:?}"))
     };
     expect(&mut session, 9)?;
-    // Node 3 must not connect to node 1 either, because node 1 could then send messages over this connection.
+    // Also remove node 1 from node 3's configuration, or node 3 would open a connection that node 1 can use.
     session.configure(3, [3]);
     session.quiet();
     session.configure(1, 1..=2);

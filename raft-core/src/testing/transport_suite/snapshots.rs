@@ -65,8 +65,7 @@ impl<H: TransportHarness> Session<H> {
     }
 }
 
-/// For each event in `told` that reports the end of this transfer with `peer`: whether the transfer was
-/// complete.
+/// The `complete` flag of each event in `told` that ends the transfer of snapshot `of` to or from `peer`.
 fn ends(told: &[TransportEvent], peer: u64, of: &SnapshotOffer) -> Vec<bool> {
     let end = |event: &TransportEvent| match event {
         TransportEvent::SnapshotSent { to, info, complete } if *to == id(peer) && *info == of.info => {

@@ -20,7 +20,7 @@ pub(super) struct Client {
     target: usize,
     /// The request that has no final answer yet.
     pub(super) request: Option<Action>,
-    /// The ticket of the attempt for whose answer the client waits.
+    /// The id of the request attempt that is in flight.
     ticket: Option<Ticket>,
 }
 
@@ -106,7 +106,7 @@ impl World {
         let Some(place) = self.end_attempt(ticket) else { return };
         let client = &mut self.clients[place];
         client.target = client.dice.pick(&self.endpoints);
-        // Sometimes the client gives up the command. The command can still reach a node, even after the next
+        // Sometimes the client abandons the command. The command can still reach a node, even after the next
         // command of this client.
         if client.dice.chance(100) { self.think(place) } else { self.retry(place) }
     }

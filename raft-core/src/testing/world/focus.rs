@@ -29,9 +29,9 @@ impl Plan {
 
     /// Tests lease reads at leaders that are cut off, while voters restart and clocks differ.
     ///
-    /// Messages and disks are fast, so that a new leader can be elected before the lease of the old one ends.
-    /// Writes are rare, because the answer to a write can tell the old leader that a new leader exists. A
-    /// client that waits for a write also sends no reads.
+    /// Messages and disks are fast, so that an election can finish within the duration of a lease. Writes are
+    /// rare, because replicating a write can reveal the new term to the old leader. Writes also reduce the
+    /// number of reads, because a client sends no reads while it waits for a write.
     fn concentrate_on_leases(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 3, 3, 5]);
         self.setup.learners = 0;
@@ -66,8 +66,8 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout);
     }
 
-    /// Delays messages and duplicates for a long time. When the messages arrive, the sender can already lead
-    /// again in another term, or can have restarted.
+    /// Delays some messages and their duplicates for a long time. By the time they arrive, the sender may
+    /// have restarted, or may have been re-elected in a later term.
     fn concentrate_on_stragglers(&mut self, dice: &mut Dice, timeout: Duration) {
         self.network.ordered = false;
         self.network.delay.max = timeout / 20;
@@ -84,7 +84,7 @@ impl Plan {
         self.set_fault(Fault::Clog, timeout * 2);
     }
 
-    /// Changes the members often. Some of the leaders that do this are cut off, or have just been elected.
+    /// Requests frequent membership changes, including on leaders that are partitioned or newly elected.
     ///
     /// The number of voters is even. Two competing changes that each add or remove one voter can then lead to
     /// configurations whose quorums do not overlap.

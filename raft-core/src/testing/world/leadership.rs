@@ -27,7 +27,7 @@ impl World {
     /// Causes several harmless events. The leader must keep its term. Before each event, all members follow
     /// one leader.
     pub(super) fn check_stable_leadership(&mut self) -> Result<(), Violation> {
-        // A late message from the phase of faults can delay heartbeats, or grant a pre-vote. The checks
+        // A late message from the fault injection phase can delay heartbeats, or grant a pre-vote. The checks
         // therefore start only after all late messages have arrived.
         self.run_until(self.network.last_arrival, |_| false)?;
         self.isolate_follower()?;
@@ -58,8 +58,8 @@ impl World {
         self.must_keep(before, timeout * WATCHED, &cause)
     }
 
-    /// All processes pause, as on a suspended machine. When they continue, no node has heard the leader for a
-    /// long time. The leader must still keep its term, because it is healthy.
+    /// All processes pause, as on a suspended machine. When they continue, no node has heard from the leader
+    /// for a long time. The leader must still keep its term, because it is healthy.
     fn pause_all(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         let nodes = 0..self.cluster.node_count();
@@ -88,7 +88,7 @@ impl World {
         self.run_for(wait)?;
         let term = self.cluster.node(to).raft().map(|raft| raft.hard_state().current_term);
         if !self.is_kept(before) || term != Some(before.term) {
-            // The successor has already campaigned.
+            // The target has already started its election, so it is too late to delay the transfer.
             return Ok(());
         }
         self.act(to, Action::Pause)?;
@@ -114,7 +114,7 @@ impl World {
 
     fn lead_without_disks(&mut self, before: Leadership) -> Result<(), Violation> {
         let timeout = self.plan.election_timeout();
-        // Syncs that have already started still complete.
+        // Wait for the syncs that were in flight before the disks hung.
         self.run_until(self.now + timeout, |world| {
             !world.sites.iter().any(|site| site.busy[Job::Sync as usize])
         })?;
@@ -188,7 +188,7 @@ impl World {
         members.all(follows).then_some(Leadership { leader, term })
     }
 
-    /// The undamaged followers that can fail, one at a time, and still leave an undamaged quorum.
+    /// The undamaged followers that are not essential: without any one of them, an undamaged quorum remains.
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {
@@ -198,7 +198,8 @@ impl World {
         members
     }
 
-    /// The violation of a cluster that has not recovered, although there were no faults since `start`.
+    /// Creates the `Violation` for a cluster that has not recovered, although there were no faults since
+    /// `start`.
     pub(super) fn not_recovered(&self, start: Time, what: &str) -> Violation {
         let healthy_for = self.now.saturating_since(start);
         let what = format!("after {healthy_for:?} without faults {what}; {}", self.describe_nodes());

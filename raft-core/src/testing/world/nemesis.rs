@@ -116,8 +116,8 @@ impl World {
         Ok(())
     }
 
-    /// Changes the rates of clocks. With leases, the rates differ by at most the allowed drift. Half of the
-    /// calls then use the whole drift: the clock of `node` is slow, and all others are fast.
+    /// Changes clock speeds. With leases, the speeds differ by at most the allowed drift, and half of the
+    /// calls choose the worst case: the clock of `node` is slow, and all other clocks are fast.
     fn set_clocks(&mut self, node: usize) -> Result<(), Violation> {
         if self.plan.setup.options.lease.is_none() {
             let permille = self.dice.pick(&[500, 800, 950, 1000, 1000, 1050, 1250, 2000]);
@@ -141,8 +141,8 @@ impl World {
         start.unwrap_or(place)
     }
 
-    /// The first leader at or after `place`. After the last node, the search continues at the first node. The
-    /// result can be a deposed leader that does not know the new term yet.
+    /// Finds a leader, searching from node index `place` and wrapping around. The result can be a deposed
+    /// leader that has not seen the new term yet.
     pub(super) fn leader_from(&self, place: usize) -> Option<usize> {
         let count = self.cluster.node_count();
         (0..count).map(|step| (place + step) % count).find(|&node| self.cluster.node(node).leads())

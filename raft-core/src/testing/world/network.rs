@@ -42,7 +42,7 @@ impl Network {
         &mut self.links[from * MAX_NODES + to]
     }
 
-    /// Loses a message that is sent at `now`, or schedules its arrival, possibly twice.
+    /// Drops a message that is sent at `now`, or schedules its arrival, possibly twice.
     pub(super) fn send(&mut self, plan: &NetworkPlan, now: Time, sent: Sent, queue: &mut Queue) {
         let Sent { from, to, .. } = sent;
         let link = self.link(from, to);

@@ -46,7 +46,7 @@ impl World {
     /// Requests up to three membership changes at once. Does nothing unless the undamaged nodes form a quorum
     /// both during and after the change.
     fn change_members_at(&mut self, node: usize) -> Result<(), Violation> {
-        // A paused node would handle the request later, when more disks may be damaged.
+        // Skip a paused leader: by the time it resumes, new disk damage could invalidate the quorum check.
         let leader = self.cluster.node(node);
         let raft = leader.raft().filter(|_| leader.is_awake());
         let Some(members) = raft.and_then(|raft| raft.configuration()).cloned() else { return Ok(()) };

@@ -12,7 +12,7 @@ use crate::time::Time;
 /// the same state.
 const BOUND: u32 = 20;
 
-/// The maximum length of the phase of faults, in election timeouts.
+/// The maximum length of the fault injection phase, in election timeouts.
 const LONGEST: u32 = 5_000;
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
         Ok(())
     }
 
-    /// Processes the next event. Returns `false` if there is none through the time `end`.
+    /// Processes the next event. Returns `false` if no event is due at or before `end`.
     fn run_next(&mut self, end: Time) -> Result<bool, Violation> {
         let Some((at, event)) = self.queue.pop_through(end) else { return Ok(false) };
         self.now = at;
@@ -76,7 +76,7 @@ impl World {
         Ok(())
     }
 
-    /// Repairs a random quorum, and returns it. Each other node gets a lasting fault.
+    /// Ends the faults on a random quorum of nodes, and returns them. Every other node gets a lasting fault.
     fn heal_quorum(&mut self) -> Result<Vec<usize>, Violation> {
         // Planned crashes happen now, so that none interrupts the phases without faults.
         for node in 0..self.cluster.node_count() {
@@ -119,8 +119,8 @@ impl World {
         }
         nodes.retain(|&node| self.can_serve(node));
         let promotable = self.cluster.promotable();
-        // The quorum must include learners that are about to become voters. If the run began without a
-        // cluster, the quorum must also include the first node, which may be the only initialized one.
+        // Sort the required nodes first: learners that are about to become voters, and node 0 if the cluster
+        // began uninitialized. In that case, node 0 may still be the only initialized node.
         nodes.sort_by_key(|node| !promotable.contains(node) && (self.plan.setup.founded || *node != 0));
         let least = (1..=nodes.len()).find(|&count| self.is_core(&nodes[..count])).unwrap_or(nodes.len());
         let more = if self.dice.chance(250) { self.dice.place(nodes.len() - least + 1) } else { 0 };
@@ -130,10 +130,10 @@ impl World {
 
     /// Whether `nodes` form a core: a group that can serve requests without the other nodes.
     ///
-    /// In rare cases, even all undamaged nodes together cannot serve requests. For example, the disk of a
-    /// voter is damaged, and only a learner has another copy of an entry. An uncommitted change makes the
-    /// learner a voter, and the learner refuses its vote to nodes with shorter logs. In this case no node can
-    /// win an election, and an operator must recover the cluster.
+    /// In rare cases, even all undamaged nodes together cannot serve requests. For example, a voter loses an
+    /// entry to disk damage, and only a learner has another copy. An uncommitted change promotes the learner,
+    /// so candidates need its vote, but it rejects them because their logs are shorter. No node can win an
+    /// election, and an operator must recover the cluster.
     fn is_core(&self, nodes: &[usize]) -> bool {
         let is_in = |node| nodes.contains(&node);
         let promotable = self.cluster.promotable();
@@ -227,7 +227,7 @@ impl World {
     }
 
     /// Describes why the cluster has not converged yet. `None` if no request and no membership change is in
-    /// progress, and every member has applied all entries that a client can know of.
+    /// progress, and every member has applied all entries whose results a client may have seen.
     fn unsettled(&self) -> Option<&'static str> {
         let checker = &self.cluster.checker;
         let (index, acknowledged) = (checker.last_applied(), checker.acknowledged_through);

@@ -46,7 +46,7 @@ pub(super) struct DiskPlan {
     /// The duration of most syncs.
     pub(super) sync: Range,
     pub(super) late_permille: u64,
-    /// The maximum duration of a late sync.
+    /// The maximum duration of an unusually slow sync.
     pub(super) late: Duration,
     pub(super) snapshot_fails_permille: u64,
 }
@@ -71,7 +71,7 @@ pub(super) struct ClientsPlan {
 pub struct Plan {
     /// The cluster.
     pub setup: Setup,
-    /// The phase of faults ends when the nodes have processed this many inputs in total.
+    /// The fault injection phase ends when the nodes have processed this many inputs in total.
     pub events: u64,
     pub(super) network: NetworkPlan,
     pub(super) disk: DiskPlan,
@@ -87,7 +87,7 @@ const FOCUS_STREAM: u64 = 3;
 pub(super) const DRIFT_PERMILLE: u32 = 100;
 
 impl Plan {
-    /// Chooses the plan of `seed`.
+    /// Generates a random plan from `seed`.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut dice = Dice::new(seed, STREAM);
@@ -174,8 +174,8 @@ fn draw_setup(dice: &mut Dice, timeout: Duration) -> Setup {
     }
 }
 
-/// Chooses the options of the nodes, often with very small limits. These limits cause frequent full
-/// replication windows, cache misses and log compactions. Other runs get large limits, to find other bugs.
+/// Chooses the node options. Many runs get very small limits, so that replication flow control, cache misses
+/// and log compactions occur often. Other runs get large limits, to find other bugs.
 fn draw_options(dice: &mut Dice, timeout: Duration) -> Options {
     Options {
         election_timeout: timeout,

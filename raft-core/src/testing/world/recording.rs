@@ -12,7 +12,7 @@ use crate::time::Time;
 pub struct Step {
     /// The simulated time.
     pub at: Time,
-    /// The place of the node: its position in the cluster, counted from 0.
+    /// The index of the node in the cluster, counted from 0.
     pub node: usize,
     /// The action.
     pub action: Action,
@@ -73,7 +73,7 @@ pub fn record_seed(seed: u64, plan: &Plan) -> Recorded {
     record(seed, plan, World::run)
 }
 
-/// The same as [`record_seed`], but the run ends after the phase of faults.
+/// The same as [`record_seed`], but the run ends after the fault injection phase.
 pub(in crate::testing) fn record_faults(seed: u64, plan: &Plan) -> Recorded {
     record(seed, plan, |world| world.run_faults().map(|()| world.report(None)))
 }

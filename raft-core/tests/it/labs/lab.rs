@@ -8,10 +8,11 @@ use raft_core::{EntryId, LogIndex, RoleName};
 
 use crate::support::Network;
 
-/// The maximum number of turns (see [`Lab::turn`]) in which a cluster with a quorum must commit a command.
+/// The maximum number of simulation steps (see [`Lab::turn`]) within which a cluster with a quorum must
+/// commit a command.
 const PATIENCE: u64 = 40_000;
 
-/// The number of turns that a client waits for its command to be applied before it proposes again.
+/// The number of simulation steps that a client waits for its command to be applied before it proposes again.
 const ANSWER: u64 = 2_000;
 
 pub(super) struct Lab {
@@ -41,13 +42,13 @@ impl Lab {
         }
     }
 
-    /// Runs `count` turns.
+    /// Runs `count` simulation steps.
     pub(super) fn turns(&mut self, count: u64) {
         (0..count).for_each(|_| self.turn());
     }
 
-    /// Runs one turn: delivers or loses one message. If no message is in flight, sends snapshots and lets the
-    /// next timer fire.
+    /// Runs one simulation step: delivers or drops one message. If no message is in flight, sends snapshots
+    /// and lets the next timer fire.
     fn turn(&mut self) {
         let senders: Vec<u64> =
             self.up().into_iter().filter(|&from| self.net.node(from).has_sent()).collect();
@@ -66,8 +67,8 @@ impl Lab {
         self.net.numbers().filter(|&number| !self.net.is_down(number)).collect()
     }
 
-    /// Delivers or loses one message of node `from`: the oldest one, or a random one if the network loses
-    /// messages.
+    /// Delivers or drops one message from node `from`. Picks the oldest message if `loss` is 0, and a random
+    /// one otherwise.
     fn move_one(&mut self, from: u64) {
         let mut outbox = self.net.node(from).sent();
         let at = if self.loss > 0 { self.dice.place(outbox.len()) } else { 0 };
@@ -114,7 +115,7 @@ impl Lab {
         for number in self.up() {
             let node = self.net.node(number);
             assert!(node.halt().is_none(), "node {number}: {:?}", node.halt());
-            // Earlier entries were checked in earlier turns.
+            // Check only the newest entries, because earlier calls have checked the older ones.
             for id in node.applied().iter().rev().take(64) {
                 let agreed = self.agreed.entry(id.index).or_insert(*id);
                 assert_eq!(agreed, id, "node {number} applied another entry");
@@ -165,7 +166,7 @@ impl Lab {
         panic!("no agreement");
     }
 
-    /// Whether a majority applies this entry within [`ANSWER`] turns.
+    /// Whether a majority applies this entry within [`ANSWER`] simulation steps.
     fn settles(&mut self, id: EntryId) -> bool {
         for _ in 0..ANSWER {
             let up = self.up();

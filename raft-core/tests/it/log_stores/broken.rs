@@ -58,8 +58,8 @@ impl LogStore for BrokenLog {
         self.filled.extend(write.fill.iter().map(Block::first_index));
         self.writes.push(write.clone());
         match self.bug {
-            // A write that also appends entries keeps its truncation, because the simulated log accepts only
-            // contiguous entries.
+            // Ignore the truncation only if the write appends nothing. Otherwise the appended entries would
+            // not be contiguous with the log, and `SimLog` would reject them.
             Bug::IgnoresTruncation if write.append.is_empty() => write.truncate_from = None,
             Bug::IgnoresReset if write.append.is_empty() => write.reset = None,
             Bug::IgnoresFills => write.fill.clear(),

@@ -67,7 +67,7 @@ pub(super) enum Deed {
 }
 
 impl Command {
-    /// Parses one line. Returns `None` if the line is no command.
+    /// Parses one line. Returns `None` if the line is not a command.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let words: Vec<&str> = line.split_whitespace().collect();
         Some(match &words[..] {

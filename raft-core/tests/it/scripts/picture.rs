@@ -1,4 +1,5 @@
-//! Draws a script. Each node has a lane, and time passes from top to bottom.
+//! Draws a script as a sequence diagram. Each node has a column (its *lane*), and time passes from top to
+//! bottom.
 //!
 //! The colour of a lane is the role of the node. The picture shows the role, the term and the log of a node
 //! after each caption, and wherever they change. An arrow stands for the messages that a command delivers or
@@ -39,7 +40,8 @@ pub(super) struct Picture {
 
 #[derive(Clone, Debug, Default)]
 struct Lane {
-    /// The node state that was drawn last in this lane. A caption clears it, so that it is drawn again.
+    /// The node state that was drawn last in this lane. Adding a caption clears this field, so that the state
+    /// is drawn again below the caption.
     look: Look,
     /// The vertical position at which the current colour of the lane begins.
     top: i32,
@@ -143,9 +145,9 @@ impl Picture {
             let [from, to] = [from, to].map(|number| self.middle(*number as usize - 1));
             let side = (to - from).signum();
             let (edge, gap) = (side * self.reach(), side * self.pitch() / 2);
-            // If all messages go to one node, the labels are near the senders, so that they do not overlap.
-            // Otherwise the labels are near the receivers. The label of a lost message is always near its
-            // sender.
+            // If all messages go to one node, the labels are near the senders, so that the labels do not
+            // overlap. Otherwise the labels are near the receivers. The label of a lost message is always
+            // near its sender.
             let label = if is_to_one || !arrives { from + gap } else { to - gap };
             match &entries(messages)[..] {
                 [] => self.text(label, self.y, "", messages.last().map_or("", word)),

@@ -20,7 +20,7 @@ pub(super) struct Stage {
     quiet: bool,
     /// The picture of the script, or `None` before the first caption.
     pub(super) picture: Option<Picture>,
-    /// The messages that the current command has delivered or lost.
+    /// The messages that the current command has delivered or dropped.
     flights: Vec<Flight>,
 }
 

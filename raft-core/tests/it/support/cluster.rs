@@ -188,8 +188,8 @@ impl Machine {
     pub(crate) fn timer_fires(&mut self) {
         self.now = self.now.max(self.driver.next_deadline());
         self.takes(Event::Tick);
-        // The election timer fires twice. The node campaigns only the second time, one heartbeat interval
-        // after the first.
+        // An election timeout takes two ticks, one heartbeat interval apart. Send the second tick too,
+        // because only that tick starts the campaign.
         if self.role() != RoleName::Leader && self.driver.next_deadline() <= self.now + HEARTBEAT {
             self.now = self.now.max(self.driver.next_deadline());
             self.takes(Event::Tick);
@@ -213,12 +213,12 @@ impl Machine {
         self.wire.told()
     }
 
-    /// The outcome of a proposal, or `None` if the proposal still waits.
+    /// The outcome of a proposal, or `None` if the proposal is still pending.
     pub(crate) fn outcome(&self, proposal: Ticket) -> Option<Result<usize, ProposeError>> {
         self.proposals.get(&proposal).map(|result| result.clone().map(|applied| applied.reply))
     }
 
-    /// The outcome of a read, or `None` if the read still waits.
+    /// The outcome of a read, or `None` if the read is still pending.
     pub(crate) fn read_outcome(&self, read: Ticket) -> Option<Result<LogIndex, ReadError>> {
         self.reads.get(&read).copied()
     }
@@ -353,7 +353,8 @@ impl Cluster {
         assert_eq!(self.node(number).role(), RoleName::Leader, "node {number} is elected");
     }
 
-    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each time.
+    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each
+    /// heartbeat.
     pub(crate) fn heartbeats(&mut self, leader: u64, times: usize) {
         for _ in 0..times {
             self.time_passes(HEARTBEAT);

@@ -90,8 +90,8 @@ impl Network {
         }
     }
 
-    /// Delivers one message: the oldest one of the first node that has sent any. Returns false if no message
-    /// can be delivered.
+    /// Delivers the oldest message in the first non-empty outbox. Returns false if no message can be
+    /// delivered.
     pub(crate) fn deliver_one(&mut self) -> bool {
         let Some((from, to, message)) = self.next_message() else { return false };
         self.node(to).receives(from, message);
@@ -210,7 +210,8 @@ impl Network {
         panic!("node {number} is not elected");
     }
 
-    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each time.
+    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each
+    /// heartbeat.
     #[track_caller]
     pub(crate) fn heartbeats(&mut self, leader: u64, times: usize) {
         for _ in 0..times {

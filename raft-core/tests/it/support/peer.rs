@@ -228,7 +228,8 @@ fn boot(number: u64, options: &Options, seed: u64, now: Time, disk: &Disk) -> Ra
         .expect("the options work")
 }
 
-/// The applied entries of a node that has just started: the last entry of its newest snapshot, or none.
+/// The initial list of applied entries: the last entry of the snapshot on `disk`, or nothing if there is no
+/// snapshot.
 fn applied_by(disk: &Disk) -> Vec<EntryId> {
     let last = disk.snapshot.last;
     if last == EntryId::ZERO { Vec::new() } else { vec![last] }

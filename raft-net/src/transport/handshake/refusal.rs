@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeLabel, ProtocolRange};
 
-/// What to do about a lost data folder. An older copy of the folder is unsafe: it may lack the node's newest
-/// vote, so the node could vote twice in one term.
+/// Advice to the operator about a lost data folder. An older copy of the folder is unsafe: it may lack the
+/// node's newest vote, so the node could vote twice in one term.
 const LOST_FOLDER: &str = "put back the folder in its latest state, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
 
-/// What to do about a node that is not a member.
+/// Advice to the operator about a node that is not a member.
 const NEW_MEMBER: &str = "To admit the node, change the members on the leader: add its id, and in the same change remove \
     the id that it replaces, if any";
 

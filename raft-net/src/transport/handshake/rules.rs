@@ -3,14 +3,15 @@
 //!
 //! The receiver accepts every sender whose hello contains the receiver's cluster id and node id, even if the
 //! receiver's configuration does not list the sender. This configuration may be outdated, and the receiver
-//! must still be able to vote for a new member. The consensus core decides which votes and replies count.
+//! must still be able to vote for a new member. The consensus core decides which votes and replies count
+//! towards a quorum.
 
 use raft_core::configuration::Configuration;
 use raft_core::types::{ClusterId, NodeId};
 
 use super::{GROUP, Hello, Refusal};
 
-/// What the receiver of a hello knows.
+/// The state that a node needs to accept or refuse an incoming `Hello`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Receiver<'a> {
     /// The receiver's id.
@@ -41,7 +42,7 @@ impl Receiver<'_> {
     }
 
     /// Why the receiver refuses Raft messages from the sender, if it does. The receiver still accepts a
-    /// connection on the greeting lane, and includes this reason in its answer.
+    /// connection that only exchanges identities (`Lane::Greeting`), and includes this reason in its answer.
     pub(crate) fn objection(self, hello: &Hello) -> Option<Refusal> {
         let (sender, found) = (&hello.opening.node, hello.body.group);
         if found != GROUP {

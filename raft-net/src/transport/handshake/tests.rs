@@ -38,8 +38,8 @@ fn configuration(members: &[(u64, &str)]) -> Configuration {
     Configuration::new(1, members.iter().map(member).collect()).unwrap()
 }
 
-/// Returns how a node of `cluster_id` decides about `hello`. The members of the cluster are n1 (the node
-/// itself) and n2 (with the id `second`).
+/// Returns whether a node of `cluster_id` accepts or refuses `hello`. The members of the cluster are n1 (the
+/// node itself) and n2 (with the id `second`).
 fn judge(cluster_id: Option<ClusterId>, second: u64, hello: &Hello) -> Result<(), Refusal> {
     let configuration = configuration(&[(HERE, "n1"), (second, "n2")]);
     let configuration = cluster_id.map(|_| &configuration);

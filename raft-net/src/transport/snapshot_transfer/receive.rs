@@ -93,8 +93,8 @@ async fn report_end(
 /// A transfer that the node has accepted.
 struct Receiving<'a> {
     shared: &'a Shared,
-    /// A cancellation takes effect only between two calls of the sink. Otherwise a sink that still writes
-    /// could overlap with the sink of the next transfer.
+    /// A cancellation takes effect only between two calls of the sink. Otherwise this sink could still be
+    /// writing when the next transfer starts.
     cancel: &'a mut CancelToken,
     stream: FramedStream,
     /// `None` only while a background thread uses the sink, or after that thread has panicked.

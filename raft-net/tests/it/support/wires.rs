@@ -61,8 +61,8 @@ impl Connector for Wires {
                     () = becomes(wire.clone(), Wire::Frozen) => {}
                 }
             }
-            // Freezing drops the bytes in flight. So a frozen connection never transfers data again, but both
-            // ends stay open.
+            // Freezing drops the bytes in flight. So the connection cannot resume. Keep both ends open until
+            // the test cuts it.
             becomes(wire, Wire::Cut).await;
             drop((middle, far));
         });

@@ -30,8 +30,8 @@ pub(super) struct BackgroundArgs {
 }
 
 impl BackgroundArgs {
-    /// Returns a task for each watch and each lease. A task ends only with an error. `key(n)`
-    /// returns key number `n` of the benchmark; the keys sort in the order of their numbers.
+    /// Starts the background load, and returns a task for each watch and each lease. The tasks run until they
+    /// fail. `key(n)` must return the benchmark's `n`th key in sort order.
     pub(super) async fn start(
         &self,
         client: &Client,

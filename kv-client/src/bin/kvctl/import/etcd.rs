@@ -29,11 +29,13 @@ use crate::signals::Signals;
 use leases::Leases;
 use source::Source;
 
-/// A transaction holds at most this many changes, and about [`BYTES_AT_ONCE`] bytes at most.
+/// The maximum number of changes in one transaction. A transaction is also cut off once its size exceeds
+/// [`BYTES_AT_ONCE`].
 const CHANGES_AT_ONCE: usize = 100;
 const BYTES_AT_ONCE: usize = 1 << 20;
 
-/// A key with a longer value is assumed not to belong to a lock or an election; see [`is_candidate`].
+/// The longest value, in bytes, that the key of a lock or an election is assumed to have; see
+/// [`is_candidate`].
 const CANDIDATE_BYTES: usize = 4 << 10;
 
 /// The pause between two checks for leases that have ended in etcd.
@@ -77,8 +79,8 @@ impl EtcdArgs {
     }
 }
 
-/// Copies all keys, and follows the changes until a signal arrives. A signal during the copy, or a second
-/// signal, aborts the import. Returns the exit code.
+/// Copies all keys from etcd, and keeps copying new changes until a signal tells the import to finish. A
+/// signal during the initial copy, or a second signal, aborts the import. Returns the exit code.
 pub(crate) async fn follow(client: &Client, args: EtcdArgs) -> Result<u8> {
     let mut signals = Signals::new().context("cannot watch for signals")?;
     let aborted = || format!("the import is incomplete ({START_AGAIN})");
@@ -123,14 +125,16 @@ async fn start(client: &Client, args: EtcdArgs) -> Result<(Mirror<'_>, i64)> {
     Ok((mirror, revision))
 }
 
-/// Checks that both clusters are equal, after all changes through the revision `copied` were applied.
+/// Checks that the new cluster has the same data as etcd. `copied` is the last etcd revision that the import
+/// has copied.
 async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
     // Leases without keys are copied too, because a client may use such a lease for a lock later.
     for lease in mirror.source.leases().await? {
         mirror.adopt(lease).await?;
     }
     let compared = mirror.compare(copied).await;
-    // An expired lease is reported first, because it explains why the clusters differ.
+    // The leases are checked before the result of the comparison, because an expired lease would explain why
+    // the clusters differ.
     mirror.check_leases().await?;
     let (keys, newest) = (compared?, mirror.source.revision().await?);
     ensure!(
@@ -184,8 +188,8 @@ impl Mirror<'_> {
         Ok(revision)
     }
 
-    /// Copies the changes after the revision `last`, until all changes from before the notification of
-    /// `switch` have arrived. Returns the last copied revision.
+    /// Keeps copying etcd's changes after the revision `last`. When `switch` is notified, reads etcd's
+    /// current revision, and stops once that revision is copied. Returns the last copied revision.
     async fn follow(&mut self, mut last: i64, switch: &Notify) -> Result<i64> {
         let mut leases = interval(LEASE_CHECK);
         leases.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -203,7 +207,7 @@ impl Mirror<'_> {
         Ok(last)
     }
 
-    /// Fails if a lease has expired only in the new cluster.
+    /// Fails if a lease has expired in the new cluster but still exists in etcd.
     async fn check_leases(&mut self) -> Result<()> {
         for id in self.leases.expired() {
             self.forget_expired(id).await?;
@@ -211,8 +215,8 @@ impl Mirror<'_> {
         Ok(())
     }
 
-    /// Forgets a lease that has expired in the new cluster. Fails if etcd still has the lease, because its
-    /// keys are then missing.
+    /// Stops tracking a lease that has expired in the new cluster. Fails if etcd still has the lease, because
+    /// the new cluster has then deleted keys that still exist in etcd.
     async fn forget_expired(&mut self, id: i64) -> Result<()> {
         ensure!(
             self.source.granted_ttl(id).await?.is_none(),
@@ -256,7 +260,9 @@ impl Mirror<'_> {
             let done = self.client.transaction(Transaction { then, ..Transaction::default() }).await;
             attempts += 1;
             match done {
-                // A lease that has ended in both clusters is granted again, until etcd reports the deletions.
+                // A put needs a lease that has already ended in the new cluster. If the lease has also ended
+                // in etcd, it is recreated so that the retry succeeds. A later event from etcd deletes its
+                // keys.
                 Err(Error::Rejected(Rejection::LeaseUnknown { lease })) if attempts < ATTEMPTS => {
                     self.forget_expired(lease.cast_signed()).await?;
                     self.adopt(lease.cast_signed()).await?;
@@ -318,8 +324,8 @@ impl Mirror<'_> {
 }
 
 /// Whether a key may be a *candidate*: a key with which a client competes for a lock or an election. The
-/// oldest candidate wins, so the copies need distinct create revisions, in the same order as in etcd. Key
-/// names differ between client libraries, so the check looks only for a lease and a short value.
+/// oldest candidate wins, so the copies need distinct create revisions, in the same order as in etcd. Client
+/// libraries name these keys differently, so any key with a lease and a short value qualifies.
 fn is_candidate(pair: &KeyValue) -> bool {
     pair.lease != 0 && pair.value.len() <= CANDIDATE_BYTES
 }

@@ -1,14 +1,15 @@
 //! Runs the command of `kvctl lock`. The command must not outlive `kvctl`, because another machine
 //! can get the lock once `kvctl` has exited.
 //!
-//! A separate watchdog process stops the command and its descendants, even if `kvctl` is killed.
-//! The watchdog finds these processes by a marker: an inherited environment variable with a random
-//! name. It also follows parent process ids, because a process can clear its environment. Giving the
-//! command its own process group would not work, because only the foreground group, that of `kvctl`,
-//! can read from the terminal.
+//! A separate watchdog process stops the command and its descendants, even if `kvctl` is killed. The watchdog
+//! finds these processes by a marker: an inherited environment variable with a random name. It also looks for
+//! their children by parent process id, because a process can clear its environment. Giving the command its
+//! own process group would not work, because only the foreground group, that of `kvctl`, can read from the
+//! terminal.
 //!
-//! The watchdog misses a process without the marker whose parent has already exited. It also does
-//! nothing while `kvctl` is suspended. Only the fencing token protects against these cases.
+//! The watchdog cannot find a process that has both cleared its environment and lost its parent. The watchdog
+//! also does not stop the command if the lock expires while `kvctl` is suspended. In these cases, only the
+//! lock's fencing token protects the shared resource.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -22,12 +23,14 @@ use tokio::process::{Child, Command};
 use crate::signals::Stopped;
 
 /// The shell script of the watchdog. `$0` is the name of the marker variable. The script reads the command's
-/// process id from its input. It then sends the signal that each further line names, and SIGKILL at end of input.
+/// process id from its input. Each further line names a signal to send to the command and its descendants.
+/// When the input closes, the script sends them SIGKILL.
 ///
-/// The script remembers the processes that it has found, because a signal can end their parents. It
-/// identifies them by id and start time, because the system reuses ids. The search takes some time, so the
-/// script suspends the command before it searches for processes to kill. The script ignores the signals that
-/// a service manager sends to all processes, because it must end last.
+/// The script remembers the processes that it has found, because a process cannot be found through its parent
+/// once a signal has killed the parent. Process ids are reused, so the script also records each start time.
+/// Finding the processes takes time, so the script suspends the command before the final search. The script
+/// ignores SIGTERM, SIGINT and SIGHUP, so that it outlives the command even if a service manager signals all
+/// processes.
 const WATCHDOG: &str = r#"
     trap '' TERM INT HUP
     identify() { stat=; read -r stat < /proc/$1/stat; set -- $1 ${stat##*) }; id=$1:${21}; }
@@ -80,7 +83,8 @@ impl Job {
     pub(super) async fn forward(&mut self, signal: Stopped) -> io::Result<ExitStatus> {
         match signal {
             Stopped::Terminated => self.tell("TERM")?,
-            // The terminal sends Ctrl-C to the command too. Many programs skip their cleanup after a second one.
+            // The terminal has already sent SIGINT to the command, so the signal is not forwarded. Many
+            // programs skip their cleanup after a second SIGINT.
             Stopped::Interrupted if is_in_foreground(&self.child) => {
                 eprintln!("waiting for the command to exit; interrupt again to kill it")
             }

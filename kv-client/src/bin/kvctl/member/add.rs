@@ -105,7 +105,7 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
     }
     let member = roster.with_id(&id);
     if role == WishedRole::Promotable && member.is_some_and(|member| member.role == MemberRole::Voter) {
-        // The node is already a voter, so it keeps this role.
+        // The node is already a voter, so it must not be turned back into a learner.
         wished.role = WishedRole::Voter;
     }
     let (name, mut index) = (wished.name.clone(), None);
@@ -221,7 +221,7 @@ struct Candidate {
     peer: String,
     client: String,
     id: Option<String>,
-    /// Whether the node must answer, even if the command line contains its id.
+    /// Whether the node must be running and answer a status request, even if `--id` is given.
     must_answer: bool,
 }
 

@@ -15,8 +15,8 @@ use crate::status;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];
 
-/// Lists the members as the leader knows them. If no node leads, uses the list of the node with the
-/// latest term.
+/// Prints the leader's list of members. If there is no leader, uses the list of the node with the latest
+/// term.
 pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     let asked = status::ask_all(client, &global.endpoints).await;
     status::check_login(&asked)?;

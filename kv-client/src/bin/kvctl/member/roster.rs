@@ -1,4 +1,4 @@
-//! The members of the cluster, as the leader knows them.
+//! Fetches the list of members from the leader.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::status;
 /// The pause before the next search for a leader.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The members of the cluster, as the leader knows them.
+/// The members of the cluster, as reported by the leader.
 #[derive(Debug)]
 pub(crate) struct Roster {
     /// The status of the leader.
@@ -41,7 +41,7 @@ pub(crate) struct NoSuchMember {
 pub(crate) struct NotAnId(String);
 
 impl Roster {
-    /// Requests the status of all nodes repeatedly until one of the nodes leads.
+    /// Polls the status of all nodes until one of them reports that it is the leader.
     pub(crate) async fn of(client: &Client, global: &Global) -> Result<Self> {
         let end = Instant::now() + global.timeout;
         loop {
@@ -73,8 +73,8 @@ impl Roster {
         self.leader.members.iter().find(|member| member.node_id == id)
     }
 
-    /// Returns the member with this name. During a replacement, two members can have the same name.
-    /// The method then returns the member that stays.
+    /// Returns the member with this name. During a replacement, two members can have the same name. The
+    /// method then returns the member that is not being removed.
     pub(crate) fn named(&self, name: &str) -> Option<&MemberStatus> {
         let namesakes = self.leader.members.iter().filter(|member| member.name == name);
         namesakes.min_by_key(|member| is_about_to_go(member))

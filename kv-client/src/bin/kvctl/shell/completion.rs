@@ -88,7 +88,7 @@ mod tests {
         next(&line, &words, last.starts_with('-'))
     }
 
-    /// Asserts that these words can continue the text. Other words may also be possible.
+    /// Asserts that tab completion offers at least the `expected` words after `text`.
     #[track_caller]
     fn offers(text: &str, expected: &[&str]) {
         let Next::Words(words) = after(text) else { panic!("{text}: a key") };

@@ -35,7 +35,7 @@ impl LineHelper {
         let mut definition = Line::command();
         // `build` copies the global options into every subcommand, so that completion finds them there.
         definition.build();
-        // Any node can answer a serializable read, even if the cluster has no leader.
+        // Completion uses serializable reads, because they work even if the cluster has no leader.
         let reads = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
         Self { definition, client: client.with_deadline(KEYS_WITHIN).with_reads(reads), runtime }
     }
@@ -47,7 +47,7 @@ impl LineHelper {
         let query = RangeQuery { start, end, limit: MOST_KEYS, keys_only: true, ..RangeQuery::default() };
         let Ok(found) = self.runtime.block_on(self.client.range(query)) else { return (Vec::new(), false) };
         let keys = found.value.records.iter().filter_map(|record| std::str::from_utf8(&record.key).ok());
-        // The user cannot type keys with control characters.
+        // Keys with control characters are left out, because the user cannot type them.
         let keys = keys.filter(|key| !key.contains(char::is_control)).map(str::to_owned);
         (keys.collect(), found.value.more)
     }
@@ -72,7 +72,8 @@ impl Completer for LineHelper {
             found.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
         if has_more {
             // The editor inserts the common prefix of all candidates, but the keys that were not fetched may
-            // not share that prefix. The extra candidate `…` equals the typed text, so nothing is inserted.
+            // not share that prefix. An extra candidate, shown as `…`, prevents the insertion: it completes
+            // to exactly the text already typed.
             candidates
                 .push(Pair { display: "…".to_owned(), replacement: line[start..position].to_owned() });
         }

@@ -10,8 +10,8 @@ fn get(key: &[u8]) -> Transaction<'_> {
     Transaction::of(Operation::get(key))
 }
 
-/// Returns a correct run. Revision 2 is a put, 3 and 4 are appends, 5 is a transfer, and 6 is a
-/// compare-and-swap.
+/// Returns a correct run. Revision 2 is a put, 3 and 4 are appends, 5 is a transfer between two accounts, and
+/// 6 is a compare-and-swap.
 fn correct() -> Run {
     let mut run = Run::new();
     let node = Source::Process { node: 1, start: 1 };
@@ -73,8 +73,8 @@ fn each_damage_of_the_answers_is_found() {
 fn writes_with_an_unknown_outcome_and_old_states_of_new_processes_are_accepted() {
     let mut run = correct();
     let calls = &mut run.record.calls;
-    // The store never applies the first of these writes, and applies the second one after calls
-    // that began later.
+    // Two writes have an unknown outcome. The store never applies `lost`. It applies `calls[4]` only after
+    // other calls that began later.
     let mut lost = calls[4].clone();
     lost.command.clone_from(&calls[1].command);
     calls.push(lost);
@@ -86,7 +86,7 @@ fn writes_with_an_unknown_outcome_and_old_states_of_new_processes_are_accepted()
     assert_eq!(judge(&run.record), [""; 0]);
 }
 
-/// Applies an append a second time, without another call of a client.
+/// Simulates a duplicate: applies an append again, without recording a client call.
 fn repeat(run: &mut Run, value: &[u8]) {
     run.execute(&Command::Transaction(append(value)));
 }

@@ -5,9 +5,9 @@ use super::*;
 const FIRST: &[u8] = b"lock/1";
 const SECOND: &[u8] = b"lock/2";
 
-/// Returns a correct run. Two candidates create their keys at the revisions 2 and 3. The first
-/// candidate writes and releases the lock. Then the first candidate tries to write again with its
-/// old token, and the second candidate writes.
+/// Returns a correct run. Two candidates create their keys at the revisions 2 and 3. The first candidate
+/// writes and releases the lock. Then the first candidate tries to write again with its stale fencing token,
+/// and the second candidate writes.
 fn correct() -> Run {
     let mut run = Run::new();
     for (lease, key) in [(1, FIRST), (2, SECOND)] {
@@ -27,7 +27,7 @@ fn write<'a>(key: &'a [u8], token: u64, value: &'a [u8]) -> Transaction<'a> {
     put.when(Comparison::equal(key, Target::CreateRevision(token))).or_else(Operation::get(b"guarded"))
 }
 
-/// Changes the run so that the store accepts the old token.
+/// Falsifies the run so that the write with the stale fencing token succeeds.
 fn accept(run: &mut Run) {
     if let Outcome::Answered { result, .. } = &mut run.record.calls[2].outcome {
         *result =

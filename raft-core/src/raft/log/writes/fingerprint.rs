@@ -6,7 +6,8 @@ use crate::storage::Write;
 use crate::types::WriteId;
 
 impl Writes {
-    /// How many writes ago `id` was created. The result is 0 for the write that is still collecting changes.
+    /// The distance from `id` to the id of the next write. The result is 0 for the write that is still
+    /// collecting changes.
     pub(crate) const fn age(&self, id: WriteId) -> u64 {
         self.open_id().0.saturating_sub(id.0)
     }

@@ -1,4 +1,4 @@
-//! Adds a leader's state of replication to a peer to the node's fingerprint (the hash of its state).
+//! Adds a peer's `Progress` to the leader's fingerprint (the hash of its state).
 
 use super::{CatchUp, Inflight, Inflights, Progress, ProgressState};
 use crate::fingerprint::{Mixer, Moment};

@@ -1,4 +1,4 @@
-//! Adds a snapshot that the node receives to the node's fingerprint (the hash of its state).
+//! Adds the progress of an incoming snapshot to the node's fingerprint (the hash of its state).
 
 use super::Installing;
 use crate::fingerprint::Mixer;

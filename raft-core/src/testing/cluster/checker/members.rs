@@ -63,9 +63,9 @@ impl Checker {
         Err(Violation::new(Rule::QuorumsOverlap, what))
     }
 
-    /// Finds another node that could win an election with a quorum that does not overlap a quorum of `next`.
-    /// Returns its place and its configuration. The leader at `place` has committed the entries through
-    /// `committed`, and appends `next`.
+    /// Finds another node that could win an election with a quorum disjoint from some quorum of `next`.
+    /// Returns that node's index and configuration. `next` is the configuration that the leader appends,
+    /// `place` is the leader's node index, and `committed` is its commit index.
     ///
     /// Returns `None` if the leader is deposed and lacks committed entries, because such a leader cannot
     /// commit `next`.

@@ -10,7 +10,7 @@ use crate::testing::rules::{Rule, Violation, name};
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 impl Checker {
-    /// Checks a message that the node at place `sender` sends to node `to`.
+    /// Checks a message that the node with index `sender` sends to node `to`.
     pub(in crate::testing::cluster) fn check_sent(
         &mut self,
         nodes: &[SimNode],

@@ -59,8 +59,8 @@ fn check_that_nodes_of_equal_fingerprints_do_the_same(bounds: Bounds) -> usize {
     };
     let mut compared = 0;
     for ((before, event), reaction) in &model.reactions {
-        // Of all nodes whose states have the same fingerprint, the model stores only one. The clock and the
-        // write ids of `twin` can differ from those of the stored node.
+        // The model stores one node state per fingerprint (`kept`). `twin` is recomputed: it has the same
+        // fingerprint, but its clock and write ids can differ.
         let (twin, _) = react(model.nodes.get(*before), *event);
         let kept = model.nodes.get(reaction.node);
         for (event, expected) in reactions.get(&reaction.node).into_iter().flatten() {

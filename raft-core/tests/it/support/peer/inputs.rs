@@ -39,11 +39,11 @@ impl Peer {
         assert_ne!(self.role(), RoleName::Leader, "a leader has no election timer");
         let (sent, seen) = (self.outbox.len(), self.effects.len());
         self.election_timer_rings();
-        // The election timer fires twice. The node campaigns only the second time, one heartbeat interval
-        // after the first.
+        // An election timeout takes two ticks, one heartbeat interval apart. Send the second tick too,
+        // because only that tick starts the campaign.
         if self.role() != RoleName::Leader && self.raft.election_timer_rings_at() <= self.now + HEARTBEAT {
-            // When the timer first fires, a candidate repeats the requests of its last campaign. Tests do not
-            // need these messages.
+            // When the timer first fires, a candidate repeats the requests of its last campaign. Drop these
+            // messages, because tests do not need them.
             self.outbox.truncate(sent);
             let news = self.effects.split_off(seen);
             self.effects.extend(news.into_iter().filter(|effect| !matches!(effect, Effect::Send { .. })));

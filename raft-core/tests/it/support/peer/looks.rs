@@ -35,7 +35,7 @@ impl Peer {
         !self.outbox.is_empty()
     }
 
-    /// Puts messages that [`sent`](Self::sent) has taken back at the front of the outbox.
+    /// Returns messages to the front of the outbox, after [`sent`](Self::sent) has removed them.
     pub(crate) fn puts_back(&mut self, messages: Vec<(u64, Message)>) {
         self.outbox.splice(0..0, messages);
     }
@@ -117,7 +117,7 @@ impl Peer {
         self.applied.last().map_or(LogIndex::ZERO, |id| id.index)
     }
 
-    /// The outcome of a read, or `None` if the read still waits.
+    /// The outcome of a read, or `None` if the read is still pending.
     pub(crate) fn outcome(&self, read: Ticket) -> Option<Result<LogIndex, ReadError>> {
         self.read.get(&read).copied()
     }

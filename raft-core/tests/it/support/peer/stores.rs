@@ -131,13 +131,13 @@ impl Peer {
         self.transfer_ends(offer, true);
     }
 
-    /// From now on, a received snapshot is published only when the test calls
-    /// [`publishing_ends`](Self::publishing_ends).
+    /// From now on, a received snapshot is published (made the newest snapshot on disk) only when the test
+    /// calls [`publishing_ends`](Self::publishing_ends).
     pub(crate) fn publishing_stalls(&mut self) {
         self.publishing_stalls = true;
     }
 
-    /// Whether a received snapshot is being published.
+    /// Whether a received snapshot is being published (made the newest snapshot on disk).
     pub(crate) fn is_publishing(&self) -> bool {
         self.publishing.is_some()
     }

@@ -94,7 +94,7 @@ async fn renew(client: Client, known: Known) {
                 (Err(Error::Rejected(Rejection::LeaseUnknown { .. })), Some(lease)) => {
                     lease.is_expired = true
                 }
-                // After other errors, the lease stays due, so the outer loop retries the renewal.
+                // After any other error, the lease is still due for renewal, so the outer loop retries.
                 _ => {}
             }
         }

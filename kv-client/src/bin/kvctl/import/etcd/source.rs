@@ -79,8 +79,8 @@ impl Source {
         }
     }
 
-    /// Returns the answer to a call, or connects again and returns `None` if the caller has to repeat
-    /// the call.
+    /// Returns the answer to a call. After a timeout or a temporary error, reconnects and returns `None`,
+    /// which tells the caller to retry.
     async fn settle<A>(&mut self, answered: Result<Result<A, GrpcError>, Elapsed>) -> Result<Option<A>> {
         match answered {
             Ok(Ok(answer)) => return Ok(Some(answer)),
@@ -93,7 +93,8 @@ impl Source {
         Ok(None)
     }
 
-    /// Connects to the next server. Also ends the watch, which could wait forever for a server that hangs.
+    /// Connects to the next server. Also drops the open watch, which would wait forever if the old server
+    /// hangs.
     async fn reconnect(&mut self) -> Result<()> {
         self.watch = None;
         self.grpc = any_server(&mut self.args, &*self.connector).await?;
@@ -157,8 +158,9 @@ impl Source {
                 }
                 let newest =
                     response.events.last().and_then(|event| event.kv.as_ref()).map(|pair| pair.mod_revision);
-                // Each revision has an event, because the watch covers all keys. Progress reports are not
-                // reliable: etcd 3.5.1 sends them before earlier changes.
+                // Only events advance `last`. That is enough, because a watch of all keys gets an event for
+                // every revision. Progress notifications are ignored: in etcd 3.5.1, they can overtake
+                // earlier events.
                 *last = newest.unwrap_or(*last);
                 Ok(response.events)
             }
@@ -186,8 +188,9 @@ const fn is_temporary(error: &GrpcError) -> bool {
     }
 }
 
-/// Connects to the next server that accepts a connection. Each attempt moves its address to the end of the
-/// list, because a server that hangs may still accept connections.
+/// Connects to the next server that accepts a connection. Each address that is tried moves to the end of the
+/// list, even on success. A hung server may still accept connections, so the next reconnect must start with a
+/// different server.
 async fn any_server(args: &mut EtcdArgs, connector: &dyn Connector) -> Result<Grpc> {
     let mut last_error = None;
     for _ in 0..ATTEMPTS {
