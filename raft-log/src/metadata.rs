@@ -13,7 +13,7 @@
 //! Invariant (two copies): a generation is reported durable only when both of its copies are synced. If both
 //! copies of a pair are unreadable, the cause is damage and not a crash. The pair may have contained the
 //! newest vote, so `open` fails. If the node fell back to an older term and vote, it could vote twice in one
-//! term. `[Raft §5.4.1]`
+//! term. `[Raft §5.2]`
 
 #[cfg(test)]
 mod tests;

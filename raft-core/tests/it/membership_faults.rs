@@ -34,7 +34,7 @@ fn cluster(founders: u64, count: u64) -> Network {
 }
 
 /// Regression test for openraft#1808: a partitioned leader appends a membership change that reaches no other
-/// node. The next leader overwrites this entry, and the old members are in force again.
+/// node. The next leader overwrites this entry, and the old members are in effect again.
 #[test]
 fn an_uncommitted_change_is_rolled_back_by_the_next_leader() {
     let mut net = cluster(3, 5);
@@ -172,7 +172,7 @@ fn the_next_leader_completes_a_joint_change() {
 }
 
 /// Regression test for etcd#12359: only one node knows that the joint configuration is committed, and that
-/// node crashes. The other nodes can still elect a leader, because a configuration is in force as soon as it
+/// node crashes. The other nodes can still elect a leader, because a configuration is in effect as soon as it
 /// is appended.
 #[test]
 fn a_joint_change_does_not_prevent_an_election_after_a_crash() {
@@ -280,7 +280,7 @@ fn a_change_to_fewer_voters_can_complete_a_waiting_read() {
     assert_eq!(node.outcome(read), Some(Ok(LogIndex(2))), "two of three are a majority");
 }
 
-/// Regression test for matrixone#23281: a snapshot taken while a joint configuration is in force contains
+/// Regression test for matrixone#23281: a snapshot taken while a joint configuration is in effect contains
 /// that configuration. A node that starts from the snapshot also needs a majority of both the old and the new
 /// voters.
 #[test]

@@ -1,4 +1,4 @@
-//! Tests which configuration is in force, and which member roles count towards a majority `[Raft §6]`. The
+//! Tests which configuration is in effect, and which member roles count towards a majority `[Raft §6]`. The
 //! file `membership.rs` tests how the members change.
 
 use raft_core::configuration::MemberRole::{Incoming, Learner, Outgoing, Voter};
@@ -25,7 +25,7 @@ fn a_configuration_is_in_force_as_soon_as_it_is_appended() {
     assert_eq!(asked, [2, 3, 4, 5]);
 }
 
-/// If one message contains several configurations, the last one is in force.
+/// If one message contains several configurations, the last one is in effect.
 #[test]
 fn the_newest_configuration_of_a_message_is_in_force() {
     let mut node = Peer::with_log(&[1]);
@@ -53,7 +53,7 @@ fn after_a_truncation_the_previous_configuration_is_in_force() {
     assert_eq!(node.voters(), [1, 2, 3], "both later configurations are removed");
 }
 
-/// If a leader replaces an uncommitted configuration with another one, the new one is in force.
+/// If a leader replaces an uncommitted configuration with another one, the new one is in effect.
 #[test]
 fn a_configuration_that_overwrites_another_is_in_force() {
     let mut node = Peer::with_log(&[1]);
@@ -89,7 +89,7 @@ fn a_node_uses_the_configuration_of_an_installed_snapshot() {
     assert_eq!(node.voters(), [1, 4, 5, 6], "the restarted node reads it from the snapshot");
 }
 
-/// Regression test for matrixone#23281: a snapshot contains the configuration that was in force at its last
+/// Regression test for matrixone#23281: a snapshot contains the configuration that was in effect at its last
 /// entry, even if the log has a newer one after that entry.
 #[test]
 fn a_snapshot_holds_the_configuration_at_its_last_entry() {

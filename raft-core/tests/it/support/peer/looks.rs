@@ -134,7 +134,7 @@ impl Peer {
         self.halt.as_ref()
     }
 
-    /// The voters of the configuration in force.
+    /// The voters of the configuration in effect.
     pub(crate) fn voters(&self) -> Vec<u64> {
         let configuration = self.raft.configuration();
         let voters = configuration.map_or_else(Vec::new, |configuration| configuration.quorum().voters());
