@@ -15,6 +15,9 @@
 //! When a process ends, its operating system closes its connections and refuses new ones. So after the peer
 //! has closed a connection, the link reconnects quickly. If the address refuses the new connection, the link
 //! reports that the peer's process has ended.
+//!
+//! When the process starts again, it connects to this node. The link then ends its pause and reconnects.
+//! Otherwise, the restarted peer would miss heartbeats and vote requests for up to the longest pause.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,7 +27,8 @@ use raft_core::message::Message;
 use raft_core::rng::Rng;
 use raft_core::transport::TransportEvent;
 use raft_core::types::NodeId;
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::transport::backoff::Backoff;
 use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
@@ -48,6 +52,7 @@ const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 /// The sending end of a link. Dropping it closes the connection.
 pub(crate) struct Link {
     queue: Arc<LaneQueue>,
+    peer_is_up: Arc<Notify>,
     _cancel_on_drop: CancelOnDrop,
 }
 
@@ -58,17 +63,24 @@ impl Link {
             Lane::Append => shared.options.append,
             Lane::Control | Lane::Snapshot | Lane::Greeting => shared.options.control,
         };
-        let queue = Arc::new(LaneQueue::new(bounds));
+        let (queue, peer_is_up) = (Arc::new(LaneQueue::new(bounds)), Arc::new(Notify::new()));
         let outgoing = Outgoing {
             shared: Arc::clone(shared),
             peer,
             address: address.to_owned(),
             lane,
             queue: Arc::clone(&queue),
+            peer_is_up: Arc::clone(&peer_is_up),
             backoff: Backoff::new(shared.options.backoff, rng),
             last_error: None,
         };
-        Self { queue, _cancel_on_drop: spawn_cancellable(&shared.runtime, outgoing.run()) }
+        Self { queue, peer_is_up, _cancel_on_drop: spawn_cancellable(&shared.runtime, outgoing.run()) }
+    }
+
+    /// Shortens the current or next pause between two attempts to connect, because the peer has connected to
+    /// this node.
+    pub(crate) fn retry_soon(&self) {
+        self.peer_is_up.notify_one();
     }
 
     /// Queues a message for the peer.
@@ -89,6 +101,8 @@ struct Outgoing {
     address: String,
     lane: Lane,
     queue: Arc<LaneQueue>,
+    /// See [`Link::retry_soon`].
+    peer_is_up: Arc<Notify>,
     backoff: Backoff,
     /// The last logged error. `None` after a successful attempt to connect.
     last_error: Option<String>,
@@ -127,9 +141,21 @@ impl Outgoing {
                 sleep(PROMPT_PAUSE).await;
             } else {
                 prompt_dials = 0;
-                sleep(self.backoff.pause()).await;
+                self.back_off().await;
             }
         }
+    }
+
+    /// Pauses before the next attempt to connect. The pause ends early if the peer connects to this node, but
+    /// not before the shortest backoff. Without this bound, two nodes whose connections fail right after the
+    /// handshake would wake each other in a busy loop.
+    async fn back_off(&mut self) {
+        let pause = self.backoff.pause();
+        let peer_is_up = async {
+            sleep(self.shared.options.backoff.shortest).await;
+            self.peer_is_up.notified().await;
+        };
+        _ = timeout(pause, peer_is_up).await;
     }
 
     /// Reports that the peer's process has ended. Each peer has a control link and an append link. Only the

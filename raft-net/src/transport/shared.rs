@@ -160,6 +160,10 @@ impl Shared {
         let entry = IncomingEntry { number, cluster_id: caller.body.cluster_id, _cancel_on_drop: owner };
         state.incoming.insert(key, entry);
         self.connect_peers(&mut state);
+        if let Some(links) = state.links.get(&id).filter(|_| lane == Lane::Control) {
+            links.control.retry_soon();
+            links.append.retry_soon();
+        }
         let hello = state.directory.local().hello(lane, Some(id)).body;
         let admitted = IncomingConnection { shared: Arc::clone(self), key, number, greeted, cancel };
         Ok(Welcome { admitted, hello, objection })

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use raft_core::transport::{SendError, Transport};
 use raft_net::handshake::{AnswerBody, Lane};
-use raft_net::{LaneBounds, Options};
+use raft_net::{BackoffBounds, LaneBounds, Options};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{
@@ -105,6 +105,23 @@ async fn a_successful_connection_resets_the_backoff() {
     one.reach(2, &mut two, heartbeat(2)).await;
     let shortest = options().backoff.shortest;
     assert!(broken.elapsed() < 2 * shortest, "{:?}", broken.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_starts_after_a_long_absence_is_reached_without_a_long_pause() {
+    let wires = Wires::default();
+    let backoff = BackoffBounds { shortest: Duration::from_millis(50), longest: Duration::from_secs(3600) };
+    let members = configuration(&[local(1), local(2)]);
+    let mut one = Node::start(&wires, local(1), Options { backoff, ..options() });
+    one.transport.set_configuration(&members);
+    sleep(backoff.longest * 2).await;
+    let mut two = Node::start(&wires, local(2), options());
+    two.transport.set_configuration(&members);
+    sleep(2 * backoff.shortest).await;
+    for message in [heartbeat(1), append(1, b"entry")] {
+        one.send(2, message.clone());
+        assert_eq!(two.message().await, (1, message));
+    }
 }
 
 #[tokio::test(start_paused = true)]
