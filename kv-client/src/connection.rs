@@ -128,7 +128,7 @@ impl Connection {
     ) -> Result<Answered, Failed> {
         let slot = match Arc::clone(&self.slots).try_acquire_owned() {
             Ok(slot) => slot,
-            Err(_all_taken) => timeout_at(limit.ends_at, Arc::clone(&self.slots).acquire_owned())
+            Err(_all_taken) => Box::pin(timeout_at(limit.ends_at, Arc::clone(&self.slots).acquire_owned()))
                 .await
                 .map_err(|_elapsed| Failed::unsent(Problem::NoReply(limit.length)))?
                 .expect("the semaphore is never closed"),

@@ -17,8 +17,12 @@ pub(crate) struct Limit {
 impl Limit {
     /// Creates a time limit that starts now.
     pub(crate) fn of(length: Duration) -> Self {
+        Self::starting_at(Instant::now(), length)
+    }
+
+    pub(crate) fn starting_at(start: Instant, length: Duration) -> Self {
         // The cap prevents the addition from overflowing `Instant`.
-        Self { ends_at: Instant::now() + length.min(LONGEST), length }
+        Self { ends_at: start + length.min(LONGEST), length }
     }
 
     pub(crate) fn is_over(&self) -> bool {

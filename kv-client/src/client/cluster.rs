@@ -94,6 +94,12 @@ impl Cluster {
         &*self.connector
     }
 
+    /// Returns the node that currently gets the client's requests, and its open connection. Returns `None` if
+    /// the caller must search for a node.
+    pub(super) fn serving(&self, round: &mut Round) -> Option<(Arc<Node>, Arc<Connection>)> {
+        self.view().serving(round)
+    }
+
     /// Chooses the node for the next attempt. The returned flag is true if the node is `View::serving`, the
     /// node that currently gets the client's requests. The flag is false if the node is only a guess, made
     /// while the client searches for a working node. Returns `None` when the time limit is reached.
@@ -255,16 +261,23 @@ impl View {
     }
 
     fn choose(&mut self, round: &mut Round) -> Result<(Arc<Node>, bool), Instant> {
-        if self.serving.as_ref().is_some_and(|node| !node.is_open()) {
-            self.search_on();
-        }
-        match self.serving.as_ref().filter(|node| !round.has_left(node)) {
-            Some(node) => {
-                round.end();
-                Ok((Arc::clone(node), true))
-            }
+        match self.serving(round) {
+            Some((node, _)) => Ok((node, true)),
             None => Ok((self.search.next(&self.nodes, round)?, false)),
         }
+    }
+
+    /// See [`Cluster::serving`]. Starts a search if the connection to the serving node has closed.
+    fn serving(&mut self, round: &mut Round) -> Option<(Arc<Node>, Arc<Connection>)> {
+        let node = self.serving.as_ref()?;
+        let Some(connection) = node.open_connection() else {
+            self.search_on();
+            return None;
+        };
+        (!round.has_left(node)).then(|| {
+            round.end();
+            (Arc::clone(node), connection)
+        })
     }
 
     /// Starts a search for a node that serves requests. The search starts with the node that

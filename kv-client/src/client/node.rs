@@ -63,14 +63,17 @@ impl Node {
         self.in_vain_since.lock().expect("no thread panics while it holds the lock")
     }
 
-    /// Whether the node has an open connection.
-    pub(super) fn is_open(&self) -> bool {
-        matches!(&*self.link(), Link::Open(open) if open.is_open())
+    /// Returns the connection to the node, if one is open.
+    pub(super) fn open_connection(&self) -> Option<Arc<Connection>> {
+        match &*self.link() {
+            Link::Open(open) if open.is_open() => Some(Arc::clone(open)),
+            _ => None,
+        }
     }
 
     /// Whether a connection is open, and the node has reported this `id` in the handshake.
     pub(super) fn has_id(&self, id: u64) -> bool {
-        matches!(&*self.link(), Link::Open(open) if open.is_open() && open.welcome().node_id == id)
+        self.open_connection().is_some_and(|open| open.welcome().node_id == id)
     }
 
     /// Returns the open connection, or opens a connection within the connect timeout. If the caller

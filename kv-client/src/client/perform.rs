@@ -20,6 +20,16 @@ use crate::store::Response;
 /// The time that a caller waits for one node before it also tries the next node.
 pub(super) const PATIENCE: Duration = Duration::from_millis(100);
 
+/// One attempt of a call, just before the client sends the request.
+struct Attempt {
+    node: Arc<Node>,
+    /// Whether `node` serves the client's other requests. Otherwise, the node is only a guess.
+    is_known: bool,
+    connected: Result<Arc<Connection>, Failed>,
+    limit: Limit,
+    began: Instant,
+}
+
 impl Client {
     /// Sends a request to one node after the other until a node serves it. `view` builds the result
     /// from the answer and the reply's tail (its raw payload).
@@ -33,24 +43,17 @@ impl Client {
         let is_write = body.is_write() && !trial.is_read_only;
         let mut attempt_timeout = self.cluster.options().attempt_timeout;
         loop {
-            let choice = self.cluster.choose(&mut trial.round, trial.limit).await;
-            let (node, is_known) = choice.ok_or_else(|| self.overdue(trial))?;
-            let limit = trial.attempt(attempt_timeout);
-            let connected = tokio::select! {
-                biased;
-                connected = self.connect(&node, limit) => connected,
-                // Another caller has found a node that serves requests, so this caller uses that
-                // node.
-                () = self.cluster.found(&trial.round), if !is_known => continue,
-                // Connecting is slow, so the caller tries the next node. The slow attempt continues
-                // in the background, and a later search round can use its connection.
-                () = sleep(PATIENCE), if !is_known => {
-                    self.cluster.failed(node.failure(Problem::ConnectTimeout(PATIENCE)));
-                    continue;
-                }
-            };
+            let now = Instant::now();
+            // Most calls find an open connection. The search is boxed, so that their futures stay small.
+            let Attempt { node, is_known, connected, limit, began } =
+                match self.cluster.serving(&mut trial.round).filter(|_| now < trial.limit.ends_at) {
+                    Some((node, connection)) => {
+                        let limit = trial.attempt(now, attempt_timeout);
+                        Attempt { node, is_known: true, connected: Ok(connection), limit, began: now }
+                    }
+                    None => Box::pin(self.search(trial, attempt_timeout)).await?,
+                };
             let limit = if connected.is_ok() && self.stays(trial) { trial.limit } else { limit };
-            let began = Instant::now();
             let answered = match connected {
                 Ok(connection) => ask(&connection, trial.user, body, tail, limit).await,
                 Err(failed) => Err(failed),
@@ -89,7 +92,30 @@ impl Client {
             if !is_write && began.elapsed() >= attempt_timeout / 2 {
                 attempt_timeout = attempt_timeout.saturating_mul(2);
             }
-            self.turn(trial, &node, failure, is_known).await;
+            Box::pin(self.turn(trial, &node, failure, is_known)).await;
+        }
+    }
+
+    /// Chooses the node for the next attempt, and connects to it.
+    async fn search(&self, trial: &mut Trial, attempt_timeout: Duration) -> Result<Attempt, Error> {
+        loop {
+            let choice = self.cluster.choose(&mut trial.round, trial.limit).await;
+            let (node, is_known) = choice.ok_or_else(|| self.overdue(trial))?;
+            let limit = trial.attempt(Instant::now(), attempt_timeout);
+            let connected = tokio::select! {
+                biased;
+                connected = self.connect(&node, limit) => connected,
+                // Another caller has found a node that serves requests, so this caller uses that
+                // node.
+                () = self.cluster.found(&trial.round), if !is_known => continue,
+                // Connecting is slow, so the caller tries the next node. The slow attempt continues
+                // in the background, and a later search round can use its connection.
+                () = sleep(PATIENCE), if !is_known => {
+                    self.cluster.failed(node.failure(Problem::ConnectTimeout(PATIENCE)));
+                    continue;
+                }
+            };
+            return Ok(Attempt { node, is_known, connected, limit, began: Instant::now() });
         }
     }
 

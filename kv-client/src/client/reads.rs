@@ -98,7 +98,7 @@ impl Client {
             Consistency::Linearizable | Consistency::Lease => {
                 self.perform(&mut self.trial(), &body, &Bytes::new(), view).await
             }
-            Consistency::Serializable => self.ask_endpoints(&body, view).await,
+            Consistency::Serializable => Box::pin(self.ask_endpoints(&body, view)).await,
         }
     }
 }

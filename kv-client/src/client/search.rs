@@ -121,7 +121,7 @@ impl Round {
         let was_asked = |node: &Arc<Node>| asked.iter().any(|asked| Arc::ptr_eq(asked, node));
         // A redirect names a leader that the caller has already tried in this round. That node may have won
         // an election since then. The round ends early, so that the next round tries that node first.
-        if self.hinted.as_ref().is_some_and(|node| was_asked(node) && node.is_open()) {
+        if self.hinted.as_ref().is_some_and(|node| was_asked(node) && node.open_connection().is_some()) {
             return None;
         }
         let hinted = self.hinted.take();

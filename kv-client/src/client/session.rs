@@ -53,27 +53,33 @@ impl Session {
         self.id
     }
 
+    /// Starts a write if the next sequence number fits into the window.
+    pub(super) fn try_begin(self: Arc<Self>) -> Option<SessionWrite> {
+        let (sequence, lowest_unacknowledged) = {
+            let mut window = self.window();
+            (window.ended.len() < self.most).then(|| window.begin())?
+        };
+        let tag = SessionTag { session: self.id, sequence, lowest_unacknowledged };
+        Some(SessionWrite { session: self, tag })
+    }
+
     /// Waits until the next sequence number fits into the window, and starts a write. This method is
     /// cancel-safe.
     pub(super) async fn begin(self: &Arc<Self>) -> SessionWrite {
-        let sequence = self.when(|window| (window.ended.len() < self.most).then(|| window.begin())).await;
-        let (sequence, lowest_unacknowledged) = sequence;
-        let tag = SessionTag { session: self.id, sequence, lowest_unacknowledged };
-        SessionWrite { session: Arc::clone(self), tag }
+        self.when(|| Arc::clone(self).try_begin()).await
     }
 
     /// Waits until all writes have ended.
     pub(super) async fn idle(&self) {
-        self.when(|window| window.ended.is_empty().then_some(())).await;
+        self.when(|| self.window().ended.is_empty().then_some(())).await;
     }
 
     /// Waits until `look` returns a value.
-    async fn when<T>(&self, mut look: impl FnMut(&mut Window) -> Option<T>) -> T {
+    async fn when<T>(&self, look: impl Fn() -> Option<T>) -> T {
         loop {
             // Subscribes before calling `look`, so that a notification in between is not lost.
             let moved = self.moved.notified();
-            let found = look(&mut self.window());
-            match found {
+            match look() {
                 Some(found) => return found,
                 None => moved.await,
             }
@@ -108,6 +114,10 @@ impl Window {
 impl SessionWrite {
     pub(super) const fn tag(&self) -> SessionTag {
         self.tag
+    }
+
+    pub(super) const fn session(&self) -> &Arc<Session> {
+        &self.session
     }
 }
 

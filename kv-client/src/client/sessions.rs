@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::time::timeout_at;
 
 use super::Client;
-use super::session::Session;
+use super::session::{Session, SessionWrite};
 use super::trial::Trial;
 use super::view;
 use crate::command::{Command, CommandError, Outcome, SESSION_WINDOW, SessionTag};
@@ -84,15 +84,19 @@ impl Client {
             return self.apply(&mut trial, None, &bytes).await;
         }
         loop {
-            let session = self.session(&trial).await?;
-            let begun = timeout_at(trial.limit.ends_at, session.begin()).await;
-            let write = begun.map_err(|_elapsed| self.overdue(&trial))?;
+            // Most writes can begin at once. The wait is boxed, so that their futures stay small.
+            let write = match self.sessions.open()?.and_then(Session::try_begin) {
+                Some(write) => write,
+                None => Box::pin(self.begin_write(&trial)).await?,
+            };
             let response = self.apply(&mut trial, Some(write.tag()), &bytes).await?;
             match response.value.0 {
                 // No attempt has been applied, so the write can be repeated in a new session.
-                Outcome::SessionUnknown { .. } if !trial.maybe_applied => self.sessions.forget(&session),
+                Outcome::SessionUnknown { .. } if !trial.maybe_applied => {
+                    self.sessions.forget(write.session())
+                }
                 Outcome::SessionUnknown { session: id } => {
-                    self.sessions.forget(&session);
+                    self.sessions.forget(write.session());
                     return Err(trial.fail(Cause::SessionLost { session: id }));
                 }
                 found @ (Outcome::SequenceStale { .. } | Outcome::Malformed) => {
@@ -101,6 +105,12 @@ impl Client {
                 _ => return Ok(response),
             }
         }
+    }
+
+    /// Waits until the client has a session with room for another write, and begins that write.
+    async fn begin_write(&self, trial: &Trial) -> Result<SessionWrite, Error> {
+        let session = self.session(trial).await?;
+        timeout_at(trial.limit.ends_at, session.begin()).await.map_err(|_elapsed| self.overdue(trial))
     }
 
     /// Returns the current session. If there is no session, opens a new session.

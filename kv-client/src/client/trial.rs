@@ -59,10 +59,10 @@ impl Trial {
         }
     }
 
-    /// Returns the time limit of an attempt that starts now. The attempt ends no later than the
-    /// call.
-    pub(super) fn attempt(&self, timeout: Duration) -> Limit {
-        let attempt = Limit::of(timeout);
+    /// Returns the time limit of an attempt that starts at `now`. The attempt ends no later than
+    /// the call.
+    pub(super) fn attempt(&self, now: Instant, timeout: Duration) -> Limit {
+        let attempt = Limit::starting_at(now, timeout);
         if attempt.ends_at < self.limit.ends_at { attempt } else { self.limit }
     }
 

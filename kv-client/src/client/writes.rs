@@ -1,4 +1,5 @@
-//! Methods that change keys. All methods except [`Client::compact`] send transactions.
+//! Methods that change keys. All methods except [`Client::compact`] and [`Client::skip_revisions`] send
+//! transactions.
 //!
 //! * If a write returns `Ok`, it is applied exactly once. All linearizable reads that start later
 //!   see the write.
@@ -45,7 +46,12 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Response<()>, Error> {
-        self.put_if(key, value, Expect::Anything).await
+        let put = Command::Transaction(Transaction::of(Operation::put(key.as_ref(), value.as_ref())));
+        // A put has no results to decode.
+        self.write(&put).await?.try_map(|(outcome, _)| match outcome {
+            Outcome::Ran { .. } => Ok(()),
+            other => Err(rejected(other)),
+        })
     }
 
     /// Sets a key if it meets the condition. The write detaches the key from any lease.

@@ -161,17 +161,17 @@ impl Driver {
     }
 
     fn encode_waiting(&mut self) {
+        let mut now = None;
         while self.out.remaining() < WRITE_AHEAD_BYTES {
             let Some(call) = self.waiting.pop_front() else { return };
             if !call.caller.end.is_closed() {
-                self.encode(call);
+                self.encode(call, *now.get_or_insert_with(Instant::now));
             }
         }
     }
 
-    fn encode(&mut self, Call { user, body, tail, caller }: Call) {
-        let (id, now) = (self.next_id, Instant::now());
-        let request = Request { id, deadline_ms: told(caller.limit.ends_at - now), user, body };
+    fn encode(&mut self, Call { user, body, tail, caller }: Call, now: Instant) {
+        let request = Request { id: self.next_id, deadline_ms: told(caller.limit.ends_at - now), user, body };
         self.head.clear();
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("plain data written to memory cannot fail");
