@@ -196,18 +196,18 @@ impl Service {
         self.observed.borrow().cluster_id
     }
 
-    /// Returns the time at which a request expires. The client waits for `millis` milliseconds, or
-    /// for the default time limit if `millis` is 0.
-    pub(crate) fn deadline(&self, millis: u32) -> Instant {
+    /// Returns the time limit of a request whose client waits for `millis` milliseconds. If `millis` is 0,
+    /// returns the default time limit.
+    pub(crate) fn time_limit(&self, millis: u32) -> Duration {
         let usual = self.parts.request_timeout;
         let wait = if millis == 0 { usual } else { Duration::from_millis(millis.into()) };
-        Instant::now() + wait.min(usual.max(LONGEST_WAIT))
+        wait.min(usual.max(LONGEST_WAIT))
     }
 
     /// Executes one request. The returned future completes when the node has accepted the request.
     /// The service sends the answer through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
-        let reply = reply.measured(&self.requests, Kind::of(&request.body));
+        let reply = reply.measured(&self.requests, Kind::of(&request.body), request.terms.began);
         let user = request.terms.caller.user;
         if let Err(error) = self.admit(user, &request.body) {
             reply.send(self.refused(Refusal::Access(error)));
@@ -226,7 +226,7 @@ impl Service {
             self.forward(request, reply);
             return Submitted::done();
         }
-        let Request { body, command, effect, terms: Terms { deadline, share, caller }, .. } = request;
+        let Request { body, command, effect, terms: Terms { deadline, share, caller, .. }, .. } = request;
         match body {
             Body::Write { .. } if effect == Effect::None => {
                 return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));

@@ -16,7 +16,7 @@ use kv_client::command::UserId;
 use kv_client::protocol::{Body, MemberChange};
 use raft_core::node::Observation;
 use raft_core::types::NodeId;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::service::{Caller, Request, Service, Share, Terms, Unsent};
 
@@ -36,8 +36,10 @@ pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u3
         let changes = vec![MemberChange::Upgrade { id: id.get(), newest_version }];
         // `force` skips the check that enough voters are reachable. That is safe: the voters stay the same.
         let body = Body::ChangeMembers { changes, force: true };
+        let began = Instant::now();
         let terms = Terms {
-            deadline: service.deadline(0),
+            began,
+            deadline: began + service.time_limit(0),
             caller: Caller { user: UserId::CLUSTER, forwards: true, ..Caller::default() },
             share: Share::none(),
         };

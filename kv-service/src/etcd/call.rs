@@ -34,7 +34,11 @@ impl Call {
     /// Creates a call with the default time limit. The node uses such calls for the individual steps of a
     /// long-lived stream.
     pub(super) fn within(api: &Arc<Api>) -> Self {
-        Self { api: Arc::clone(api), deadline: api.service.deadline(0), share: Share::none() }
+        Self {
+            api: Arc::clone(api),
+            deadline: Instant::now() + api.service.time_limit(0),
+            share: Share::none(),
+        }
     }
 
     /// Sends a request without a `Command`, such as a read, to the service, and waits for the answer.
@@ -124,7 +128,7 @@ impl Call {
     ) -> Result<impl Future<Output = Answered> + use<>, Status> {
         let share = mem::replace(&mut self.share, Share::none());
         let caller = Caller { user, forwards: true, needs_revision_now: true };
-        let terms = Terms { deadline: self.deadline, caller, share };
+        let terms = Terms { began: Instant::now(), deadline: self.deadline, caller, share };
         let request = Request::new(body, command, terms).map_err(|error| errors::command(&error))?;
         Ok(self.api.service.call(request, &self.api.unsent))
     }

@@ -39,7 +39,7 @@ impl Exchange {
         let limit = headers.get("grpc-timeout").and_then(limit);
         let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1));
         let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
-        let deadline = service.deadline(millis);
+        let deadline = Instant::now() + service.time_limit(millis);
         let (is_refused, body): (Check, _) = (|_, _| false, request.into_body());
         Self { api, encoding, needs_leader, is_refused, deadline, body }
     }

@@ -1,4 +1,4 @@
-//! Calls that read, write or compact the keys of the store, and transactions.
+//! Handles the etcd calls `Range`, `Put`, `DeleteRange`, `Txn` and `Compact`.
 
 mod operation;
 mod parts;

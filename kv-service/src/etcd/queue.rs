@@ -20,6 +20,7 @@ use kv_client::etcd::v3electionpb::{
 };
 use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use kv_client::protocol::{Answer, Body, WatchQuery};
+use tokio::time::Instant;
 
 use super::answers::Answers;
 use super::call::{Call, Served, unexpected};
@@ -244,7 +245,7 @@ async fn read(call: &mut Call, query: RangeQuery) -> Result<Served<Option<Record
 async fn next_changes(api: &Arc<Api>, query: &mut WatchQuery) -> Result<Vec<Event>, Status> {
     loop {
         let mut call = Call::within(api);
-        call.deadline = api.service.deadline(u32::MAX);
+        call.deadline = Instant::now() + api.service.time_limit(u32::MAX);
         let served = call.ask(Body::Watch(query.clone())).await?;
         let Answer::Changes { next, after, .. } = served.answer else { return Err(unexpected()) };
         (query.revision, query.after) = (next, after);

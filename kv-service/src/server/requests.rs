@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kv_client::command::UserId;
 use kv_client::protocol::{self, BadRequest, HeadError, ProtocolRange, Refusal, decode_head};
 use raft_net::frame::Frame;
+use tokio::time::Instant;
 
 use super::error::ConnectionError;
 use super::outbox::Outbox;
@@ -38,8 +39,9 @@ pub(super) async fn take(
     if caller.user == UserId::CLUSTER {
         caller.user = user.unwrap_or(UserId::CLUSTER);
     }
-    let deadline = service.deadline(deadline_ms);
-    match Request::new(body, frame.tail, Terms { deadline, caller, share }) {
+    let began = Instant::now();
+    let deadline = began + service.time_limit(deadline_ms);
+    match Request::new(body, frame.tail, Terms { began, deadline, caller, share }) {
         Err(error) => refuse(id, BadRequest::Command(error)),
         Ok(request) => {
             let call = outbox.add(Waiter { id, deadline, then: request.late_refusal() });

@@ -34,7 +34,7 @@ impl Service {
         };
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let Request { body, command, terms: Terms { deadline, share, caller }, .. } = request;
+            let Request { body, command, terms: Terms { deadline, share, caller, .. }, .. } = request;
             let is_write = matches!(body, Body::Write { .. } | Body::ChangeAccess(_));
             let client = client.with_deadline(deadline.saturating_duration_since(Instant::now()));
             let forwarded = client.forward(caller.user, &body, &command).await;

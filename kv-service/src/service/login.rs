@@ -101,7 +101,7 @@ impl Service {
     }
 
     /// Takes a snapshot after the users and roles have changed. After a restart, a node serves
-    /// reads from its snapshot until it has a leader. Without this task, the node would check these
+    /// serializable reads from its snapshot until it has a leader. Without this task, the node would check these
     /// reads against outdated permissions, or not at all. Returns when the node has stopped.
     pub(crate) async fn keep_access_saved(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());

@@ -68,9 +68,9 @@ impl Reply {
         Self { outlet, call, measured: None }
     }
 
-    /// Measures the time from now until the answer.
-    pub(super) fn measured(self, requests: &Arc<Requests>, kind: Kind) -> Self {
-        Self { measured: Some((Arc::clone(requests), kind, Instant::now())), ..self }
+    /// Measures the time from `began` until the answer.
+    pub(super) fn measured(self, requests: &Arc<Requests>, kind: Kind, began: Instant) -> Self {
+        Self { measured: Some((Arc::clone(requests), kind, began)), ..self }
     }
 
     /// See [`Outlet::demand`].

@@ -19,6 +19,8 @@ pub(crate) struct Request {
 
 /// The conditions under which a request runs (not Raft terms): time limit, client and reserved memory.
 pub(crate) struct Terms {
+    /// When the node began to work on the request. The metrics measure from this time.
+    pub(crate) began: Instant,
     /// The time at which the client stops waiting for the answer.
     pub(crate) deadline: Instant,
     pub(crate) caller: Caller,

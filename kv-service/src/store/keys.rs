@@ -162,7 +162,9 @@ impl Keys {
         for &lease in leases {
             if self.leases.remove(lease) {
                 let keys: Vec<_> = self.leases.keys_of(lease).map(<[u8]>::to_vec).collect();
-                keys.iter().for_each(|key| drop(self.delete(&mut draft, key)));
+                for key in keys {
+                    self.delete(&mut draft, &key);
+                }
             }
         }
         self.commit(draft);
@@ -195,13 +197,13 @@ impl Keys {
 
     /// Sets a key, and returns its previous version. If `value` or `lease` is `None`, the key keeps
     /// its current value or lease.
-    pub(super) fn put(
+    pub(super) fn put<'d>(
         &mut self,
-        draft: &mut Draft,
+        draft: &'d mut Draft,
         key: &[u8],
         value: Option<&[u8]>,
         lease: Option<u64>,
-    ) -> Option<Version> {
+    ) -> Option<&'d Version> {
         let revision = draft.revision;
         self.set(draft, key, |old| {
             let absent = KeyMeta { create_revision: revision, mod_revision: 0, version: 0, lease: 0 };
@@ -215,29 +217,28 @@ impl Keys {
 
     /// Stores the version that `create` returns for the current version of `key`. Returns the
     /// previous version.
-    pub(super) fn set(
+    pub(super) fn set<'d>(
         &mut self,
-        draft: &mut Draft,
+        draft: &'d mut Draft,
         key: &[u8],
         create: impl FnOnce(Option<&Version>) -> Version,
-    ) -> Option<Version> {
+    ) -> Option<&'d Version> {
         let (old, new) = self.live.set(key, create);
         self.replaced(key, old.as_ref(), Some(&new));
         let changed_at = match &old {
             Some(old) => old.revision(),
             None => self.gone.remove(key).map_or(0, |tombstone| tombstone.revision()),
         };
-        self.changes.add(draft, old.clone(), new, changed_at);
-        old
+        self.changes.add(draft, old, new, changed_at)
     }
 
     /// Deletes a key. Returns its last version, or `None` if it does not exist.
-    pub(super) fn delete(&mut self, draft: &mut Draft, key: &[u8]) -> Option<Version> {
+    pub(super) fn delete<'d>(&mut self, draft: &'d mut Draft, key: &[u8]) -> Option<&'d Version> {
         let old = self.live.remove(key)?;
         self.replaced(key, Some(&old), None);
         let (_, tombstone) = self.gone.set(key, |_| Version::tombstone(key, draft.revision));
-        self.changes.add(draft, Some(old.clone()), tombstone, old.revision());
-        Some(old)
+        let changed_at = old.revision();
+        self.changes.add(draft, Some(old), tombstone, changed_at)
     }
 
     /// Adds a key of a snapshot, without history. Returns `None` if the key is not greater than all

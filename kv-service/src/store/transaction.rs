@@ -144,7 +144,7 @@ fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, result
         Operation::Put(Put { key, value, lease, previous }) => {
             let old = keys.put(draft, key, *value, *lease);
             if *previous {
-                results.one(old.as_ref().map(Version::pair));
+                results.one(old.map(Version::pair));
             }
         }
         Operation::Delete(delete) => perform_delete(keys, draft, delete, results),

@@ -1,11 +1,11 @@
 //! The task of a node: it receives events and requests, passes them to the driver, and answers the callers.
 
-use std::collections::HashMap;
 use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -33,7 +33,7 @@ const MAX_BATCH: usize = 4096;
 /// turn, peers may conclude that the node has failed.
 const LONG_TURN: Duration = Duration::from_millis(250);
 
-/// The maximum number of serializable reads that wait while a snapshot is loaded.
+/// The maximum number of serializable reads that wait for the state machine.
 const MAX_WAITING_FOR_STATE: usize = 1 << 16;
 
 pub(super) struct EventLoop<L, T, S, M: StateMachine> {
@@ -49,7 +49,8 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     proposals: HashMap<Ticket, ProposalDone<M>>,
     reads: HashMap<Ticket, ReadDone<M>>,
     transfers: HashMap<Ticket, oneshot::Sender<Result<NodeId, TransferError>>>,
-    /// Serializable reads that arrived while a snapshot was being loaded.
+    /// Serializable reads. They wait until the end of the turn, or until a background thread has returned the
+    /// state machine.
     waiting_for_state: Vec<ReadDone<M>>,
     observed: watch::Sender<Observation>,
     applied: watch::Sender<LogIndex>,
@@ -84,9 +85,9 @@ where
             restored,
             last_ticket: 0,
             outcomes: Vec::new(),
-            proposals: HashMap::new(),
-            reads: HashMap::new(),
-            transfers: HashMap::new(),
+            proposals: HashMap::default(),
+            reads: HashMap::default(),
+            transfers: HashMap::default(),
             waiting_for_state: Vec::new(),
             observed,
             applied,

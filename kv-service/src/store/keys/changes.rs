@@ -108,10 +108,17 @@ impl Changes {
     }
 
     /// Adds the change of a key to a new revision. `changed_at` is the revision of the key's previous
-    /// change, or 0 if there is none.
-    pub(super) fn add(&self, draft: &mut Draft, old: Option<Version>, new: Version, changed_at: u64) {
+    /// change, or 0 if there is none. Returns a reference to `old`.
+    pub(super) fn add<'d>(
+        &self,
+        draft: &'d mut Draft,
+        old: Option<Version>,
+        new: Version,
+        changed_at: u64,
+    ) -> Option<&'d Version> {
         let previous = self.position(changed_at, new.key());
         draft.changes.push(Change { new, old, previous, earlier: previous, skipped: 1 });
+        draft.changes.last()?.old.as_ref()
     }
 
     /// Adds the changes of the draft to the history as one revision. A draft without changes

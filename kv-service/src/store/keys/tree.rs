@@ -1,4 +1,4 @@
-//! A B+ tree of versions, sorted by their keys.
+//! A B+ tree that holds one [`Version`] (a key with its value and metadata) for each key, sorted by key.
 //!
 //! A clone takes constant time, and shares all nodes with the original. A change copies the shared
 //! nodes on the path to its key. Each branch counts the keys under its children, so the tree counts
