@@ -34,8 +34,12 @@ impl Writes {
             mixer.option(*last, Mixer::index);
         });
         mixer.add(self.age(*completed));
-        // `Raft` uses `stalled_since` only to detect a hanging disk, so the hash reduces this time to a flag.
-        mixer.option(self.stalled_since(), |mixer, since| mixer.flag(moment.is_recent(since)));
+        // `Raft` compares `stalled_since` with half an election timeout and with a whole one, so the hash
+        // reduces this time to two flags.
+        mixer.option(self.stalled_since(), |mixer, since| {
+            mixer.flag(moment.is_past(since + moment.election_timeout / 2));
+            mixer.flag(moment.is_recent(since));
+        });
         mixer.hard_state(*hard_state);
         // Once the write of the hard state is durable, its age no longer matters, so a constant replaces it.
         mixer.add(if self.is_durable(*hard_state_write) { u64::MAX } else { self.age(*hard_state_write) });
