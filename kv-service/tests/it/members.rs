@@ -65,10 +65,10 @@ async fn a_member_that_lost_its_folder_is_replaced_under_load_at_the_same_name_a
     cluster.leader().await;
     let load = Load::start(&cluster);
     load.more(200).await;
-    for round in 0..rounds() {
-        // Even rounds replace a follower, and odd rounds replace the leader.
+    // Each round first replaces a follower, and then the leader.
+    for leads in [false, true].repeat(rounds()) {
         let leader = cluster.leader().await;
-        let lost = if round.is_multiple_of(2) { (leader + 1) % 3 } else { leader };
+        let lost = if leads { leader } else { (leader + 1) % 3 };
         let name = cluster.nodes[lost].name.clone();
         let before = cluster.nodes[lost].serves().await.node_id;
         load.outage();

@@ -28,10 +28,14 @@ async fn add_user(grpc: &Grpc, name: &str, role: &str) {
         .expect("root may do this");
 }
 
-async fn log_in(grpc: &Grpc, name: &str, password: &str) -> Result<Grpc, Failed> {
+async fn token(grpc: &Grpc, name: &str, password: &str) -> Result<String, Failed> {
     let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
     let answer: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", request).await?;
-    Ok(grpc.with_header("token", answer.token))
+    Ok(answer.token)
+}
+
+async fn log_in(grpc: &Grpc, name: &str, password: &str) -> Result<Grpc, Failed> {
+    Ok(grpc.with_header("token", token(grpc, name, password).await?))
 }
 
 async fn put(grpc: &Grpc, key: &'static str) -> Result<PutResponse, Failed> {
@@ -69,7 +73,10 @@ async fn users_and_roles_work_as_in_etcd() {
     assert!(ask(address, "/v3beta/auth/authenticate", Some(&login)).await.1.contains("token"));
 
     // Each node accepts the login tokens that other nodes have issued.
-    let ann = log_in(&grpc, "ann", "ann's").await.unwrap();
+    let token = token(&grpc, "ann", "ann's").await.unwrap();
+    let leader = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
+    put(&leader.with_header("token", token.clone()), "a1").await.unwrap();
+    let ann = grpc.with_header("token", token);
     let request = AuthRoleGetRequest { role: name() };
     let role: AuthRoleGetResponse = ann.call("etcdserverpb.Auth/RoleGet", request).await.unwrap();
     assert_eq!(role.perm, [permission]);
