@@ -46,7 +46,7 @@
 //! * **Data is verified before it is used**: at opening, before publication, while a state is restored, and
 //!   for each chunk that is sent. Errors name the file, the offset, the value found and the value expected.
 //! * **A crash or an error never loses a published snapshot.** The store keeps two snapshots, in case the
-//!   newer one is damaged.
+//!   newer one is damaged. If the disk has no room for the next snapshot, the store first removes the older one.
 //! * **Sources and readers stay valid** when their snapshot is removed, because they keep the file open. A
 //!   *source* reads chunks for sending, and a *reader* reads the state for restoring.
 //! * **Transfers resume**, even after a restart. A later transfer with the same digest continues the partial

@@ -76,7 +76,8 @@ impl Leader {
         leader
     }
 
-    /// Ends the leadership of this node, and refuses the reads that still wait.
+    /// Ends the leadership of this node, and refuses the reads that still wait. Its proposals get the outcome
+    /// "unknown" if they are still undecided after one election timeout.
     pub(super) fn resign(self, server: &mut Server) {
         server.outcomes_lapse_at = Some(server.now + server.options.election_timeout);
         server.forget_peer_fetches();

@@ -25,12 +25,12 @@ pub trait LogHarness {
     /// The log store under test.
     type Store: LogStore;
 
-    /// Opens the store on the medium. `floor` describes the node's newest durable snapshot. The suite closes
+    /// Opens the store on the medium. `snapshot` describes the node's newest durable snapshot. The suite closes
     /// a store before it opens the next one.
     ///
     /// # Errors
     /// The store refuses to open.
-    fn open(&mut self, floor: &SnapshotMeta) -> Result<(Self::Store, Recovered), StoreError>;
+    fn open(&mut self, snapshot: &SnapshotMeta) -> Result<(Self::Store, Recovered), StoreError>;
 
     /// Runs the store until it is idle or has failed. Returns the events since the last call, in order.
     fn run(&mut self, store: &mut Self::Store) -> Vec<LogEvent>;

@@ -373,8 +373,8 @@ fn damage_in_a_removed_entry_is_ignored() {
     assert_eq!(node.last_applied(), LogIndex(22));
 }
 
-/// If a follower's disk is slow, the leader may send a damaged entry several times. The follower writes the
-/// entry only once.
+/// If a follower has a damaged entry and a slow disk, the leader may send the intact entry several times. The
+/// follower writes the entry only once.
 #[test]
 fn a_damaged_entry_is_written_only_once() {
     let mut net = Network::of(3);

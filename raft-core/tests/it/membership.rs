@@ -16,7 +16,7 @@ fn refused(error: ChangeError) -> Result<raft_core::EntryId, ProposeError> {
 fn one_member_is_added_in_one_step() {
     let mut net = Network::founded(3, 4);
     assert_eq!(net.node(1).changes_members(&[put(4, Voter)]), Ok(entry(2, 3)));
-    assert_eq!(net.node(1).voters(), [1, 2, 3, 4], "the new configuration is in force at once");
+    assert_eq!(net.node(1).voters(), [1, 2, 3, 4], "the new configuration is in effect at once");
     net.deliver();
     net.heartbeats(1, 2);
     assert_eq!(net.commits(), [3, 3, 3, 3]);

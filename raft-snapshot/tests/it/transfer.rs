@@ -1,5 +1,5 @@
-//! Sends and receives snapshots: chunks in any order, missing and wrong chunks, wrong offers, resumed and
-//! replaced transfers.
+//! Tests the transfer of snapshots. Chunks may arrive in any order, be missing or be damaged. The sender's
+//! *offer* (its description of the snapshot) may be invalid or outdated. A transfer may resume or be replaced.
 
 use std::io::ErrorKind;
 

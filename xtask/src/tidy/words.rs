@@ -7,7 +7,7 @@ use super::{Finding, Tree};
 /// The only file that may contain unsafe code.
 const UNSAFE_FILE: &str = "raft-log/src/map.rs";
 
-/// Token sequences that are banned for the same reason.
+/// One ban: the token sequences that it forbids, where it applies, and what to do instead.
 struct BannedCode {
     scope: Scope,
     sequences: &'static [&'static [&'static str]],

@@ -90,7 +90,7 @@ pub(crate) enum RoleCommand {
         #[command(flatten)]
         keys: KeysArgs,
     },
-    /// Remove a permission. The keys must be the same as those of allow
+    /// Remove a permission. Name the same keys as in the `role allow` command that granted it
     Forbid {
         /// Name of the role
         name: String,

@@ -87,7 +87,7 @@ pub(crate) struct Progress {
     /// The peer votes only for a candidate whose last entry is at least as up-to-date as this entry. `None`
     /// if the peer could not vote when it last answered a heartbeat.
     pub(crate) votes_from: Option<EntryId>,
-    /// Set when a leadership transfer to this peer fails. Until this time, the leader does not pick the peer
+    /// After a failed leadership transfer to this peer, the earliest time at which the leader picks the peer
     /// for an automatic transfer (one that no operator has requested).
     pub(crate) passed_over_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
