@@ -49,7 +49,7 @@ impl Client {
         let put = Command::Transaction(Transaction::of(Operation::put(key.as_ref(), value.as_ref())));
         // A put has no results to decode.
         self.write(&put).await?.try_map(|(outcome, _)| match outcome {
-            Outcome::Ran { .. } => Ok(()),
+            Outcome::Ran { succeeded: true, .. } => Ok(()),
             other => Err(rejected(other)),
         })
     }

@@ -76,8 +76,8 @@ impl Leader {
         leader
     }
 
-    /// Ends the leadership of this node, and refuses the reads that still wait. Its proposals get the outcome
-    /// "unknown" if they are still undecided after one election timeout.
+    /// Ends the leadership of this node, and refuses the reads that still wait. Its undecided proposals get the
+    /// outcome "unknown" after at most one election timeout, see `Raft::outcomes_lapse_at`.
     pub(super) fn resign(self, server: &mut Server) {
         server.outcomes_lapse_at = Some(server.now + server.options.election_timeout);
         server.forget_peer_fetches();

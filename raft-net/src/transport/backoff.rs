@@ -14,7 +14,7 @@ pub struct BackoffBounds {
 }
 
 /// Exponential backoff with jitter. Each pause is a random 50% to 100% of a nominal length, which doubles
-/// after each failure. The jitter keeps the peers of a restarted node from all reconnecting at the same time.
+/// after each failure. The jitter keeps nodes from all reconnecting at the same time after a partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     bounds: BackoffBounds,

@@ -17,7 +17,8 @@
 //! reports that the peer's process has ended.
 //!
 //! When the process starts again, it connects to this node. The link then ends its pause and reconnects.
-//! Otherwise, the restarted peer would miss heartbeats and vote requests for up to the longest pause.
+//! Otherwise, the restarted peer would miss heartbeats and vote requests for up to the longest pause. An
+//! attempt that is already in progress continues, for at most the handshake timeout.
 
 use std::convert::Infallible;
 use std::sync::Arc;

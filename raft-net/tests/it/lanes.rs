@@ -96,6 +96,8 @@ async fn a_successful_connection_resets_the_backoff() {
     while statistics.connect_failures.get() < 40 {
         sleep(PATIENCE / 60).await;
     }
+    // Node 2 must not connect to node 1, because that would shorten the pauses too.
+    wires.cut("n1:1");
     let mut two = Node::start(&wires, local(2), options());
     one.reach(2, &mut two, heartbeat(1)).await;
     wires.cut("n2:1");
