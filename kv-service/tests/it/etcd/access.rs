@@ -46,6 +46,7 @@ async fn put(grpc: &Grpc, key: &'static str) -> Result<PutResponse, Failed> {
 async fn users_and_roles_work_as_in_etcd() {
     let (cluster, grpc) = start().await;
     let address = &cluster.nodes[cluster.follower().await].client;
+    let leader = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
     add_user(&grpc, "root", "root").await;
     let name = || "app".to_owned();
     grpc.call::<_, AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", AuthRoleAddRequest { name: name() })
@@ -74,7 +75,6 @@ async fn users_and_roles_work_as_in_etcd() {
 
     // Each node accepts the login tokens that other nodes have issued.
     let token = token(&grpc, "ann", "ann's").await.unwrap();
-    let leader = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
     put(&leader.with_header("token", token.clone()), "a1").await.unwrap();
     let ann = grpc.with_header("token", token);
     let request = AuthRoleGetRequest { role: name() };
