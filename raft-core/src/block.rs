@@ -343,6 +343,8 @@ pub struct Entries<'a> {
 impl<'a> Iterator for Entries<'a> {
     type Item = EntryRef<'a>;
 
+    // Inlining lets a loop skip the fields that it does not use.
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let block = self.block;
         let row = block.0.table.get(self.row * ROW_BYTES..(self.row + 1) * ROW_BYTES)?;
