@@ -211,10 +211,14 @@ impl Leader {
 
     /// The last entry that all reachable peers have. Compaction keeps the entries after this one, so that
     /// these peers need no snapshot. The result ignores peers that are more than
-    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind.
+    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind. A silent peer counts as reachable
+    /// while the transport still tries to send it a snapshot.
     pub(super) fn needed_after(&self, server: &Server) -> Option<LogIndex> {
         let is_kept = |has: &LogIndex| server.sizes.bytes_after(*has) <= server.options.max_lag_bytes;
-        let reachable = self.progress.iter().filter(|(_, progress)| progress.is_heard(server));
+        let reachable = self.progress.iter().filter(|(_, progress)| {
+            progress.is_heard(server)
+                || matches!(progress.state, ProgressState::Snapshot { retry_at: Time::MAX, .. })
+        });
         reachable.filter_map(|(_, progress)| progress.has_through().into_iter().find(is_kept)).min()
     }
 

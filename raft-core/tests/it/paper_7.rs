@@ -276,6 +276,38 @@ fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     }
 }
 
+#[test]
+fn a_leader_keeps_at_most_max_lag_bytes_for_a_transfer() {
+    let options = Options { max_lag_bytes: 1 << 20, ..options() };
+    let mut net = outdated_follower_under(&options, ["a", "b", "c"]);
+    net.heartbeats(1, 2);
+    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    net.node(1).proposes(&"a".repeat(2 << 20)).unwrap();
+    net.heartbeats(1, 1);
+    net.node(1).takes_snapshot();
+    assert_eq!(net.node(1).raft.status().base, entry(2, 6));
+}
+
+/// The transport resumes a transfer after a short outage. The leader keeps the entries after the snapshot
+/// until the transfer has failed, although the follower does not answer.
+#[test]
+fn a_silent_peer_keeps_its_entries_until_its_transfer_fails() {
+    let options = Options { max_lag_bytes: 1 << 20, ..options() };
+    let mut net = outdated_follower_under(&options, ["a", "b", "c"]);
+    net.heartbeats(1, 2);
+    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    net.isolate(3);
+    for (has_failed, base) in [(false, 5), (true, 7)] {
+        net.node(1).proposes("more").unwrap();
+        net.heartbeats(1, 6);
+        if has_failed {
+            net.node(1).step(Input::SnapshotSent { to: id(3), complete: false });
+        }
+        net.node(1).takes_snapshot();
+        assert_eq!(net.node(1).raft.status().base, entry(2, base));
+    }
+}
+
 /// While a follower slowly installs a snapshot, it refuses newer ones. The leader keeps all log entries after
 /// the first snapshot, so the follower needs no second one.
 #[test]

@@ -1,4 +1,4 @@
-//! Sends and receives snapshots. The sender, which is the leader, opens one connection for each transfer.
+//! Sends and receives snapshots. The sender, which is the leader, opens its own connection for each transfer.
 //!
 //! ```text
 //! sender    Offer ──────────────► Chunk* ─────► Done ─────────────►
@@ -7,7 +7,8 @@
 //! The sender may send one chunk for each credit. The receiver first grants credits for a few chunks, and
 //! then one more for each chunk that it has written. So neither side needs memory for more than these few
 //! chunks. While the receiver's disk is busy with verifying or syncing, the receiver sends `Working`. A
-//! transfer fails if one side sends nothing for too long, but it has no total time limit.
+//! connection fails if one side sends nothing for too long, but a transfer has no total time limit. If a
+//! connection fails after the answer `Have`, the sender reconnects and offers the same file again.
 //!
 //! Invariant (one-final-event): each `send_snapshot` causes exactly one [`TransportEvent::SnapshotSent`].
 //! Each `accept_snapshot` causes exactly one [`TransportEvent::SnapshotReceived`], after its sink was

@@ -6,6 +6,7 @@ use raft_core::snapshot::{ChunkSet, SnapshotOffer};
 use raft_core::transport::{TransferId, Transport, TransportEvent};
 use raft_net::Options;
 use raft_net::codec::SnapshotMessage;
+use raft_net::connector::MemoryListener;
 use raft_net::handshake::Lane;
 
 use crate::support::files::{CHUNK, Fault, Received, Sink, Source, chunk, content, offer, source};
@@ -248,6 +249,103 @@ async fn the_sender_never_sends_more_chunks_than_it_has_credit_for() {
     assert_eq!(raw.snapshot_message().await, SnapshotMessage::Done);
     raw.send_snapshot_message(&SnapshotMessage::Finished { complete: true }).await;
     assert!(sent(&mut one, 2).await);
+}
+
+/// Accepts the next snapshot connection of node 1, and answers that the receiver has the chunks before
+/// `first`. Reads the chunk `first`, and returns the connection.
+async fn receive_one_chunk(listener: &mut MemoryListener, offer: &SnapshotOffer, first: u64) -> Raw {
+    let mut raw = loop {
+        let (mut raw, hello) = Raw::accept(listener).await;
+        raw.welcome(local(2).hello(hello.body.lane, Some(id(1)))).await;
+        if hello.body.lane == Lane::Snapshot {
+            break raw;
+        }
+    };
+    assert_eq!(raw.snapshot_message().await, SnapshotMessage::Offer(offer.clone()));
+    let mut chunks = ChunkSet::default();
+    for number in 0..first {
+        chunks.insert(number);
+    }
+    raw.send_snapshot_message(&SnapshotMessage::Have { chunks, credit: 1 }).await;
+    let bytes = chunk(offer, first);
+    assert_eq!(raw.snapshot_message().await, SnapshotMessage::Chunk { number: first, bytes });
+    raw
+}
+
+/// Starts node 1, which sends a snapshot of three chunks to the returned listener.
+fn start_sender(wires: &Wires) -> (Node, MemoryListener, SnapshotOffer) {
+    let (listener, offer) = (wires.network.listen("n2:1"), offer(3 * CHUNK as u64));
+    let mut one = Node::start(wires, local(1), options());
+    one.transport.set_configuration(&configuration(&[local(1), local(2)]));
+    one.transport.send_snapshot(id(2), offer.clone(), source(&offer));
+    (one, listener, offer)
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_transfer_continues_with_the_same_file() {
+    let wires = Wires::default();
+    let (mut one, mut listener, offer) = start_sender(&wires);
+    for first in 0..2 {
+        drop(receive_one_chunk(&mut listener, &offer, first).await);
+        // The receiver restarts.
+        drop(listener);
+        tokio::time::sleep(options().stall_timeout * 2 / 3).await;
+        listener = wires.network.listen("n2:1");
+    }
+    let mut raw = receive_one_chunk(&mut listener, &offer, 2).await;
+    assert_eq!(raw.snapshot_message().await, SnapshotMessage::Done);
+    raw.send_snapshot_message(&SnapshotMessage::Finished { complete: true }).await;
+    assert!(sent(&mut one, 2).await, "the node sees one successful transfer");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_transfer_fails_if_the_receiver_does_not_return() {
+    let wires = Wires::default();
+    let (mut one, mut listener, offer) = start_sender(&wires);
+    drop(receive_one_chunk(&mut listener, &offer, 0).await);
+    drop(listener);
+    assert!(!sent(&mut one, 2).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_fails_if_the_receiver_keeps_losing_its_chunks() {
+    let wires = Wires::default();
+    let (mut one, mut listener, offer) = start_sender(&wires);
+    let mut attempts = 0;
+    let lose_chunks = async {
+        while attempts < 50 {
+            drop(receive_one_chunk(&mut listener, &offer, 0).await);
+            attempts += 1;
+        }
+    };
+    tokio::select! {
+        complete = sent(&mut one, 2) => assert!(!complete),
+        () = lose_chunks => panic!("the sender neither backs off nor gives up"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_receiver_that_is_not_ready_after_an_interruption_gets_the_offer_again() {
+    let wires = Wires::default();
+    let [mut one, mut two] = Node::start_cluster(&wires);
+    let offer = offer(1000 * CHUNK as u64);
+    one.transport.send_snapshot(id(2), offer.clone(), source(&offer));
+    let (transfer, _) = offered(&mut two, 1).await;
+    let sink = Sink::new(&offer);
+    let file = Arc::clone(&sink.received);
+    two.transport.accept_snapshot(transfer, Box::new(sink));
+    while file.lock().unwrap().written.is_empty() {
+        tokio::task::yield_now().await;
+    }
+    wires.cut("n2:1");
+    assert!(!received(&mut two).await);
+    wires.mend("n2:1");
+    let (transfer, _) = offered(&mut two, 1).await;
+    two.transport.refuse_snapshot(transfer);
+    let (transfer, again) = offered(&mut two, 1).await;
+    assert_eq!(again, offer);
+    two.transport.accept_snapshot(transfer, Box::new(Sink::new(&offer)));
+    assert!(sent(&mut one, 2).await && received(&mut two).await);
 }
 
 #[tokio::test(start_paused = true)]

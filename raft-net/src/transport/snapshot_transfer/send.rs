@@ -2,13 +2,18 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
+use raft_core::rng::Rng;
 use raft_core::snapshot::{ChunkSource, SnapshotOffer};
 use raft_core::transport::{TransferId, TransportEvent};
 use raft_core::types::NodeId;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use super::{TransferError, send_message, unexpected};
+use crate::transport::backoff::Backoff;
 use crate::transport::cancellation::CancelToken;
 use crate::transport::codec::SnapshotMessage;
 use crate::transport::error::ConnectionError;
@@ -25,17 +30,22 @@ pub(crate) async fn send_snapshot(
     offer: SnapshotOffer,
     source: Box<dyn ChunkSource>,
 ) {
-    let transfer = async {
-        let hello = shared.hello(Lane::Snapshot, Some(to));
-        let mut stream = dial(&*shared.connector, &address, &hello, shared.options.timeouts()).await?.stream;
-        stream.set_limits(shared.options.limits);
-        transfer(&shared, &mut stream, &offer, source).await
+    let mut sender = Sender {
+        shared: &shared,
+        to,
+        address,
+        offer: &offer,
+        source: Some(source),
+        sent: 0,
+        missing: usize::MAX,
     };
     let outcome =
-        cancel.run_until_cancelled(transfer).await.unwrap_or(Err(ConnectionError::Superseded.into()));
+        cancel.run_until_cancelled(sender.run()).await.unwrap_or(Err(ConnectionError::Superseded.into()));
+    let sent = sender.sent;
+    drop(sender);
     let (last, bytes, complete) = (offer.info.meta.last, offer.info.length, outcome.is_ok());
     match outcome {
-        Ok(sent) => tracing::info!(peer = %to, snapshot = %last, bytes, sent, "snapshot sent"),
+        Ok(()) => tracing::info!(peer = %to, snapshot = %last, bytes, sent, "snapshot sent"),
         Err(error) => tracing::warn!(peer = %to, snapshot = %last, bytes, %error, "snapshot not sent"),
     }
     shared.state().transfers.end_sending(to, id);
@@ -45,45 +55,95 @@ pub(crate) async fn send_snapshot(
     }
 }
 
-/// Offers the snapshot and sends the missing chunks on `stream`. Returns the number of bytes sent.
-async fn transfer(
-    shared: &Shared,
-    stream: &mut FramedStream,
-    offer: &SnapshotOffer,
-    mut source: Box<dyn ChunkSource>,
-) -> Result<u64, TransferError> {
-    send_message(stream, &SnapshotMessage::Offer(offer.clone())).await?;
-    let (have, mut credit) = match next_message(stream).await? {
-        SnapshotMessage::Have { chunks, credit } => (chunks, credit),
-        SnapshotMessage::Refuse => return Err(TransferError::Refused),
-        _ => return Err(unexpected("have or refuse")),
-    };
-    let mut sent = 0;
-    for number in (0..offer.info.chunk_count()).filter(|&number| !have.contains(number)) {
-        while credit == 0 {
+/// The sending side of one transfer.
+struct Sender<'a> {
+    shared: &'a Shared,
+    to: NodeId,
+    address: String,
+    offer: &'a SnapshotOffer,
+    /// `None` while a background thread reads a chunk.
+    source: Option<Box<dyn ChunkSource>>,
+    /// The bytes of all chunks that were sent, on all connections.
+    sent: u64,
+    /// The least number of missing chunks that the receiver has reported, or `usize::MAX` before its first report.
+    missing: usize,
+}
+
+impl Sender<'_> {
+    /// Sends the snapshot. If the connection fails in the middle of the file, continues on a new connection.
+    ///
+    /// The node would retry a failed transfer too, but with its newest snapshot. If that is another file, the
+    /// chunks that the receiver already has are useless.
+    async fn run(&mut self) -> Result<(), TransferError> {
+        let options = &self.shared.options;
+        let mut backoff = Backoff::new(options.backoff, Rng::new(options.jitter_seed ^ self.to.get()));
+        // The end of the last attempt in which the receiver had more chunks than before.
+        let mut interrupted_at = None;
+        loop {
+            let before = self.missing;
+            let Err(error) = self.attempt().await else { return Ok(()) };
+            if self.missing < before {
+                interrupted_at = Some(Instant::now());
+                backoff.reset();
+            }
+            let patience = match error {
+                TransferError::Connection(_) => options.stall_timeout,
+                // The receiver refuses offers until it has closed its file of the failed connection.
+                TransferError::Refused => options.backoff.longest,
+                _ => Duration::ZERO,
+            };
+            if interrupted_at.is_none_or(|at| at.elapsed() >= patience) {
+                return Err(error);
+            }
+            tracing::debug!(peer = %self.to, %error, "snapshot transfer interrupted; reconnecting");
+            sleep(backoff.pause()).await;
+        }
+    }
+
+    /// Opens a connection, offers the snapshot, and sends the chunks that the receiver lacks.
+    async fn attempt(&mut self) -> Result<(), TransferError> {
+        let Shared { connector, options, .. } = self.shared;
+        let hello = self.shared.hello(Lane::Snapshot, Some(self.to));
+        let stream = &mut dial(&**connector, &self.address, &hello, options.timeouts()).await?.stream;
+        stream.set_limits(options.limits);
+        send_message(stream, &SnapshotMessage::Offer(self.offer.clone())).await?;
+        let (have, mut credit) = match next_message(stream).await? {
+            SnapshotMessage::Have { chunks, credit } => (chunks, credit),
+            SnapshotMessage::Refuse => return Err(TransferError::Refused),
+            _ => return Err(unexpected("have or refuse")),
+        };
+        let missing = (0..self.offer.info.chunk_count()).filter(|&number| !have.contains(number));
+        self.missing = self.missing.min(missing.clone().count());
+        for number in missing {
+            while credit == 0 {
+                match next_message(stream).await? {
+                    SnapshotMessage::Credit { chunks } => credit = chunks,
+                    _ => return Err(unexpected("credit")),
+                }
+            }
+            let bytes = self.read(number).await.map_err(|source| TransferError::Source { number, source })?;
+            let length = bytes.len() as u64;
+            send_message(stream, &SnapshotMessage::Chunk { number, bytes }).await?;
+            self.shared.statistics.bytes_sent.add(length);
+            self.sent += length;
+            credit -= 1;
+        }
+        send_message(stream, &SnapshotMessage::Done).await?;
+        loop {
             match next_message(stream).await? {
-                SnapshotMessage::Credit { chunks } => credit = chunks,
-                _ => return Err(unexpected("credit")),
+                SnapshotMessage::Finished { .. } => return Ok(()),
+                SnapshotMessage::Credit { .. } => {}
+                _ => return Err(unexpected("finished")),
             }
         }
-        let read = spawn_blocking(move || (source.read_chunk(number), source)).await;
-        let failed = |source| TransferError::Source { number, source };
-        let (chunk, again) = read.map_err(|panicked| failed(io::Error::other(panicked)))?;
-        source = again;
-        let bytes = chunk.map_err(failed)?;
-        let length = bytes.len();
-        send_message(stream, &SnapshotMessage::Chunk { number, bytes }).await?;
-        shared.statistics.bytes_sent.add(length as u64);
-        sent += length as u64;
-        credit -= 1;
     }
-    send_message(stream, &SnapshotMessage::Done).await?;
-    loop {
-        match next_message(stream).await? {
-            SnapshotMessage::Finished { .. } => return Ok(sent),
-            SnapshotMessage::Credit { .. } => {}
-            _ => return Err(unexpected("finished")),
-        }
+
+    /// Reads a chunk on a background thread.
+    async fn read(&mut self, number: u64) -> io::Result<Bytes> {
+        let mut source = self.source.take().expect("a failed read ends the transfer");
+        let (chunk, source) = spawn_blocking(move || (source.read_chunk(number), source)).await?;
+        self.source = Some(source);
+        chunk
     }
 }
 
