@@ -18,6 +18,10 @@ use crate::format::{TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
 use crate::page::{self, Pages};
 
+/// After reading this many bytes, a scan removes the file from the page cache. So a large file does not push
+/// the data of other files out of the cache.
+const CACHED_BYTES: u64 = 32 << 20;
+
 /// One pass over a file. The scan verifies the header first. It verifies each page before returning the
 /// page's content, and the digest before reporting the end of the file.
 pub(crate) struct Scan<F> {
@@ -79,6 +83,10 @@ impl<F: File> Scan<F> {
             return Ok(false);
         };
         self.page.resize(length, 0);
+        if offset / CACHED_BYTES != (offset + length as u64) / CACHED_BYTES {
+            // After an error, the pages only stay in the cache.
+            _ = self.file.drop_cache();
+        }
         page::read(&*self.file, &mut self.page, offset)?;
         self.unread = 0..self.layout.pages.open(self.next_page, &self.page)?.len();
         self.hasher.update(&self.page);

@@ -57,7 +57,7 @@ impl<F: Fs> SnapshotThread<F> {
                 (job, reason)
             }
         };
-        (self.events)(job.failed(reason));
+        (self.events)(job.failure()(reason));
     }
 }
 

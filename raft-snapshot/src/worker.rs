@@ -53,10 +53,10 @@ impl Job {
         }
     }
 
-    /// The event for a job that failed.
-    pub(crate) fn failed(&self, reason: JobError) -> SnapshotEvent {
-        let received = matches!(self, Self::Publish { .. });
-        SnapshotEvent::Failed { last: self.last(), received, reason: Arc::new(reason) }
+    /// Returns a function that creates the event for a failure of this job.
+    pub(crate) fn failure(&self) -> impl FnOnce(JobError) -> SnapshotEvent + use<> {
+        let (last, received) = (self.last(), matches!(self, Self::Publish { .. }));
+        move |reason| SnapshotEvent::Failed { last, received, reason: Arc::new(reason) }
     }
 }
 
@@ -73,15 +73,11 @@ pub(crate) struct Worker<F: Fs> {
 
 impl<F: Fs> Worker<F> {
     /// Runs `job`, reports its result, and removes old snapshots.
-    pub(crate) fn run(&mut self, mut job: Job) {
-        let last = job.last();
-        let outcome = catch_unwind(AssertUnwindSafe(|| self.carry_out(&mut job)))
-            .unwrap_or_else(|panic| Err(JobError::Panicked { last, message: message_of(&*panic) }));
-        let event = match outcome {
-            Err(reason) => job.failed(reason),
-            Ok(event) => event,
-        };
-        drop(job);
+    pub(crate) fn run(&mut self, job: Job) {
+        let (last, failure) = (job.last(), job.failure());
+        let event = catch_unwind(AssertUnwindSafe(|| self.carry_out(job)))
+            .unwrap_or_else(|panic| Err(JobError::Panicked { last, message: message_of(&*panic) }))
+            .unwrap_or_else(failure);
         if matches!(event, SnapshotEvent::Failed { received: false, .. }) {
             let folder = &self.shared.folder;
             folder.discard(&folder.path_of(Name::Creating(last)));
@@ -90,14 +86,14 @@ impl<F: Fs> Worker<F> {
         self.retire();
     }
 
-    fn carry_out(&mut self, job: &mut Job) -> Result<SnapshotEvent, JobError> {
+    fn carry_out(&mut self, job: Job) -> Result<SnapshotEvent, JobError> {
         let last = job.last();
         if self.closing.load(Ordering::Relaxed) {
             return Err(JobError::Closing { last });
         }
         match job {
-            Job::Create { meta, view } => self.create(meta, &**view).map(SnapshotEvent::Created),
-            Job::Publish { info } => self.publish(info).map(SnapshotEvent::Published),
+            Job::Create { meta, view } => self.create(&meta, view).map(SnapshotEvent::Created),
+            Job::Publish { info } => self.publish(&info).map(SnapshotEvent::Published),
         }
     }
 
@@ -108,7 +104,7 @@ impl<F: Fs> Worker<F> {
         }
     }
 
-    fn create(&mut self, meta: &SnapshotMeta, view: &dyn SnapshotView) -> Result<SnapshotInfo, JobError> {
+    fn create(&mut self, meta: &SnapshotMeta, view: Box<dyn SnapshotView>) -> Result<SnapshotInfo, JobError> {
         if self.published.last() != Some(&meta.last) {
             self.check_newer(meta.last)?;
         }
@@ -116,7 +112,7 @@ impl<F: Fs> Worker<F> {
         self.shared.folder.remove(&part)?;
         self.retire();
         let had_parts = self.remove_parts_through(meta.last);
-        let mut written = self.write(&part, meta, view);
+        let mut written = self.write(&part, meta, &*view);
         if written.as_ref().is_err_and(JobError::is_full) && (had_parts || self.published.len() > 1) {
             // The disk is full, so remove all published snapshots except the newest, and retry. Sync the
             // folder, because journaling file systems reuse the space of a removed file only after the
@@ -124,8 +120,10 @@ impl<F: Fs> Worker<F> {
             self.shared.folder.remove(&part)?;
             self.keep(1);
             self.shared.folder.sync()?;
-            written = self.write(&part, meta, view);
+            written = self.write(&part, meta, &*view);
         }
+        // The view keeps old data of the state machine in memory, and reading the file back takes long.
+        drop(view);
         let expected = written?;
         let snapshot: Verified<_> = self.shared.read_back::<JobError>(&part, &self.closing)?;
         let found = snapshot.info.digest;

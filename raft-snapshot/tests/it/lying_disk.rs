@@ -4,11 +4,13 @@
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use raft_core::fs::{File, Fs};
 use raft_core::storage::{SnapshotEvent, SnapshotStore};
 use raft_core::testing::SimFs;
 use raft_core::testing::sim_fs::{SimFile, SimLock};
+use raft_snapshot::Options;
 
 use crate::support::*;
 
@@ -141,4 +143,19 @@ fn a_received_snapshot_is_not_finished_if_the_disk_has_other_bytes() {
     let error = transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
     assert!(error.to_string().contains("BLAKE3"), "{error}");
     assert!(matches!(store.publish(&info), SnapshotEvent::Failed { received: true, .. }));
+}
+
+#[test]
+fn a_large_snapshot_leaves_the_page_cache_while_it_is_written_and_read_back() {
+    /// The length of the file in MiB at each removal from the cache.
+    static LENGTHS: Mutex<Vec<usize>> = Mutex::new(Vec::new());
+    let lie = |bytes: Vec<u8>| {
+        LENGTHS.lock().unwrap().push(bytes.len() >> 20);
+        bytes
+    };
+    let mut store = Store::try_open(DIR, LyingDisk { fs: disk(), lie }, Options::default()).unwrap();
+    store.files.create(meta_at(10), Box::new(State(vec![7; 33 << 20])));
+    store.run();
+    // The last three are before the file is read back, after 32 MiB of it, and at its end.
+    assert_eq!(*LENGTHS.lock().unwrap(), [4, 8, 12, 16, 20, 24, 28, 32, 33, 33, 33]);
 }

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use raft_core::fs::StdFs;
 use raft_core::snapshot::{SnapshotMeta, SnapshotView};
@@ -390,4 +391,25 @@ fn large_snapshots_are_written_and_received_with_a_sync_after_every_4_mib() {
     for fs in disks {
         assert_eq!(fs.operation_log().iter().filter(|done| done.kind == OperationKind::SyncData).count(), 3);
     }
+}
+
+#[test]
+fn the_writer_pauses_for_as_long_as_it_has_worked() {
+    const WORK: Duration = Duration::from_millis(100);
+    /// A view that needs `WORK` for its first 4 MiB.
+    struct Slow;
+    impl SnapshotView for Slow {
+        fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
+            out.write_all(&vec![7; 3 << 20])?;
+            std::thread::sleep(WORK);
+            let began = Instant::now();
+            out.write_all(&vec![7; 2 << 20])?;
+            assert!(began.elapsed() >= WORK, "no pause after 4 MiB");
+            Ok(())
+        }
+    }
+    let mut store = Store::try_open(DIR, disk(), Options::default()).unwrap();
+    store.files.create(meta_at(10), Box::new(Slow));
+    let event = only(store.run());
+    assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
 }

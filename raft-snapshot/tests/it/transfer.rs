@@ -216,6 +216,8 @@ fn an_interrupted_transfer_resumes_also_after_a_restart() {
         let held: Vec<_> = (0..info.chunk_count()).filter(|&number| held.contains(number)).collect();
         assert_eq!(held, [0, 2]);
     }
+    // A new leader sends the other chunks from its own file.
+    let (info, mut source) = from_another_node(10);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
     assert!(received(&store.publish(&info)));
 }
