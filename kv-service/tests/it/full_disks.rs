@@ -63,6 +63,7 @@ async fn fill_and_recover(mebibytes: u64) {
     };
     assert!(error.contains("no room") && error.contains("delete keys"), "put {written}: {error}");
     println!("{mebibytes} MiB: {written} puts, then: {error}");
+    assert!(client.get(&key(0)).await.expect("reads work on full disks").value.is_some());
     for number in (0..written).step_by(2) {
         client.delete(&key(number)).await.unwrap_or_else(|error| panic!("delete {number}: {error}"));
     }

@@ -145,6 +145,39 @@ fn a_segment_created_in_advance_only_needs_header_and_name_when_the_previous_one
     assert_eq!(opening.log.stats().unprepared_segments.get(), 0);
 }
 
+/// Writes entries until the log has started a new segment. `id` is the last entry of the log.
+fn rotate(opening: &mut Opening<SimFs>, id: &mut u64) {
+    let before = opening.log.stats().segments_created.get();
+    while opening.log.stats().segments_created.get() == before {
+        *id += 1;
+        opening.log.submit(entry(*id));
+        opening.run();
+    }
+}
+
+#[test]
+fn the_log_prepares_the_next_segment_directly_after_a_rotation() {
+    let (fs, mut opening) = log(&ROOMY);
+    while opening.log.prepare() {}
+    rotate(&mut opening, &mut 0);
+    assert!(!fs.image(DIR).unwrap().contains_key("spare"));
+    while opening.log.prepare() {}
+    assert_eq!(fs.image(DIR).unwrap()["spare"].len() as u64, ROOMY.segment_bytes);
+}
+
+#[test]
+fn a_reused_segment_is_not_filled_with_zeros() {
+    let ((fs, mut opening), mut last) = (log(&ROOMY), 0);
+    rotate(&mut opening, &mut last);
+    opening.log.compact(LogIndex(last));
+    opening.run();
+    let before = fs.operation_log().len();
+    while opening.log.prepare() {}
+    assert!(fs.operation_log()[before..].iter().all(|done| done.kind != OperationKind::Write));
+    rotate(&mut opening, &mut last);
+    assert_eq!(opening.log.stats().unprepared_segments.get(), 1, "only the first rotation had no spare");
+}
+
 #[test]
 fn a_segment_created_in_advance_is_extended_if_it_is_too_small() {
     let (fs, mut opening) = log(&SMALL);

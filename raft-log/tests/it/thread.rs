@@ -208,6 +208,42 @@ fn creating_the_next_segment_delays_no_write_and_no_failure() {
 }
 
 #[test]
+fn removing_a_segment_delays_no_write() {
+    let (begun, removing) = channel();
+    let (release, gate) = channel::<()>();
+    let (begun, gate, held) = (Mutex::new(begun), Mutex::new(gate), Arc::new(AtomicBool::new(false)));
+    let fs = SimFs::new(1);
+    create_with_spare(&fs, &ROOMY);
+    let mut writes = appends(21).into_iter();
+    let mut opening = open_log(&fs, Path::new(DIR), &ROOMY, &SnapshotMeta::NONE).unwrap();
+    for write in writes.by_ref().take(20) {
+        opening.log.submit(write);
+        opening.run();
+    }
+    while opening.log.prepare() {}
+    drop(opening);
+    let hold = held.clone();
+    let hanging = HookFs::new(fs, move |call| {
+        if call == Call::Change && hold.load(Ordering::SeqCst) {
+            _ = begun.lock().unwrap().send(());
+            // This call blocks until the test drops the sender.
+            _ = gate.lock().unwrap().recv();
+        }
+        Ok(())
+    });
+    let (mut log, _, events) = spawn(&hanging, Path::new(DIR), &SnapshotMeta::NONE);
+    let release = release; // Drop this before the log, which waits for its threads.
+    let stats = log.stats();
+    held.store(true, Ordering::SeqCst);
+    log.compact(LogIndex(20));
+    removing.recv_timeout(PATIENCE).unwrap();
+    log.submit(writes.next().unwrap());
+    assert!(matches!(events.recv_timeout(PATIENCE).unwrap(), LogEvent::Durable(WriteId(21))));
+    drop((release, log));
+    assert_eq!(stats.segments_removed.get(), 1);
+}
+
+#[test]
 fn a_slow_read_delays_no_write() {
     let held = Arc::new(AtomicBool::new(false));
     let (release, gate) = channel::<()>();
