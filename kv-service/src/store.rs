@@ -43,15 +43,15 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Envelope, KeyRange, KeyValue, Outcome, Transaction};
+use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
 use raft_core::types::LogIndex;
 
 pub use access::{Access, Rights, SharedAccess};
-use keys::Version;
 pub use keys::{Lease, LeaseList};
+use keys::{Version, prefetch};
 pub use query::{Found, Page};
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
@@ -220,7 +220,7 @@ impl Store {
 
     /// All keys with their current values, in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = KeyValue<'_>> {
-        self.state.keys.range(KeyRange::default(), &[], 0).map(Version::pair)
+        self.state.keys.current().map(Version::pair)
     }
 
     /// The keys that belong to a lease, in ascending order.
@@ -299,13 +299,25 @@ impl Store {
     }
 }
 
+/// Returns the key of an entry whose transaction starts with a put.
+fn key_of_put<'a>(entry: &EntryRef<'a>) -> Option<&'a [u8]> {
+    let (_, command) = Envelope::split(entry.payload).ok()?;
+    let Ok(Command::Transaction(transaction)) = Command::parse(command) else { return None };
+    if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
+}
+
 impl StateMachine for Store {
     type Reply = Applied;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         let before = self.state.keys.revision();
-        for entry in batch.iter().flat_map(Block::entries) {
-            replies.push(self.apply_entry(&entry)?);
+        for group in prefetch::groups(batch.iter().flat_map(Block::entries)) {
+            if group.len() > 1 {
+                self.state.keys.prefetch(group.iter().filter_map(key_of_put));
+            }
+            for entry in &group {
+                replies.push(self.apply_entry(entry)?);
+            }
         }
         self.state.keys.release(before);
         Ok(())

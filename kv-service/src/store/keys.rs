@@ -3,6 +3,7 @@
 
 mod changes;
 mod leases;
+pub(super) mod prefetch;
 mod queue;
 mod tree;
 mod version;
@@ -76,6 +77,11 @@ impl Keys {
             0 => self.get(key),
             _ => self.changes.version_at(self.get(key).or_else(|| self.gone.get(key))?, revision),
         }
+    }
+
+    /// Returns the current versions of all keys, in ascending order. The iterator does not read them.
+    pub(super) fn current(&self) -> impl Iterator<Item = &Version> {
+        self.live.range((Bound::Unbounded, Bound::Unbounded))
     }
 
     /// Returns the keys in `range` that are greater than `after`, in ascending order, with their
@@ -241,15 +247,18 @@ impl Keys {
         self.changes.add(draft, Some(old), tombstone, changed_at)
     }
 
-    /// Adds a key of a snapshot, without history. Returns `None` if the key is not greater than all
-    /// keys that were added before.
+    /// Adds the version that a key had at the oldest readable revision. Returns `None` if the version is
+    /// newer, or if the key already has a version or a tombstone. The caller must then discard all keys.
     pub(super) fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
-        if self.live.count((Bound::Included(pair.key), Bound::Unbounded)) > 0 {
-            return None;
-        }
-        let (_, new) = self.live.set(pair.key, |_| Version::new(pair));
-        self.replaced(pair.key, None, Some(&new));
-        Some(())
+        let (old, new) = self.live.set(pair.key, |_| Version::new(pair));
+        self.replaced(pair.key, old.as_ref(), Some(&new));
+        let is_first = old.is_none() && self.gone.get(pair.key).is_none();
+        (is_first && new.revision() <= self.oldest_revision()).then_some(())
+    }
+
+    /// Returns the greatest key that exists.
+    pub(super) fn last_key(&self) -> Option<&[u8]> {
+        self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
     /// Makes `revision` the oldest readable revision.

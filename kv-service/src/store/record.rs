@@ -13,6 +13,7 @@
 //!   7 lease    id u64 | time to live u64 (ms) | index of the entry that granted it u64
 //!            | deadline u64 (cluster time, µs, or 0)
 //!   8 access   the users and roles, encoded by postcard
+//!   9 replaced a key with its value, as it was before its first change in the history
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
 //! All numbers are little-endian. The meaning of a kind or version never changes. Newer programs
@@ -34,6 +35,7 @@ pub(super) const PUT: u8 = 5;
 pub(super) const DELETE: u8 = 6;
 pub(super) const LEASE: u8 = 7;
 pub(super) const ACCESS: u8 = 8;
+pub(super) const REPLACED: u8 = 9;
 pub(super) const END: u8 = 255;
 
 /// The current version of all kinds of records.

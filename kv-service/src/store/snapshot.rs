@@ -1,10 +1,14 @@
 //! The format of snapshots: a stream of versioned records, in the same order on every node.
 //!
 //! ```text
-//! header | users and roles, if there are any | keys at the oldest readable revision, ascending
-//!        | changes since then, ascending by revision and key | leases, ascending
+//! header | users and roles, if there are any | keys without a change in the history, ascending
+//!        | the changes of the history, ascending by revision and key | leases, ascending
 //!        | sessions, ascending, each followed by its replies, ascending | end
 //! ```
+//! If a changed key existed at the oldest readable revision, that version comes directly before the
+//! key's first change. So the writer visits the keys and the history once each, and searches neither. The
+//! reader accepts that version at any earlier position too, because the result is the same state.
+//!
 //! The end record contains the counts of the other records, and the state hash. A restore compares
 //! both with the data that it has read. So a restore either results in exactly the saved state, or
 //! fails.
@@ -13,12 +17,12 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::mem;
 
 use bytes::Bytes;
-use kv_client::command::{KeyRange, KeyValue, Outcome, UserId};
+use kv_client::command::{KeyValue, Outcome, UserId};
 use kv_client::layout::Reader;
 use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
 
-use super::keys::{Change, Draft, Keys, Version};
+use super::keys::{Change, Draft, Keys, Version, prefetch};
 use super::record;
 use super::state::State;
 use super::{Applied, Lease};
@@ -38,18 +42,7 @@ impl SnapshotView for View {
         if state.access.revision() > 0 {
             out.write_all(&record::access(&state.access))?;
         }
-        let (mut base, mut changes) = (0, 0);
-        for version in keys.range(KeyRange::default(), &[], keys.oldest_revision()) {
-            record::write_pair(&mut out, record::KEY, &version.pair())?;
-            base += 1;
-        }
-        for Change { new, .. } in keys.history() {
-            match new.is_tombstone() {
-                true => out.write_all(&record::delete(new.revision(), new.key()))?,
-                false => record::write_pair(&mut out, record::PUT, &new.pair())?,
-            }
-            changes += 1;
-        }
+        let (base, changes) = write_keys(keys, &mut out)?;
         for lease in keys.leases.iter() {
             out.write_all(&record::lease(lease))?;
         }
@@ -65,6 +58,39 @@ impl SnapshotView for View {
         out.write_all(&record::end(counts, state.hash()))?;
         out.flush()
     }
+}
+
+/// Writes the keys and their history. Returns the number of keys at the oldest readable revision, and the
+/// number of changes since then.
+fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
+    let (mut base, mut changes) = (0, 0);
+    let is_before_history = |version: &&Version| version.revision() <= keys.oldest_revision();
+    for mut versions in prefetch::groups(keys.current()) {
+        prefetch::metadata(versions.iter().copied());
+        versions.retain(|version| is_before_history(version));
+        prefetch::values(versions.iter().copied());
+        for version in versions {
+            record::write_pair(out, record::KEY, &version.pair())?;
+            base += 1;
+        }
+    }
+    for group in prefetch::groups(keys.history()) {
+        let old = group.iter().filter_map(|change| change.old.as_ref());
+        prefetch::metadata(old.clone());
+        prefetch::values(old.filter(is_before_history).chain(group.iter().map(|change| &change.new)));
+        for Change { new, old, .. } in group {
+            if let Some(old) = old.as_ref().filter(is_before_history) {
+                record::write_pair(out, record::REPLACED, &old.pair())?;
+                base += 1;
+            }
+            match new.is_tombstone() {
+                true => out.write_all(&record::delete(new.revision(), new.key()))?,
+                false => record::write_pair(out, record::PUT, &new.pair())?,
+            }
+            changes += 1;
+        }
+    }
+    Ok((base, changes))
 }
 
 /// The reason why a snapshot cannot be restored. The store is empty after such an error.
@@ -190,7 +216,7 @@ impl Restored {
                 return is_second.then_some(());
             }
             record::KEY => 0,
-            record::PUT | record::DELETE => 1,
+            record::REPLACED | record::PUT | record::DELETE => 1,
             record::LEASE => 2,
             record::SESSION => 3,
             record::REPLY => 4,
@@ -202,10 +228,15 @@ impl Restored {
         if position < 3 && is_late {
             return None;
         }
-        self.counts[position] += 1;
+        self.counts[if record.kind == record::REPLACED { 0 } else { position }] += 1;
         let mut reader = Reader::new(&record.body);
         match record.kind {
-            record::KEY => self.state.keys.load(pair(&record.body)?),
+            record::KEY => {
+                let pair = pair(&record.body)?;
+                let follows = self.state.keys.last_key().is_none_or(|last| last < pair.key);
+                self.state.keys.load(pair).filter(|()| follows)
+            }
+            record::REPLACED => self.state.keys.load(pair(&record.body)?),
             record::PUT => {
                 let pair = pair(&record.body)?;
                 self.begin(pair.meta.mod_revision, pair.key)?;
@@ -296,7 +327,7 @@ impl Records<'_> {
         let mut head = [0; record::HEAD_BYTES];
         self.reader.read_exact(&mut head).map_err(read)?;
         let [kind, version, length @ ..] = head;
-        let known = matches!(kind, record::HEADER..=record::ACCESS | record::END);
+        let known = matches!(kind, record::HEADER..=record::REPLACED | record::END);
         if !known || version != record::VERSION {
             return Err(RestoreError::Newer { number, kind, version });
         }

@@ -102,6 +102,20 @@ fn restored(snapshot: &[u8]) -> Store {
 }
 
 #[test]
+fn a_large_store_applies_a_batch_like_single_entries() {
+    let put = |number: u32| Entry::command(None, 0, &put(number.to_string().as_bytes(), &[7; 70]));
+    let mut store = Store::new();
+    apply_all(&mut store, &(0..20_000).map(put).collect::<Vec<_>>());
+    let mut batch: Vec<_> = (0..100).map(|number| put(number * 331 % 30_000)).collect();
+    batch[3] = Entry::no_op();
+    batch[40].payload.truncate(ENVELOPE_BYTES + 3);
+    let (mut single, mut replies) = (store.clone(), Vec::new());
+    store.apply(&[block(20_001, &batch)], &mut replies).unwrap();
+    assert_eq!(batch.into_iter().map(|entry| apply_entry(&mut single, entry)).collect::<Vec<_>>(), replies);
+    assert_eq!(snapshot(&store), snapshot(&single));
+}
+
+#[test]
 fn an_entry_that_does_not_follow_the_last_one_stops_the_node() {
     let mut store = Store::new();
     apply_all(&mut store, &[Entry::no_op(), Entry::no_op()]);

@@ -11,8 +11,10 @@ mod tests;
 use std::ops::{Bound, Range};
 use std::{iter, mem};
 
+use arrayvec::ArrayVec;
 use triomphe::Arc;
 
+use super::prefetch::{self, AT_ONCE};
 use super::version::Version;
 use slots::{Keyed, Slots, WIDTH};
 
@@ -68,6 +70,27 @@ impl Tree {
                 Node::Branch(children) => node = &children[children.containing(key)?].node,
             }
         }
+    }
+
+    /// Loads the paths to at most [`AT_ONCE`] keys into the processor's cache, one level of the tree after
+    /// the other. Returns the versions that the keys probably have.
+    pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&Version, AT_ONCE> {
+        let mut paths: ArrayVec<_, AT_ONCE> = keys.iter().map(|key| (*key, &self.root)).collect();
+        let mut versions = ArrayVec::new();
+        while !paths.is_empty() {
+            prefetch::load(paths.iter().map(|(_, node)| node.touch() as u64));
+            paths.retain(|(key, node)| match *node {
+                Node::Leaf(leaf) => {
+                    versions.extend(leaf.guess(key));
+                    false
+                }
+                Node::Branch(children) => {
+                    *node = &children[children.containing(key).unwrap_or(0)].node;
+                    true
+                }
+            });
+        }
+        versions
     }
 
     /// Stores the version that `create` returns for the current version of `key`. Returns the old
@@ -148,6 +171,14 @@ impl Node {
         }
     }
 
+    /// See [`Slots::touch`].
+    fn touch(&self) -> usize {
+        match self {
+            Self::Leaf(versions) => versions.touch() | Arc::count(versions),
+            Self::Branch(children) => children.touch() | Arc::count(children),
+        }
+    }
+
     /// Returns the rank of `key` under this node. For a missing key, `Err` holds the rank it would have.
     fn rank(&self, key: &[u8]) -> Result<usize, usize> {
         match self {
@@ -183,6 +214,10 @@ impl Node {
     ) -> (Option<Version>, Version) {
         match self {
             Self::Leaf(versions) => {
+                // A copy of the leaf changes the reference count of each version.
+                if !versions.is_unique() {
+                    prefetch::metadata(versions.iter());
+                }
                 let versions = Arc::make_mut(versions);
                 let found = versions.search(key);
                 let new = create(found.ok().map(|at| &versions[at]));

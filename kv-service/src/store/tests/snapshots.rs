@@ -1,5 +1,7 @@
 use std::io;
 
+use kv_client::command::{Delete, Keys};
+
 use super::super::RestoreError;
 use super::*;
 
@@ -135,8 +137,8 @@ fn the_error_for_an_unknown_record_contains_its_kind() {
     let bytes = snapshot(&sample());
     let header = 38;
     let mut newer_kind = bytes.clone();
-    newer_kind[header] = 9;
-    assert!(matches!(refused(&newer_kind), RestoreError::Newer { number: 1, kind: 9, version: 1 }));
+    newer_kind[header] = 10;
+    assert!(matches!(refused(&newer_kind), RestoreError::Newer { number: 1, kind: 10, version: 1 }));
     let mut newer_version = bytes;
     newer_version[header + 1] = 2;
     let error = refused(&newer_version);
@@ -147,9 +149,9 @@ fn the_error_for_an_unknown_record_contains_its_kind() {
     );
 }
 
-#[test]
-fn records_in_the_wrong_order_are_refused() {
-    let bytes = snapshot(&sample());
+/// Returns the records of a snapshot of this store.
+fn records_of(store: &Store) -> Vec<Vec<u8>> {
+    let bytes = snapshot(store);
     let mut records = Vec::new();
     let mut rest = bytes.as_slice();
     while let Some(length) = rest.get(2..6) {
@@ -157,6 +159,37 @@ fn records_in_the_wrong_order_are_refused() {
         records.push(rest[..length].to_vec());
         rest = &rest[length..];
     }
+    records
+}
+
+#[test]
+fn a_replaced_version_comes_once_and_before_the_first_change_of_its_key() {
+    let mut store = sample();
+    let delete = one(Operation::Delete(Delete { keys: Keys::One(b"b"), previous: false }));
+    for command in [put(b"b", b"second"), delete, put(b"b", b"third")] {
+        apply(&mut store, &command);
+    }
+    let records = records_of(&store);
+    assert_eq!(records.iter().map(|record| record[0]).collect::<Vec<_>>()[..6], [1, 5, 9, 5, 6, 5]);
+    // The key `b` at revision 2, with the same body as in a record of the kind `KEY`.
+    let golden =
+        ["09012b000000", "0200000000000000", "0200000000000000", "0100000000000000", "0000000000000000"];
+    assert_eq!(hex(&records[2]), golden.concat() + "0100040000006274657874");
+    assert_eq!(records_of(&restored(&records.concat())), records);
+    let mut too_new = records.clone();
+    too_new[2][14] = 3;
+    assert!(matches!(refused(&too_new.concat()), RestoreError::Unfit { kind: 9, .. }));
+    for late in 3..6 {
+        let mut moved = records.clone();
+        moved[2..=late].rotate_left(1);
+        let error = refused(&moved.concat());
+        assert!(matches!(error, RestoreError::Unfit { kind: 9, .. }), "{late}: {error}");
+    }
+}
+
+#[test]
+fn records_in_the_wrong_order_are_refused() {
+    let mut records = records_of(&sample());
     assert_eq!(records.iter().map(|record| record[0]).collect::<Vec<_>>(), [1, 2, 5, 3, 4, 3, 255]);
     for (left, right) in [(0, 1), (1, 2), (2, 3), (3, 4)] {
         let mut swapped = records.clone();

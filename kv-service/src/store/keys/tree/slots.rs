@@ -44,11 +44,26 @@ impl<T: Keyed> Slots<T> {
             return Err(if key < &self.prefix[..] { 0 } else { self.len() });
         };
         let wanted = head(rest);
-        // The processor compares many heads at once, which is faster than a binary search.
-        let first = self.heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize;
+        let first = self.heads_before(wanted);
         let equal = self.heads[first..self.len()].iter().take_while(|head| **head == wanted).count();
         let found = self.items[first..first + equal].binary_search_by(|item| item.key().cmp(key));
         found.map(|at| first + at).map_err(|at| first + at)
+    }
+
+    /// Returns the item that probably has this key. Reads no item.
+    pub(super) fn guess(&self, key: &[u8]) -> Option<&T> {
+        self.items.get(self.heads_before(head(key.get(self.prefix.len()..)?)))
+    }
+
+    /// Reads each cache line that a search needs before it reads an item. The result has no meaning.
+    pub(super) fn touch(&self) -> usize {
+        let heads = self.heads[0] | self.heads[WIDTH / 2] | self.heads[WIDTH - 1];
+        self.prefix.len() | heads as usize | self.len()
+    }
+
+    fn heads_before(&self, wanted: u32) -> usize {
+        // The processor compares many heads at once, which is faster than a binary search.
+        self.heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize
     }
 
     /// Inserts an item at the position at which it belongs. The node must not be full.

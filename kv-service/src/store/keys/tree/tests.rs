@@ -42,6 +42,7 @@ fn compare(tree: &Tree, model: &Model, rng: &mut Rng) {
     for _ in 0..10 {
         let ends = [key(rng), key(rng)];
         assert_eq!(tree.get(&ends[0]).map(Version::revision), model.get(&ends[0]).copied());
+        assert!(tree.prefetch(&[&ends[0], &ends[1]]).len() <= 2);
         let bounds: Bounds<'_> = ends
             .each_ref()
             .map(|key| {
@@ -95,4 +96,16 @@ fn a_tree_merges_its_nodes_when_most_keys_are_removed() {
         tree.remove(&key.to_be_bytes()).unwrap();
     }
     assert_eq!(checked(&tree.root).0, 2);
+}
+
+#[test]
+fn a_prefetch_finds_keys_whose_heads_differ() {
+    let key = |number: u64| format!("key/{number:08}").into_bytes();
+    let mut tree = Tree::default();
+    for number in 0..5000 {
+        tree.set(&key(number), |_| Version::tombstone(&key(number), number));
+    }
+    let numbers = [0, 4999, 17, 17, 2048];
+    let found = tree.prefetch(&numbers.map(key).each_ref().map(Vec::as_slice));
+    assert_eq!(found.into_iter().map(Version::revision).collect::<Vec<_>>(), numbers);
 }

@@ -1,0 +1,63 @@
+//! Loads data into the processor's cache before the store needs it. Prefetching changes no result.
+//!
+//! In a large store, a put waits for about ten cache misses, and each miss depends on the previous one. The
+//! misses of different keys are independent. So if a short loop takes the same step for many keys, the
+//! processor overlaps their misses.
+
+use std::hint::black_box;
+use std::iter;
+
+use arrayvec::ArrayVec;
+
+use super::{Keys, Version};
+
+/// The maximum number of keys in one prefetch. Their data fits into the first-level cache.
+pub(super) const AT_ONCE: usize = 32;
+
+/// A store with fewer keys than this fits into the cache, so prefetching would only repeat work.
+const MANY_KEYS: u64 = 16_384;
+
+/// The number of bytes in a cache line.
+const LINE_BYTES: usize = 64;
+
+/// The number of prefetched cache lines of a value. The processor itself prefetches the rest of a long value.
+const VALUE_LINES: usize = 6;
+
+/// Computes the numbers, so that the processor loads the data that they come from.
+pub(super) fn load(numbers: impl Iterator<Item = u64>) {
+    black_box(numbers.fold(0, |all, number| all | number));
+}
+
+/// Splits the items into groups of at most [`AT_ONCE`].
+pub(in crate::store) fn groups<T>(
+    items: impl Iterator<Item = T>,
+) -> impl Iterator<Item = ArrayVec<T, AT_ONCE>> {
+    let mut items = items.fuse();
+    iter::repeat_with(move || items.by_ref().take(AT_ONCE).collect::<ArrayVec<_, _>>())
+        .take_while(|group| !group.is_empty())
+}
+
+/// Loads the metadata of the versions.
+pub(in crate::store) fn metadata<'a>(versions: impl Iterator<Item = &'a Version>) {
+    load(versions.map(Version::revision));
+}
+
+/// Loads the metadata and the values of the versions.
+pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version> + Clone) {
+    metadata(versions.clone());
+    let lines = versions.flat_map(|version| version.value().chunks(LINE_BYTES).take(VALUE_LINES));
+    load(lines.map(|line| line[line.len() - 1].into()));
+}
+
+impl Keys {
+    /// Loads the data that puts of these keys will read. `keys` has at most [`AT_ONCE`] items.
+    pub(in crate::store) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        if self.len() < MANY_KEYS {
+            return;
+        }
+        let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, AT_ONCE>>());
+        values(versions.iter().copied());
+        // A put looks up the position of the old version's revision in the history.
+        load(versions.iter().map(|version| self.changes.count_after(version.revision()) as u64));
+    }
+}
