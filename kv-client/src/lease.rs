@@ -66,7 +66,9 @@ impl Client {
 async fn renew(client: Client, id: u64, ends: watch::Sender<Countdown>) {
     loop {
         let current = *ends.borrow();
-        current.reaches(current.ttl * 2 / 3).await;
+        // The time is random, so that leases that were granted together are not renewed together.
+        let left = rand::random_range(current.ttl * 2 / 3..=current.ttl * 3 / 4);
+        current.reaches(left).await;
         let renewed = tokio::select! {
             biased;
             () = current.reaches(Duration::ZERO) => None,
@@ -126,8 +128,8 @@ impl Lease {
 
     /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller then has
     /// `margin` to stop its work. Choose a `margin` well below two thirds of the time to live. The guard
-    /// renews only when two thirds are left, so a larger margin makes this method return even though renewals
-    /// succeed.
+    /// may wait with a renewal until two thirds are left, so a larger margin makes this method return even
+    /// though renewals succeed.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {

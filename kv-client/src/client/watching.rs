@@ -5,7 +5,8 @@
 //! the same request to another node.
 //!
 //! Watches do not share connections with other requests, because a node accepts only a limited
-//! number of waiting requests on each connection.
+//! number of waiting requests on each connection. Each further connection for watches goes to the next
+//! endpoint, so that many watches spread over the cluster.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -45,6 +46,9 @@ pub(super) struct Lines(Mutex<Vec<Weak<Line>>>);
 #[derive(Debug)]
 struct Line {
     cluster: Arc<Cluster>,
+    /// The least number that no other `Line` had when this one was created. It selects the endpoint that the
+    /// watches ask first.
+    number: usize,
     /// The deadlines of the requests that dropped watches have left in flight, oldest first. A request cannot
     /// be cancelled, so it counts towards `PLACES` until its deadline.
     abandoned: Mutex<VecDeque<Limit>>,
@@ -58,7 +62,10 @@ impl Lines {
         let free = lines.iter().filter_map(Weak::upgrade).find(Line::has_room);
         free.unwrap_or_else(|| {
             let cluster = Arc::new(cluster.with_own_connections());
-            let line = Arc::new(Line { cluster, abandoned: Mutex::default() });
+            let is_free =
+                |number: &usize| lines.iter().filter_map(Weak::upgrade).all(|line| line.number != *number);
+            let number = (0..lines.len()).find(is_free).unwrap_or(lines.len());
+            let line = Arc::new(Line { cluster, number, abandoned: Mutex::default() });
             lines.push(Arc::downgrade(&line));
             line
         })
@@ -82,7 +89,7 @@ pub(crate) struct Watcher {
     /// The node list of the client that created this watch. The watch learns about new members from this
     /// list.
     known: Weak<Cluster>,
-    /// The number of failed requests. Modulo the number of nodes, it is the index of the node to ask next.
+    /// Modulo the number of nodes, the index of the node to ask next. Each failed request increases it.
     turn: usize,
     /// The request in flight. It is stored here so that it survives a cancelled call of `ask`.
     asking: Option<Asking>,
@@ -96,7 +103,8 @@ impl Watcher {
         let (line, known) = (client.lines.join(&client.cluster), Arc::downgrade(&client.cluster));
         line.cluster.add_nodes_of(&client.cluster);
         let client = Client { cluster: Arc::clone(&line.cluster), ..client.clone() };
-        Self { client, line, known, turn: 0, asking: None }
+        let turn = line.number % line.cluster.endpoints().len();
+        Self { client, line, known, turn, asking: None }
     }
 
     /// Sends the query to one node after the other until a node answers. If the call is cancelled,
@@ -135,7 +143,7 @@ async fn ask(client: Client, known: Weak<Cluster>, mut turn: usize, query: Watch
     }
     let body = Body::Watch(query);
     // `unusable` counts the nodes in a row that have failed with a permanent problem.
-    let (mut unusable, mut has_logged_in) = (0, false);
+    let (mut unusable, mut has_logged_in, first) = (0, false, turn);
     loop {
         let nodes = client.cluster.nodes();
         let node = &nodes[turn % nodes.len()];
@@ -151,7 +159,7 @@ async fn ask(client: Client, known: Weak<Cluster>, mut turn: usize, query: Watch
             return (turn, Err(Error::NotApplied(Cause::Refused(Box::new(node.failure(problem))))));
         }
         turn += 1;
-        if turn.is_multiple_of(nodes.len()) {
+        if (turn - first).is_multiple_of(nodes.len()) {
             // Other calls may have found new members since the watch was created.
             if let Some(known) = known.upgrade() {
                 client.cluster.add_nodes_of(&known);

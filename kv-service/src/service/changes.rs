@@ -1,5 +1,6 @@
 //! Answers the requests of watches.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,15 +15,15 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Service;
 use super::budget::Share;
 use super::reply::{Answered, Demand, Reply};
-use super::watches::Registration;
 use crate::store::{Changed, Position, Store};
 
 /// The initial and the maximum backoff while a watch waits for its client to read earlier answers.
 const LEAST_PAUSE: Duration = Duration::from_millis(20);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 
-/// The interval at which a waiting watch checks whether its client is still connected.
-const CHECK: Duration = Duration::from_secs(5);
+/// The longest time for which a watch request waits for a change. The limit also ends the requests of
+/// clients that are no longer connected.
+const LONGEST_POLL: Duration = Duration::from_secs(10);
 
 /// The result of reading the next changes.
 enum Look {
@@ -36,8 +37,8 @@ enum Look {
 }
 
 impl Service {
-    /// Answers a watch request as soon as a change matches. If none does, sends an empty answer shortly
-    /// before the time limit.
+    /// Answers a watch request as soon as a change matches. If none does, sends an empty answer before
+    /// the time limit.
     pub(super) fn watch(
         self: &Arc<Self>,
         query: WatchQuery,
@@ -50,8 +51,10 @@ impl Service {
         tokio::spawn(async move {
             let _until_answered = share;
             let now = Instant::now();
-            // Waits for only 90% of the remaining time, so that the answer is sent before the timeout.
-            let until = now + deadline.saturating_duration_since(now) * 9 / 10;
+            let longest = deadline.saturating_duration_since(now).min(LONGEST_POLL);
+            // The wait is random. Otherwise, watches that start together would always need their answers
+            // together, and would delay all other requests each time.
+            let until = now + rand::random_range(longest / 2..=longest * 9 / 10);
             let mut stopping = service.parts.stopping.clone();
             let answered = tokio::select! {
                 answered = service.next_changes(query, user, until, &reply) => answered,
@@ -84,11 +87,13 @@ impl Service {
         // library buffers that revision's changes until it learns that the revision is complete. So
         // the node must answer at the end of the revision, even if no more changes match.
         let continues = !query.after.is_empty();
-        let (mut pause, mut is_behind) = (LEAST_PAUSE, false);
+        let (mut pause, mut is_behind, mut is_woken) = (LEAST_PAUSE, false, false);
         loop {
-            let mut registration = match query.single() {
-                Some(key) => self.parts.shared.watches.register_key(key).await,
-                None => self.parts.shared.watches.register_range(&query.start, &query.end).await,
+            let registration = match query.single() {
+                // A woken watch almost always finds a change. If not, it registers and reads once more.
+                _ if mem::take(&mut is_woken) => None,
+                Some(key) => Some(self.parts.shared.watches.register_key(key).await),
+                None => Some(self.parts.shared.watches.register_range(&query.start, &query.end).await),
             };
             let starts = query.revision == 0;
             let permit = if is_behind { self.searches.acquire().await.ok() } else { None };
@@ -108,40 +113,22 @@ impl Service {
                 Err(refusal) => return Some(self.refused(refusal)),
             };
             let is_complete = starts || (continues && query.after.is_empty());
-            if !is_complete && !is_behind {
+            if let Some(mut registration) = registration.filter(|_| !is_complete && !is_behind) {
                 reply.waits(registration.id());
-                match self.wait(&mut registration, until, reply).await {
-                    Ok(revision) if revision > query.revision => {
-                        (query.revision, query.after) = (revision, Vec::new());
-                    }
-                    Ok(_) => {}
-                    Err(refusal) => return Some(self.refused(refusal)),
+                // The first revision that may contain a change of the watched keys.
+                let revision = match timeout_at(until, registration.woken()).await {
+                    Ok(Some(revision)) => revision,
+                    Ok(None) => return Some(self.refused(Refusal::NoLeader)),
+                    Err(_elapsed) => registration.unchanged_before().unwrap_or(0),
+                };
+                is_woken = true;
+                if revision > query.revision {
+                    (query.revision, query.after) = (revision, Vec::new());
                 }
             }
             if is_complete || Instant::now() >= until {
                 let (next, after) = (query.revision, query.after);
                 return Some(self.answered(Ok(Answer::Changes { count: 0, next, after }), Bytes::new()));
-            }
-        }
-    }
-
-    /// Waits for a change of the watched keys, but at most until the time `until`. Returns the
-    /// first revision that may contain such a change.
-    async fn wait(
-        &self,
-        registration: &mut Registration,
-        until: Instant,
-        reply: &Reply,
-    ) -> Result<u64, Refusal> {
-        loop {
-            let check_at = until.min(Instant::now() + CHECK);
-            match timeout_at(check_at, registration.woken()).await {
-                Ok(Some(revision)) => return Ok(revision),
-                Ok(None) => return Err(Refusal::NoLeader),
-                Err(_elapsed) if check_at == until || reply.demand() == Demand::Over => {
-                    return Ok(registration.unchanged_before().unwrap_or(0));
-                }
-                Err(_elapsed) => {}
             }
         }
     }

@@ -5,8 +5,9 @@
 //! against the registered watches. So a change needs processing time only for the watches that match it. A
 //! slow watch needs no queue, because its changes stay in the history.
 //!
-//! Invariant (no missed change): a watch registers before it reads the store. So for each change,
-//! either the watch sees it in that read, or the notifier matches it against the watch later.
+//! Invariant (no missed change): a watch waits only if it has registered before its last read of the
+//! store. So for each change, either the watch sees it in that read, or the notifier matches it against the
+//! watch later.
 
 mod ranges;
 
@@ -56,7 +57,7 @@ struct State {
     /// The position of the first change that the notifier task has not processed yet.
     next: Position,
     last_id: u64,
-    waiting: HashMap<u64, oneshot::Sender<u64>>,
+    waiting: foldhash::HashMap<u64, oneshot::Sender<u64>>,
     by_key: HashMap<Vec<u8>, SmallVec<[u64; 2]>>,
     ranges: Ranges,
 }
