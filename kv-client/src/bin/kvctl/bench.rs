@@ -115,7 +115,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
     if args.op == Operation::Get {
         fill(clients, &args).await?;
     }
-    let mut background = args.background.start(&clients[0], global, key).await?;
+    let background = args.background.start(global, key).await?;
     let from = Instant::now() + WARM_UP;
     let seconds = Duration::try_from_secs_f64(args.seconds).context("--seconds")?;
     let micros = Histogram::new_with_max(MOST_MICROS, 3).context("histogram")?;
@@ -135,10 +135,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
     while let Some(joined) = callers.join_next().await {
         joined.context("a caller")?;
     }
-    if let Some(failed) = background.try_join_next() {
-        return Err(failed?).context("a watch or a lease has ended during the measurement");
-    }
-    background.shutdown().await;
+    background.stop().await?;
     let mut tally = load.tally.lock().expect("all callers are done");
     tally.served(load.end);
     print(global.output, &args, connections, &tally)?;
@@ -150,20 +147,27 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
 
 /// Writes each key once.
 async fn fill(clients: &[Client], args: &BenchArgs) -> Result<()> {
-    let mut puts = JoinSet::new();
-    for (number, client) in (0..args.keys).zip(clients.iter().cycle()) {
-        if puts.len() >= args.callers as usize {
-            puts.join_next().await.context("a put in flight")???;
+    let puts = (0..args.keys).zip(clients.iter().cycle()).map(|(number, client)| {
+        let (client, value) = (client.clone(), payload(&mut rand::make_rng(), args.value_bytes));
+        async move { Ok(client.put(&key(number), &value).await.map(drop)?) }
+    });
+    run_all(puts, args.callers as usize).await.map(drop)
+}
+
+/// Runs the requests, at most `at_once` at a time. Returns their results in any order, or the first error.
+async fn run_all<T: Send + 'static>(
+    requests: impl Iterator<Item = impl Future<Output = Result<T>> + Send + 'static>,
+    at_once: usize,
+) -> Result<Vec<T>> {
+    let (mut running, mut results) = (JoinSet::new(), Vec::new());
+    let mut requests = requests.fuse();
+    loop {
+        for request in requests.by_ref().take(at_once - running.len()) {
+            running.spawn(request);
         }
-        let (client, value_bytes) = (client.clone(), args.value_bytes);
-        puts.spawn(async move {
-            client.put(&key(number), &payload(&mut rand::make_rng(), value_bytes)).await.map(drop)
-        });
+        let Some(joined) = running.join_next().await else { return Ok(results) };
+        results.push(joined??);
     }
-    while let Some(joined) = puts.join_next().await {
-        joined??;
-    }
-    Ok(())
 }
 
 /// Runs one caller until the benchmark ends.

@@ -1,18 +1,27 @@
 //! Background load for a benchmark: watches, leases and sessions that stay open during the measurement.
+//!
+//! The load stands for other programs. So it has its own client and thread, and the measured requests do not
+//! wait behind its tasks.
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context, Result, anyhow};
 use clap::Args;
 use kv_client::Client;
-use tokio::task::JoinSet;
+use tokio::runtime::Builder;
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
+use super::run_all;
 use crate::cli::Global;
 use crate::clients;
 
 const TTL: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Args)]
+/// The number of sessions, leases or watches that the load opens at the same time.
+const AT_ONCE: usize = 64;
+
+#[derive(Clone, Copy, Debug, Args)]
 pub(super) struct BackgroundArgs {
     /// Number of watches during the measurement, each for one of the keys
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -29,21 +38,56 @@ pub(super) struct BackgroundArgs {
     sessions: u64,
 }
 
+/// The running background load.
+pub(super) struct Background {
+    stop: oneshot::Sender<()>,
+    thread: JoinHandle<Result<()>>,
+}
+
 impl BackgroundArgs {
-    /// Starts the background load, and returns a task for each watch and each lease. The tasks run until they
-    /// fail. `key(n)` must return the benchmark's `n`th key in sort order.
-    pub(super) async fn start(
-        &self,
+    /// Starts the background load, and waits until all of it is open. `key(n)` must return the benchmark's
+    /// `n`th key in sort order.
+    pub(super) async fn start(self, global: &Global, key: fn(u64) -> Vec<u8>) -> Result<Background> {
+        let global = global.clone();
+        let ((opened, is_open), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
+        let run = async move {
+            let client = clients::connect(&global, true)?;
+            let mut tasks = self.open(&client, &global, key).await?;
+            _ = opened.send(());
+            _ = stopped.await;
+            let failed = tasks.try_join_next();
+            tasks.shutdown().await;
+            clients::close(&global, [client]).await;
+            let Some(failed) = failed else { return Ok(()) };
+            Err(failed?).context("a watch or a lease has ended during the measurement")
+        };
+        let thread = spawn_blocking(|| Builder::new_current_thread().enable_all().build()?.block_on(run));
+        let background = Background { stop, thread };
+        match is_open.await {
+            Ok(()) => Ok(background),
+            Err(closed) => background.stop().await.and(Err(closed.into())),
+        }
+    }
+
+    /// Opens the sessions, leases and watches, and returns a task for each watch and each lease. The tasks
+    /// run until they fail.
+    async fn open(
+        self,
         client: &Client,
         global: &Global,
         key: fn(u64) -> Vec<u8>,
     ) -> Result<JoinSet<anyhow::Error>> {
-        for _ in 0..self.sessions {
-            clients::connect(global, true)?.delete(key(u64::MAX)).await?;
-        }
+        let sessions = (0..self.sessions).map(|_| {
+            let client = clients::connect(global, true);
+            async move { Ok(client?.delete(key(u64::MAX)).await?) }
+        });
+        run_all(sessions, AT_ONCE).await?;
+        let leases = (0..self.leases).map(|_| {
+            let client = client.clone();
+            async move { Ok(client.lease(TTL).await?) }
+        });
         let mut tasks = JoinSet::new();
-        for _ in 0..self.leases {
-            let lease = client.lease(TTL).await?;
+        for lease in run_all(leases, AT_ONCE).await? {
             tasks.spawn(async move {
                 lease.lost().await;
                 anyhow!("lease {} is lost", lease.id())
@@ -51,8 +95,8 @@ impl BackgroundArgs {
         }
         let single = (0..self.watches).map(|number| client.watch(key(number)));
         let ranges = (0..self.range_watches).map(|_| client.watch_range(key(0), key(u64::MAX)));
-        for watch in single.chain(ranges) {
-            let mut watch = watch.start().await?;
+        let watches = single.chain(ranges).map(|watch| async { Ok(watch.start().await?) });
+        for mut watch in run_all(watches, AT_ONCE).await? {
             tasks.spawn(async move {
                 loop {
                     if let Err(error) = watch.next().await {
@@ -62,5 +106,13 @@ impl BackgroundArgs {
             });
         }
         Ok(tasks)
+    }
+}
+
+impl Background {
+    /// Stops the load. Fails if a part of it has ended earlier.
+    pub(super) async fn stop(self) -> Result<()> {
+        drop(self.stop);
+        self.thread.await?
     }
 }
