@@ -112,7 +112,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
                 Encoding::Json => self.text().await,
             }
         };
-        timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|_elapsed| Err(late()))
+        within(REQUEST_TIMEOUT, read).await
     }
 
     /// Reads the next request of a stream. Returns `None` after the last request. If the caller
@@ -145,7 +145,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
             }
             Ok::<_, Status>(())
         };
-        timeout(REST_TIMEOUT, rest).await.unwrap_or_else(|_elapsed| Err(late()))?;
+        within(REST_TIMEOUT, rest).await?;
         let share = self.share(length).await?;
         let message = self.rest.split_to(length).freeze();
         if length > SHORT_BYTES {
@@ -171,7 +171,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
                 }
             }
         };
-        let message = timeout(REST_TIMEOUT, read).await.unwrap_or_else(|_elapsed| Err(late()))?;
+        let message = within(REST_TIMEOUT, read).await?;
         if is_long && self.rest.len() <= SHORT_BYTES {
             self.rest = BytesMut::from(&self.rest[..]);
             self.reserved = (Share::none(), Share::none());
@@ -268,8 +268,10 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     }
 }
 
-fn late() -> Status {
-    Status::new(Code::DeadlineExceeded, "the request did not arrive in time")
+/// Runs `read`, and fails if it takes longer than `limit`.
+async fn within<T>(limit: Duration, read: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the request did not arrive in time");
+    timeout(limit, read).await.map_err(late)?
 }
 
 /// Returns the number of bytes to reserve for a request of this length.
