@@ -1,0 +1,195 @@
+//! Compares the synced writes per second of raft-log with those of the crate `raft-engine`.
+//!
+//! Usage: `cargo run --release --manifest-path xtask/raft-engine/Cargo.toml`. The logs are in the folder for
+//! temporary files. Each write is one entry. All logs remove old entries and overwrite existing files, as they
+//! do in a node that has run for a while. raft-engine creates these files when it opens, and raft-log creates
+//! them during the warm-up.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use raft::eraftpb::Entry;
+use raft_core::block::{BlockBuilder, EntryKind};
+use raft_core::fs::StdFs;
+use raft_core::snapshot::SnapshotMeta;
+use raft_core::storage::{LogEvent, LogStore, Sink, Write};
+use raft_core::{LogIndex, NodeId, Term, WriteId};
+use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
+use raft_log::{LogOptions, LogThread, SegmentedLog, create, open};
+
+const ROUNDS: usize = 7;
+/// In each round, each log gets this many turns. Short turns spread a slow phase of the disk over all logs.
+const TURNS: usize = 5;
+const TURN: Duration = Duration::from_millis(100);
+/// The number of turns before the measurement. At 5,000 syncs per second, raft-log fills two segments in them.
+const WARM_UP: usize = 80;
+/// The logs remove old entries after this many writes, and keep as many.
+const KEPT: u64 = 1024;
+
+/// Writes for one [`TURN`], and returns the total number of durable writes so far.
+type Turn = Box<dyn FnMut(Instant) -> u64>;
+
+struct Entries;
+
+impl MessageExt for Entries {
+    type Entry = Entry;
+
+    fn index(entry: &Entry) -> u64 {
+        entry.index
+    }
+}
+
+/// raft-engine writes on the threads of its callers, so each write in flight has its own thread and log.
+fn engine(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
+    let dir = folder.to_str().expect("a UTF-8 path").to_owned();
+    let config = Config {
+        dir,
+        prefill_for_recycle: true,
+        purge_threshold: ReadableSize::mb(256),
+        ..Config::default()
+    };
+    let engine = Engine::open(config).expect("a new folder");
+    let mut written = vec![0; in_flight as usize];
+    Box::new(move |end| {
+        let write = |group: u64, index: &mut u64| {
+            let mut batch = LogBatch::default();
+            while Instant::now() < end {
+                *index += 1;
+                let entry = Entry { index: *index, data: payload.clone().into(), ..Entry::default() };
+                batch.add_entries::<Entries>(group, &[entry]).expect("a small batch");
+                engine.write(&mut batch, true).expect("a disk that works");
+                if index.is_multiple_of(KEPT) {
+                    engine.compact_to(group, *index - KEPT);
+                }
+            }
+        };
+        thread::scope(|scope| {
+            for (group, index) in (1..).zip(&mut written) {
+                scope.spawn(move || write(group, index));
+            }
+        });
+        engine.purge_expired_files().expect("a disk that works");
+        written.iter().sum()
+    })
+}
+
+fn new_log(folder: &Path) -> (SegmentedLog<StdFs>, Receiver<LogEvent>) {
+    let (options, (sender, events)) = (LogOptions::default(), channel());
+    let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
+    create(folder, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a new folder");
+    let (log, _) = open(folder, StdFs, &options, &SnapshotMeta::NONE, sink).expect("just created");
+    (log, events)
+}
+
+fn submit(log: &mut impl LogStore, index: u64, payload: &[u8]) {
+    let mut builder = BlockBuilder::with_capacity(1, payload.len());
+    builder.push(EntryKind::Normal, &[payload]);
+    let block = builder.finish(LogIndex(index), Term(0)).expect("one entry");
+    log.submit(Write { id: WriteId(index), append: vec![block].into(), ..Write::default() });
+    if index.is_multiple_of(KEPT) {
+        log.compact(LogIndex(index - KEPT));
+    }
+}
+
+fn durable(events: &Receiver<LogEvent>) -> u64 {
+    match events.recv().expect("the log reports every write") {
+        LogEvent::Durable(id) => id.0,
+        event => panic!("{event:?}"),
+    }
+}
+
+/// The caller does all work of the log on its own thread, like a caller of raft-engine.
+fn stepped(folder: &Path, payload: Vec<u8>) -> Turn {
+    let ((mut log, events), mut written) = (new_log(folder), 0);
+    Box::new(move |end| {
+        while Instant::now() < end {
+            submit(&mut log, written + 1, &payload);
+            log.step();
+            written = durable(&events);
+            while log.prepare() {}
+        }
+        written
+    })
+}
+
+fn threaded(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
+    let (log, events) = new_log(folder);
+    let (mut log, mut submitted, mut written) = (LogThread::spawn(log).expect("a thread"), 0, 0);
+    Box::new(move |end| {
+        loop {
+            while submitted < written + in_flight && Instant::now() < end {
+                submitted += 1;
+                submit(&mut log, submitted, &payload);
+            }
+            if written == submitted {
+                return written;
+            }
+            written = durable(&events);
+        }
+    })
+}
+
+/// One of the compared logs.
+struct Contender {
+    name: &'static str,
+    turn: Turn,
+    written: u64,
+    /// The writes per second in each round.
+    rates: [f64; ROUNDS],
+}
+
+impl Contender {
+    fn new(name: &'static str, turn: Turn) -> Self {
+        Self { name, turn, written: 0, rates: [0.0; ROUNDS] }
+    }
+
+    /// Runs one turn. Returns the writes per second.
+    fn run(&mut self) -> f64 {
+        let (began, before) = (Instant::now(), self.written);
+        self.written = (self.turn)(began + TURN);
+        (self.written - before) as f64 / began.elapsed().as_secs_f64()
+    }
+}
+
+fn median(mut values: [f64; ROUNDS]) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[ROUNDS / 2]
+}
+
+fn compare(in_flight: u64, bytes: usize) {
+    let dir = tempfile::tempdir().expect("a folder for temporary files");
+    let folder = |name| dir.path().join(name);
+    let payload = || (0..bytes).map(|at| (at * 7919 % 251) as u8).collect();
+    let mut logs = vec![
+        Contender::new("raft-engine", engine(&folder("engine"), payload(), in_flight)),
+        Contender::new("LogThread", threaded(&folder("threaded"), payload(), in_flight)),
+    ];
+    if in_flight == 1 {
+        logs.push(Contender::new("SegmentedLog", stepped(&folder("stepped"), payload())));
+    }
+    for log in &mut logs {
+        (0..WARM_UP).for_each(|_| _ = log.run());
+    }
+    let count = logs.len();
+    for turn in 0..ROUNDS * TURNS {
+        for at in turn..turn + count {
+            let log = &mut logs[at % count];
+            log.rates[turn / TURNS] += log.run() / TURNS as f64;
+        }
+    }
+    for Contender { name, rates, .. } in &logs {
+        let ratio = median(std::array::from_fn(|round| rates[round] / logs[0].rates[round]));
+        println!("{in_flight:>2} in flight, {bytes:>4} B  {name:<12} {:>7.0}/s  {ratio:.2}x", median(*rates));
+    }
+}
+
+fn main() {
+    for in_flight in [1, 64] {
+        for bytes in [128, 1024] {
+            compare(in_flight, bytes);
+        }
+    }
+}
