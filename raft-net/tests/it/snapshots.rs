@@ -221,19 +221,8 @@ async fn a_transfer_to_a_removed_member_ends() {
 #[tokio::test(start_paused = true)]
 async fn the_sender_never_sends_more_chunks_than_it_has_credit_for() {
     let wires = Wires::default();
-    let mut listener = wires.network.listen("n2:1");
-    let mut one = Node::start(&wires, local(1), options());
-    one.transport.set_configuration(&configuration(&[local(1), local(2)]));
-    let offer = offer(6 * CHUNK as u64);
-    one.transport.send_snapshot(id(2), offer.clone(), source(&offer));
-    let mut raw = loop {
-        let (mut raw, hello) = Raw::accept(&mut listener).await;
-        raw.welcome(local(2).hello(hello.body.lane, Some(id(1)))).await;
-        if hello.body.lane == Lane::Snapshot {
-            break raw;
-        }
-    };
-    assert_eq!(raw.snapshot_message().await, SnapshotMessage::Offer(offer.clone()));
+    let (mut one, mut listener, offer) = start_sender(&wires, 6);
+    let mut raw = receive_offer(&mut listener, &offer).await;
     raw.send_snapshot_message(&SnapshotMessage::Have { chunks: ChunkSet::default(), credit: 2 }).await;
     let chunk = |number| SnapshotMessage::Chunk { number, bytes: chunk(&offer, number) };
     assert_eq!(raw.snapshot_message().await, chunk(0));
@@ -251,9 +240,8 @@ async fn the_sender_never_sends_more_chunks_than_it_has_credit_for() {
     assert!(sent(&mut one, 2).await);
 }
 
-/// Accepts the next snapshot connection of node 1, and answers that the receiver has the chunks before
-/// `first`. Reads the chunk `first`, and returns the connection.
-async fn receive_one_chunk(listener: &mut MemoryListener, offer: &SnapshotOffer, first: u64) -> Raw {
+/// Accepts the next snapshot connection of node 1, and reads its offer.
+async fn receive_offer(listener: &mut MemoryListener, offer: &SnapshotOffer) -> Raw {
     let mut raw = loop {
         let (mut raw, hello) = Raw::accept(listener).await;
         raw.welcome(local(2).hello(hello.body.lane, Some(id(1)))).await;
@@ -262,6 +250,13 @@ async fn receive_one_chunk(listener: &mut MemoryListener, offer: &SnapshotOffer,
         }
     };
     assert_eq!(raw.snapshot_message().await, SnapshotMessage::Offer(offer.clone()));
+    raw
+}
+
+/// Answers the next offer: the receiver has the chunks before `first`. Reads the chunk `first`, and returns
+/// the connection.
+async fn receive_one_chunk(listener: &mut MemoryListener, offer: &SnapshotOffer, first: u64) -> Raw {
+    let mut raw = receive_offer(listener, offer).await;
     let mut chunks = ChunkSet::default();
     for number in 0..first {
         chunks.insert(number);
@@ -272,9 +267,9 @@ async fn receive_one_chunk(listener: &mut MemoryListener, offer: &SnapshotOffer,
     raw
 }
 
-/// Starts node 1, which sends a snapshot of three chunks to the returned listener.
-fn start_sender(wires: &Wires) -> (Node, MemoryListener, SnapshotOffer) {
-    let (listener, offer) = (wires.network.listen("n2:1"), offer(3 * CHUNK as u64));
+/// Starts node 1, which sends a snapshot of this many chunks to the returned listener.
+fn start_sender(wires: &Wires, chunks: u64) -> (Node, MemoryListener, SnapshotOffer) {
+    let (listener, offer) = (wires.network.listen("n2:1"), offer(chunks * CHUNK as u64));
     let mut one = Node::start(wires, local(1), options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));
     one.transport.send_snapshot(id(2), offer.clone(), source(&offer));
@@ -284,7 +279,7 @@ fn start_sender(wires: &Wires) -> (Node, MemoryListener, SnapshotOffer) {
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_transfer_continues_with_the_same_file() {
     let wires = Wires::default();
-    let (mut one, mut listener, offer) = start_sender(&wires);
+    let (mut one, mut listener, offer) = start_sender(&wires, 3);
     for first in 0..2 {
         drop(receive_one_chunk(&mut listener, &offer, first).await);
         // The receiver restarts.
@@ -298,10 +293,29 @@ async fn an_interrupted_transfer_continues_with_the_same_file() {
     assert!(sent(&mut one, 2).await, "the node sees one successful transfer");
 }
 
+/// The second connection starts with the same chunks as the first one, and lasts longer than the time for
+/// reconnecting.
+#[tokio::test(start_paused = true)]
+async fn a_transfer_continues_after_each_connection_that_delivered_chunks() {
+    let wires = Wires::default();
+    let (_one, mut listener, offer) = start_sender(&wires, 4);
+    drop(receive_one_chunk(&mut listener, &offer, 0).await);
+    let mut raw = receive_one_chunk(&mut listener, &offer, 0).await;
+    for number in 1..3 {
+        tokio::time::sleep(options().stall_timeout * 2 / 3).await;
+        raw.send_snapshot_message(&SnapshotMessage::Credit { chunks: 1 }).await;
+        let bytes = chunk(&offer, number);
+        assert_eq!(raw.snapshot_message().await, SnapshotMessage::Chunk { number, bytes });
+    }
+    drop(raw);
+    let resumed = receive_one_chunk(&mut listener, &offer, 2);
+    tokio::time::timeout(options().stall_timeout, resumed).await.expect("the sender reconnects");
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_transfer_fails_if_the_receiver_does_not_return() {
     let wires = Wires::default();
-    let (mut one, mut listener, offer) = start_sender(&wires);
+    let (mut one, mut listener, offer) = start_sender(&wires, 3);
     drop(receive_one_chunk(&mut listener, &offer, 0).await);
     drop(listener);
     assert!(!sent(&mut one, 2).await);
@@ -310,7 +324,7 @@ async fn an_interrupted_transfer_fails_if_the_receiver_does_not_return() {
 #[tokio::test(start_paused = true)]
 async fn a_transfer_fails_if_the_receiver_keeps_losing_its_chunks() {
     let wires = Wires::default();
-    let (mut one, mut listener, offer) = start_sender(&wires);
+    let (mut one, mut listener, offer) = start_sender(&wires, 3);
     let mut attempts = 0;
     let lose_chunks = async {
         while attempts < 50 {
@@ -339,6 +353,7 @@ async fn a_receiver_that_is_not_ready_after_an_interruption_gets_the_offer_again
     }
     wires.cut("n2:1");
     assert!(!received(&mut two).await);
+    tokio::time::sleep(options().stall_timeout / 2).await;
     wires.mend("n2:1");
     let (transfer, _) = offered(&mut two, 1).await;
     two.transport.refuse_snapshot(transfer);

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::rng::Rng;
@@ -65,7 +64,7 @@ struct Sender<'a> {
     source: Option<Box<dyn ChunkSource>>,
     /// The bytes of all chunks that were sent, on all connections.
     sent: u64,
-    /// The least number of missing chunks that the receiver has reported, or `usize::MAX` before its first report.
+    /// The least number of chunks that the receiver has lacked, or `usize::MAX` before its first answer.
     missing: usize,
 }
 
@@ -77,22 +76,25 @@ impl Sender<'_> {
     async fn run(&mut self) -> Result<(), TransferError> {
         let options = &self.shared.options;
         let mut backoff = Backoff::new(options.backoff, Rng::new(options.jitter_seed ^ self.to.get()));
-        // The end of the last attempt in which the receiver had more chunks than before.
-        let mut interrupted_at = None;
+        // The end of the last attempt in which the receiver had more chunks than before, and the first refusal
+        // since then.
+        let (mut interrupted_at, mut refused_at) = (None, None);
         loop {
             let before = self.missing;
             let Err(error) = self.attempt().await else { return Ok(()) };
             if self.missing < before {
-                interrupted_at = Some(Instant::now());
+                (interrupted_at, refused_at) = (Some(Instant::now()), None);
                 backoff.reset();
             }
-            let patience = match error {
-                TransferError::Connection(_) => options.stall_timeout,
+            let retry_until = interrupted_at.and_then(|at| match error {
+                TransferError::Connection(_) => Some(at + options.stall_timeout),
                 // The receiver refuses offers until it has closed its file of the failed connection.
-                TransferError::Refused => options.backoff.longest,
-                _ => Duration::ZERO,
-            };
-            if interrupted_at.is_none_or(|at| at.elapsed() >= patience) {
+                TransferError::Refused => {
+                    Some(*refused_at.get_or_insert_with(Instant::now) + options.backoff.longest)
+                }
+                _ => None,
+            });
+            if retry_until.is_none_or(|until| Instant::now() >= until) {
                 return Err(error);
             }
             tracing::debug!(peer = %self.to, %error, "snapshot transfer interrupted; reconnecting");
@@ -113,13 +115,17 @@ impl Sender<'_> {
             _ => return Err(unexpected("have or refuse")),
         };
         let missing = (0..self.offer.info.chunk_count()).filter(|&number| !have.contains(number));
-        self.missing = self.missing.min(missing.clone().count());
+        let mut unwritten = missing.clone().count();
+        self.missing = self.missing.min(unwritten);
         for number in missing {
             while credit == 0 {
-                match next_message(stream).await? {
-                    SnapshotMessage::Credit { chunks } => credit = chunks,
-                    _ => return Err(unexpected("credit")),
-                }
+                let SnapshotMessage::Credit { chunks } = next_message(stream).await? else {
+                    return Err(unexpected("credit"));
+                };
+                credit = chunks;
+                // The receiver grants one credit for each chunk that it has written.
+                unwritten = unwritten.saturating_sub(chunks as usize);
+                self.missing = self.missing.min(unwritten);
             }
             let bytes = self.read(number).await.map_err(|source| TransferError::Source { number, source })?;
             let length = bytes.len() as u64;
