@@ -286,7 +286,7 @@ pub trait SnapshotStore {
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
     /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is
-    /// first used.
+    /// first used. It stays valid after newer snapshots are published, unless the store needs its disk space.
     fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)>;
 
     /// Returns a sink for a snapshot from a leader. The sink creates the file when it is first used. A second

@@ -195,6 +195,16 @@ pub enum TransferError {
         /// Last entry of the snapshot.
         last: EntryId,
     },
+    /// The disk is full, so the store has removed the snapshot while it was being sent. The store has a newer
+    /// snapshot.
+    #[error(
+        "snapshot transfer of entry {last}: the disk is full, so this older snapshot was removed; the next \
+         transfer sends the newest one"
+    )]
+    Removed {
+        /// Last entry of the removed snapshot.
+        last: EntryId,
+    },
     /// The caller called the methods of `ChunkSink` in the wrong order. `have` must be the first call, and no
     /// call may follow `finish` or an error.
     #[error(
@@ -251,6 +261,7 @@ impl From<TransferError> for io::Error {
             }
             TransferError::NotNewer { .. }
             | TransferError::Superseded { .. }
+            | TransferError::Removed { .. }
             | TransferError::OutOfOrder { .. } => io::ErrorKind::InvalidInput,
         };
         Self::new(kind, error)

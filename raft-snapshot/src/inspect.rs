@@ -4,7 +4,6 @@
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use raft_core::fs::{File, Fs};
 use raft_core::snapshot::SnapshotInfo;
@@ -50,7 +49,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             file => file.map_err(failed("open the file", &path))?,
         };
-        let read = Verified::read(file, options.chunk_bytes, options.state_version, &AtomicBool::new(false));
+        let read = Verified::read(file, &options);
         let contents = read.and_then(|snapshot| snapshot.check_name(last)).map(|snapshot| {
             let info = snapshot.info.clone();
             let reader = BodyReader::new(path.clone(), Arc::new(snapshot), options.state_version);

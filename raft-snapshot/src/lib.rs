@@ -103,6 +103,7 @@ mod format;
 mod inbox;
 mod inspect;
 mod layout;
+mod lock;
 mod name;
 mod options;
 mod page;

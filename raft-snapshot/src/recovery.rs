@@ -10,7 +10,6 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
 
 use raft_core::fs::Fs;
 use raft_core::snapshot::SnapshotInfo;
@@ -173,7 +172,7 @@ fn examine<F: Fs>(
     let file = folder.open_file(&path)?;
     sync_file(&file, &path)?;
     drop_cache(&file, &path)?;
-    let read = Verified::read(file, options.chunk_bytes, options.state_version, &AtomicBool::new(false));
+    let read = Verified::read(file, options);
     match read.and_then(|snapshot| snapshot.check_name(last)) {
         Ok(snapshot) => Ok(Ok(snapshot)),
         Err(flaw) if flaw.is_damage() => Ok(Err(flaw.of(path))),

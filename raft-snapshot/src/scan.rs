@@ -6,21 +6,16 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_core::fs::File;
 use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
 use raft_core::types::EntryId;
 
-use crate::error::Closing;
 use crate::flaw::Flaw;
 use crate::format::{TRAILER_BYTES, Trailer, decode_header};
 use crate::layout::{Layout, file_bytes};
+use crate::options::Options;
 use crate::page::{self, Pages};
-
-/// After reading this many bytes, a scan removes the file from the page cache. So a large file does not push
-/// the data of other files out of the cache.
-const CACHED_BYTES: u64 = 32 << 20;
 
 /// One pass over a file. The scan verifies the header first. It verifies each page before returning the
 /// page's content, and the digest before reporting the end of the file.
@@ -83,10 +78,6 @@ impl<F: File> Scan<F> {
             return Ok(false);
         };
         self.page.resize(length, 0);
-        if offset / CACHED_BYTES != (offset + length as u64) / CACHED_BYTES {
-            // After an error, the pages only stay in the cache.
-            _ = self.file.drop_cache();
-        }
         page::read(&*self.file, &mut self.page, offset)?;
         self.unread = 0..self.layout.pages.open(self.next_page, &self.page)?.len();
         self.hasher.update(&self.page);
@@ -109,23 +100,26 @@ pub(crate) struct Verified<F> {
 }
 
 impl<F: File> Verified<F> {
-    /// Reads and verifies the whole file. Returns an error soon after `closing` is set.
-    pub(crate) fn read(
+    /// Reads and verifies the whole file.
+    pub(crate) fn read(file: F, options: &Options) -> Result<Self, Flaw> {
+        Self::read_with(file, options, |_, _| Ok(()))
+    }
+
+    /// Like [`read`](Self::read), but calls `after_page` with the file and the length of each page's body. An
+    /// error of `after_page` ends the scan.
+    pub(crate) fn read_with(
         file: F,
-        chunk_bytes: u32,
-        newest_state: u32,
-        closing: &AtomicBool,
+        &Options { chunk_bytes, state_version, .. }: &Options,
+        mut after_page: impl FnMut(&F, usize) -> io::Result<()>,
     ) -> Result<Self, Flaw> {
         let file = Arc::new(file);
-        let mut scan = Scan::begin(Arc::clone(&file), newest_state)?;
+        let mut scan = Scan::begin(Arc::clone(&file), state_version)?;
         loop {
             let length = scan.fill()?.len();
             if length == 0 {
                 break;
             }
-            if closing.load(Ordering::Relaxed) {
-                return Err(Flaw::Read { offset: 0, length: 0, source: io::Error::other(Closing) });
-            }
+            after_page(&file, length).map_err(|source| Flaw::Read { offset: 0, length: 0, source })?;
             scan.consume(length);
         }
         let (pages, digest) = (scan.layout.pages, scan.digest());

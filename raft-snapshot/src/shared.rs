@@ -1,24 +1,29 @@
 //! The state that the store shares with its worker, sinks, sources and readers.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use raft_core::fs::Fs;
+use raft_core::fs::{File, Fs};
 use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer};
 use raft_core::types::EntryId;
 
-use crate::error::FsError;
+use crate::error::{Closing, FsError};
 use crate::flaw::FileError;
 use crate::folder::{Folder, drop_cache};
 use crate::inbox::Inbox;
+use crate::lock::lock;
 use crate::name::Name;
 use crate::options::Options;
 use crate::reader::BodyReader;
 use crate::scan::Verified;
 use crate::sink::FileSink;
-use crate::source::FileSource;
+use crate::source::Sources;
+
+/// After reading this many bytes of a new file back, the store removes the file from the page cache. So a
+/// large file does not push the data of other files out of the cache.
+const CACHED_BYTES: usize = 32 << 20;
 
 /// The state of one store. Only the worker publishes snapshots.
 pub(crate) struct Shared<F: Fs> {
@@ -26,13 +31,14 @@ pub(crate) struct Shared<F: Fs> {
     pub(crate) options: Options,
     latest: Mutex<Option<Arc<Verified<F::File>>>>,
     inbox: Mutex<Inbox<F::File>>,
+    sources: Sources<F::File>,
     sinks: AtomicU64,
 }
 
 impl<F: Fs> Shared<F> {
     pub(crate) fn new(folder: Folder<F>, options: Options, latest: Option<Verified<F::File>>) -> Self {
         let (latest, inbox) = (Mutex::new(latest.map(Arc::new)), Mutex::new(Inbox::default()));
-        Self { folder, options, latest, inbox, sinks: AtomicU64::new(0) }
+        Self { folder, options, latest, inbox, sources: Sources::new(), sinks: AtomicU64::new(0) }
     }
 
     /// The newest published snapshot. Never waits for the disk.
@@ -64,7 +70,16 @@ impl<F: Fs> Shared<F> {
     {
         let file = self.folder.open_file(path)?;
         drop_cache(&file, path)?;
-        let read = Verified::read(file, self.options.chunk_bytes, self.options.state_version, closing);
+        let mut cached = 0;
+        let read = Verified::read_with(file, &self.options, |file, length| {
+            cached += length;
+            if cached >= CACHED_BYTES {
+                cached = 0;
+                // After an error, the pages only stay in the cache.
+                _ = file.drop_cache();
+            }
+            if closing.load(Ordering::Relaxed) { Err(io::Error::other(Closing)) } else { Ok(()) }
+        });
         read.map_err(|flaw| flaw.of(path).into())
     }
 
@@ -83,7 +98,13 @@ impl<F: Fs> Shared<F> {
     pub(crate) fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)> {
         let snapshot = self.latest()?;
         let (info, path) = (snapshot.info.clone(), self.path_of(&snapshot));
-        Some((info, Box::new(FileSource::new(path, snapshot))))
+        Some((info, Box::new(self.sources.open(path, snapshot))))
+    }
+
+    /// Ends the transfers of all snapshots except the newest one, so that removing their files frees disk
+    /// space. Returns whether there was such a transfer.
+    pub(crate) fn close_older_sources(&self) -> bool {
+        self.sources.close_before(self.last())
     }
 
     /// Implements [`SnapshotStore::reader`](raft_core::storage::SnapshotStore::reader).
@@ -102,9 +123,4 @@ impl<F: Fs> Shared<F> {
     fn path_of(&self, snapshot: &Verified<F::File>) -> PathBuf {
         self.folder.path_of(Name::Snapshot(snapshot.info.meta.last))
     }
-}
-
-/// Ignores poisoning, because each change under these locks is a single assignment.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

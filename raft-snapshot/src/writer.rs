@@ -132,8 +132,13 @@ impl<'a, F: File> FileWriter<'a, F> {
         self.file.sync_data()?;
         self.file.drop_cache()?;
         self.failed = false;
-        // The pause ends early if the store closes.
-        thread::park_timeout(self.piece.1.elapsed().min(LONGEST_PAUSE));
+        let end = Instant::now() + self.piece.1.elapsed().min(LONGEST_PAUSE);
+        // A store that closes unparks this thread.
+        while !self.closing.load(Ordering::Relaxed)
+            && let Some(rest) = end.checked_duration_since(Instant::now())
+        {
+            thread::park_timeout(rest);
+        }
         self.piece = (self.offset, Instant::now());
         Ok(())
     }

@@ -262,6 +262,31 @@ fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
     assert_eq!(snapshots(&fs), [file_name(20), file_name(30)]);
 }
 
+/// A removed file occupies disk space while a source has it open.
+#[test]
+fn a_full_disk_closes_the_sources_of_older_snapshots() {
+    for is_received in [false, true] {
+        let fs = disk();
+        let mut store = Store::open(&fs);
+        let [mut older, mut newest] = [10, 20].map(|index| {
+            store.create(index);
+            store.files.source().unwrap().1
+        });
+        older.read_chunk(0).unwrap();
+        fs.fill_up();
+        if is_received {
+            let (info, mut source) = from_another_node(30);
+            transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
+        } else {
+            store.files.create(meta_at(30), Box::new(State(vec![7; 700])));
+            assert!(matches!(only(store.run()), SnapshotEvent::Created(_)));
+        }
+        let error = older.read_chunk(0).unwrap_err().to_string();
+        assert!(error.contains("the disk is full"), "{error}");
+        newest.read_chunk(0).unwrap();
+    }
+}
+
 #[test]
 fn a_partial_file_is_removed_when_a_newer_snapshot_makes_it_useless() {
     let fs = disk();
