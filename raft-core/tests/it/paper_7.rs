@@ -276,12 +276,18 @@ fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     }
 }
 
-#[test]
-fn a_leader_keeps_at_most_max_lag_bytes_for_a_transfer() {
+/// Node 1 sends its snapshot to node 3, and keeps at most 1 MiB of log for it.
+fn transfer_to_node_3() -> Network {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
     let mut net = outdated_follower_under(&options, ["a", "b", "c"]);
     net.heartbeats(1, 2);
     assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    net
+}
+
+#[test]
+fn a_leader_keeps_at_most_max_lag_bytes_for_a_transfer() {
+    let mut net = transfer_to_node_3();
     net.node(1).proposes(&"a".repeat(2 << 20)).unwrap();
     net.heartbeats(1, 1);
     net.node(1).takes_snapshot();
@@ -292,10 +298,7 @@ fn a_leader_keeps_at_most_max_lag_bytes_for_a_transfer() {
 /// until the transfer has failed, although the follower does not answer.
 #[test]
 fn a_silent_peer_keeps_its_entries_until_its_transfer_fails() {
-    let options = Options { max_lag_bytes: 1 << 20, ..options() };
-    let mut net = outdated_follower_under(&options, ["a", "b", "c"]);
-    net.heartbeats(1, 2);
-    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+    let mut net = transfer_to_node_3();
     net.isolate(3);
     for (has_failed, base) in [(false, 5), (true, 7)] {
         net.node(1).proposes("more").unwrap();

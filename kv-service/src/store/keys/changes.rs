@@ -1,10 +1,10 @@
 //! The history: the changes of each revision since the last compaction.
 
-use std::hint::black_box;
 use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use super::prefetch;
 use super::queue::Queue;
 use super::version::Version;
 
@@ -143,9 +143,9 @@ impl Changes {
     /// Computes the `earlier` links of new changes. Until then, such a link equals `previous`, so
     /// searches are correct but skip nothing.
     fn link(&mut self, positions: Range<u64>) {
-        // Older changes are rarely in the processor's cache. Reading them in a separate pass lets
-        // the processor overlap the cache misses.
-        black_box(positions.clone().filter_map(|position| self.last_two_links(position)).count());
+        // Older changes are rarely in the processor's cache.
+        let links = positions.clone().filter_map(|position| self.last_two_links(position));
+        prefetch::load(links.map(|(_, earlier)| earlier.skipped));
         for position in positions {
             // If the last two links skip the same number of changes, the new link skips the changes of
             // both. So the lengths of the links are the digits of a skew binary number.

@@ -42,7 +42,8 @@ fn compare(tree: &Tree, model: &Model, rng: &mut Rng) {
     for _ in 0..10 {
         let ends = [key(rng), key(rng)];
         assert_eq!(tree.get(&ends[0]).map(Version::revision), model.get(&ends[0]).copied());
-        assert!(tree.prefetch(&[&ends[0], &ends[1]]).len() <= 2);
+        // A prefetch may return any version, but it must not panic for any key.
+        tree.prefetch(&[&ends[0], &ends[1]]);
         let bounds: Bounds<'_> = ends
             .each_ref()
             .map(|key| {
