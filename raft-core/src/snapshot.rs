@@ -120,7 +120,7 @@ pub trait ChunkSource: Send {
     /// Returns the bytes of chunk `number`. [`SnapshotInfo::chunk_range`] determines the length of the chunk.
     ///
     /// # Errors
-    /// The file is missing or damaged. The transfer fails.
+    /// The file is missing or damaged, or the store has closed it to free disk space. The transfer fails.
     fn read_chunk(&mut self, number: u64) -> io::Result<Bytes>;
 }
 
@@ -150,8 +150,8 @@ pub trait ChunkSink: Send {
     /// newest snapshot.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] if chunks are missing or the digest is different, or an error of the
-    /// disk.
+    /// [`io::ErrorKind::InvalidData`] if chunks are missing or the digest is different. Errors of the disk
+    /// are returned too.
     fn finish(&mut self) -> io::Result<()>;
 }
 

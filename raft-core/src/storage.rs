@@ -217,7 +217,8 @@ pub enum VoteFloor {
 /// * **Full disks** do not stop the store. The store reports [`LogEvent::Full`] before a write has to wait
 ///   for disk space. Later writes also wait, in order, and the store loses none of them. Storing the hard
 ///   state needs no additional space, so it succeeds on a full disk unless it is queued behind blocked
-///   entries. A store can also be opened on a full disk.
+///   entries. A store can also be opened on a full disk. If a sync fails because the disk is full, the store
+///   may sync again, but only after it has written all unsynced bytes again.
 /// * **Reads** return durable entries with verified payloads. The answer contains all requested entries that
 ///   the log has, up to the limit `max_bytes`. The first entry can exceed `max_bytes`. A read during a
 ///   truncation can return removed entries. The caller detects them by comparing their terms with its log in
@@ -286,7 +287,8 @@ pub trait SnapshotStore {
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
     /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is
-    /// first used. It stays valid after newer snapshots are published, unless the store needs its disk space.
+    /// first used. It stays valid after newer snapshots are published, unless the transfer stalls and the
+    /// disk is full.
     fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)>;
 
     /// Returns a sink for a snapshot from a leader. The sink creates the file when it is first used. A second

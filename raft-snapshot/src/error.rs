@@ -195,7 +195,7 @@ pub enum TransferError {
         /// Last entry of the snapshot.
         last: EntryId,
     },
-    /// The disk is full, so the store has removed the snapshot while it was being sent. The store has a newer
+    /// The disk is full, and the transfer had stalled, so the store has closed its file. The store has a newer
     /// snapshot.
     #[error(
         "snapshot transfer of entry {last}: the disk is full, so this older snapshot was removed; the next \

@@ -48,7 +48,8 @@
 //! * **A crash or an error never loses a published snapshot.** The store keeps two snapshots, in case the
 //!   newer one is damaged. If the disk has no room for the next snapshot, the store first removes the older one.
 //! * **Sources and readers stay valid** when their snapshot is removed, because they keep the file open. A
-//!   *source* reads chunks for sending, and a *reader* reads the state for restoring.
+//!   *source* reads chunks for sending, and a *reader* reads the state for restoring. The exception is a full
+//!   disk: then the store closes the sources of older snapshots whose transfers have stalled.
 //! * **Transfers resume**, even after a restart. A later transfer with the same digest continues the partial
 //!   file, and requests only the chunks that are missing or damaged.
 //!

@@ -101,10 +101,10 @@ impl<F: Fs> Shared<F> {
         Some((info, Box::new(self.sources.open(path, snapshot))))
     }
 
-    /// Ends the transfers of all snapshots except the newest one, so that removing their files frees disk
-    /// space. Returns whether there was such a transfer.
-    pub(crate) fn close_older_sources(&self) -> bool {
-        self.sources.close_before(self.last())
+    /// Ends the stalled transfers of all snapshots except the newest one, so that removing their files frees
+    /// disk space. Returns whether there was such a transfer.
+    pub(crate) fn close_stalled_sources(&self) -> bool {
+        self.sources.close_stalled(self.last())
     }
 
     /// Implements [`SnapshotStore::reader`](raft_core::storage::SnapshotStore::reader).

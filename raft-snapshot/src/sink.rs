@@ -100,7 +100,7 @@ impl<F: Fs> FileSink<F> {
     /// Removes all snapshots except the newest one, and makes all removals durable.
     fn remove_older_snapshots(&self) -> Result<(), FsError> {
         let (folder, newest) = (&self.shared.folder, self.shared.last());
-        self.shared.close_older_sources();
+        self.shared.close_stalled_sources();
         for name in folder.names()? {
             if matches!(name, Name::Snapshot(last) if last < newest) {
                 folder.remove(&folder.path_of(name))?;

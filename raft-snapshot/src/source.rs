@@ -1,8 +1,8 @@
 //! Sends a published snapshot.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
+use std::{io, mem};
 
 use bytes::Bytes;
 use raft_core::fs::File;
@@ -14,20 +14,26 @@ use crate::layout::read_range;
 use crate::lock::lock;
 use crate::scan::Verified;
 
-/// The open file of a source, or `None` after [`Sources::close_before`] has closed it.
-type Slot<F> = Mutex<Option<Arc<Verified<F>>>>;
+/// The part of a source that the store can reach.
+struct Slot<F> {
+    /// The open file, or `None` after the store has closed it.
+    snapshot: Option<Arc<Verified<F>>>,
+    /// Whether the source was created or read after the last call of [`Sources::close_stalled`].
+    was_used: bool,
+}
 
 /// Reads the chunks of a published snapshot. The source verifies each chunk, so that damage is found before
 /// the chunk is sent. It keeps the file open, because the store may unlink the file during the transfer.
 pub(crate) struct FileSource<F> {
     path: PathBuf,
     last: EntryId,
-    slot: Arc<Slot<F>>,
+    slot: Arc<Mutex<Slot<F>>>,
 }
 
 /// The sources of a store. An unlinked file occupies disk space while a source has it open, and a transfer
-/// has no time limit. So on a full disk, the store closes the sources of older snapshots.
-pub(crate) struct Sources<F>(Mutex<Vec<Weak<Slot<F>>>>);
+/// has no time limit. So on a full disk, the store closes the stalled sources of older snapshots. A transfer
+/// that makes progress continues, because a restart after each new snapshot could prevent it from ever ending.
+pub(crate) struct Sources<F>(Mutex<Vec<Weak<Mutex<Slot<F>>>>>);
 
 impl<F: File> Sources<F> {
     pub(crate) const fn new() -> Self {
@@ -36,25 +42,35 @@ impl<F: File> Sources<F> {
 
     /// Creates a source for the snapshot at `path`.
     pub(crate) fn open(&self, path: PathBuf, snapshot: Arc<Verified<F>>) -> FileSource<F> {
-        let (last, slot) = (snapshot.info.meta.last, Arc::new(Mutex::new(Some(snapshot))));
+        let last = snapshot.info.meta.last;
+        let slot = Arc::new(Mutex::new(Slot { snapshot: Some(snapshot), was_used: true }));
         let mut slots = lock(&self.0);
         slots.retain(|slot| slot.strong_count() > 0);
         slots.push(Arc::downgrade(&slot));
         FileSource { path, last, slot }
     }
 
-    /// Closes the sources of the snapshots that end before `newest`. Returns whether there was
-    /// such a source. Closing a large unlinked file can take long, so no lock is held meanwhile.
-    pub(crate) fn close_before(&self, newest: EntryId) -> bool {
+    /// Closes each source that was not used since the previous call, and whose snapshot ends before `newest`.
+    /// Returns whether there was such a source.
+    pub(crate) fn close_stalled(&self, newest: EntryId) -> bool {
         let slots: Vec<_> = lock(&self.0).iter().filter_map(Weak::upgrade).collect();
-        let take = |slot: &Arc<Slot<F>>| lock(slot).take_if(|snapshot| snapshot.info.meta.last < newest);
+        let take = |slot: &Arc<Mutex<Slot<F>>>| {
+            let mut slot = lock(slot);
+            let is_stalled = !mem::take(&mut slot.was_used);
+            slot.snapshot.take_if(|snapshot| is_stalled && snapshot.info.meta.last < newest)
+        };
+        // Closing a large unlinked file can take long, so `count` drops each file after the unlock.
         slots.iter().filter_map(take).count() > 0
     }
 }
 
 impl<F: File> ChunkSource for FileSource<F> {
     fn read_chunk(&mut self, number: u64) -> io::Result<Bytes> {
-        let snapshot = lock(&self.slot).clone().ok_or(TransferError::Removed { last: self.last })?;
+        let snapshot = {
+            let mut slot = lock(&self.slot);
+            slot.was_used = true;
+            slot.snapshot.clone().ok_or(TransferError::Removed { last: self.last })?
+        };
         let Verified { info, pages, file } = &*snapshot;
         let Some((offset, length)) = info.chunk_range(number) else {
             let chunks = info.chunk_count();

@@ -114,7 +114,7 @@ impl<F: Fs> Worker<F> {
         let had_parts = self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, &*view);
         let is_full = written.as_ref().is_err_and(JobError::is_full);
-        let had_sources = is_full && self.shared.close_older_sources();
+        let had_sources = is_full && self.shared.close_stalled_sources();
         if is_full && (had_parts || had_sources || self.published.len() > 1) {
             // The disk is full, so remove all published snapshots except the newest, and retry. Sync the
             // folder, because journaling file systems reuse the space of a removed file only after the

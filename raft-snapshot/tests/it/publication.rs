@@ -264,24 +264,26 @@ fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
 
 /// A removed file occupies disk space while a source has it open.
 #[test]
-fn a_full_disk_closes_the_sources_of_older_snapshots() {
+fn a_full_disk_closes_the_stalled_sources_of_older_snapshots() {
     for is_received in [false, true] {
         let fs = disk();
         let mut store = Store::open(&fs);
-        let [mut older, mut newest] = [10, 20].map(|index| {
+        let [mut stalled, mut active, mut newest] = [10, 20, 30].map(|index| {
             store.create(index);
             store.files.source().unwrap().1
         });
-        older.read_chunk(0).unwrap();
-        fs.fill_up();
-        if is_received {
-            let (info, mut source) = from_another_node(30);
-            transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
-        } else {
-            store.files.create(meta_at(30), Box::new(State(vec![7; 700])));
-            assert!(matches!(only(store.run()), SnapshotEvent::Created(_)));
+        fs.set_capacity(Some(0));
+        for _ in 0..2 {
+            if is_received {
+                let (info, mut source) = from_another_node(40);
+                transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
+            } else {
+                store.files.create(meta_at(40), Box::new(State(vec![7; 700])));
+                assert!(matches!(only(store.run()), SnapshotEvent::Failed { .. }));
+            }
+            active.read_chunk(0).unwrap();
         }
-        let error = older.read_chunk(0).unwrap_err().to_string();
+        let error = stalled.read_chunk(0).unwrap_err().to_string();
         assert!(error.contains("the disk is full"), "{error}");
         newest.read_chunk(0).unwrap();
     }

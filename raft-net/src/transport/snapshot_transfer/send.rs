@@ -123,9 +123,7 @@ impl Sender<'_> {
                     return Err(unexpected("credit"));
                 };
                 credit = chunks;
-                // The receiver grants one credit for each chunk that it has written.
-                unwritten = unwritten.saturating_sub(chunks as usize);
-                self.missing = self.missing.min(unwritten);
+                self.count_written(&mut unwritten, chunks);
             }
             let bytes = self.read(number).await.map_err(|source| TransferError::Source { number, source })?;
             let length = bytes.len() as u64;
@@ -138,10 +136,16 @@ impl Sender<'_> {
         loop {
             match next_message(stream).await? {
                 SnapshotMessage::Finished { .. } => return Ok(()),
-                SnapshotMessage::Credit { .. } => {}
+                SnapshotMessage::Credit { chunks } => self.count_written(&mut unwritten, chunks),
                 _ => return Err(unexpected("finished")),
             }
         }
+    }
+
+    /// Records progress. The receiver grants one credit for each chunk that it has written.
+    fn count_written(&mut self, unwritten: &mut usize, credit: u32) {
+        *unwritten = unwritten.saturating_sub(credit as usize);
+        self.missing = self.missing.min(*unwritten);
     }
 
     /// Reads a chunk on a background thread.
