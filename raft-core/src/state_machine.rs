@@ -21,8 +21,8 @@ pub const LONG_COST: u64 = 1000;
 ///   also receives no-ops and configurations, so it can track the log index by counting entries. After
 ///   [`restore`](Self::restore), the node continues with the entry after the snapshot.
 /// * **Errors.** If the application refuses a command, for example because a condition is false, it returns
-///   the refusal as a *reply*. An error of the state machine stops the node, because later entries cannot be
-///   applied without the failed one.
+///   the refusal as a *reply*. If [`apply`](Self::apply) returns `Err`, the node stops, because it must not
+///   skip an entry.
 pub trait StateMachine: Send + 'static {
     /// The result of one entry. The caller that proposed the entry receives this result.
     type Reply: Send + 'static;

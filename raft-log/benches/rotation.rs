@@ -1,8 +1,8 @@
 //! Measures the latency of single appends over several segments, to show whether the log pauses at the end of
 //! a segment.
 //!
-//! `cargo bench -p raft-log --bench rotation [-- FOLDER]`: FOLDER is on the disk to measure. The default is
-//! the folder for temporary files. Needs 768 MiB of free space.
+//! `cargo bench -p raft-log --bench rotation [-- FOLDER]`: measures the disk that holds FOLDER. The default
+//! is the folder for temporary files. Needs 768 MiB of free space.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -32,9 +32,9 @@ const POLL: Duration = Duration::from_secs(10);
 /// The longest pause before a watch retries, after it has tried every node without success.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of requests on one [`Line`]: one for each watch, plus those that dropped watches have
-/// left in flight. The value is below a connection's limit of 1024, so that the client can still request the
-/// list of members.
+/// The maximum number of requests on one [`Line`] (a connection that watches share). Each watch has one
+/// request, which counts until it is answered, even if the watch is dropped. The value is below a connection's
+/// limit of 1024, so that the client can still request the list of members.
 const PLACES: usize = 1000;
 
 /// The connections of all watches.

@@ -16,7 +16,7 @@ pub(crate) struct Fault {
     pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
 }
 
-/// Faults that need the same programs.
+/// A group of faults that are injected with the same external programs.
 struct Group {
     title: &'static str,
     /// The programs that the faults need, with their Debian packages. Faults that need programs

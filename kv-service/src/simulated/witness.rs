@@ -22,7 +22,7 @@ const MAX_RENEWALS: u64 = 2;
 #[derive(Debug)]
 pub(super) struct Witness {
     model: Model,
-    /// The next query of each watch. Each watch can continue on any node.
+    /// The next query of each watch. The witness sends it to the node that it checks next.
     watches: Vec<WatchQuery>,
     /// The owners of all leases, by the index of the entry that granted the lease.
     owners: BTreeMap<u64, Owner>,

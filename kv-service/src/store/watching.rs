@@ -11,8 +11,8 @@ use super::keys::{Change, Version};
 /// The maximum number of changes that one read visits, so that the read is quick.
 const QUICK_CHANGES: usize = 1000;
 
-/// If the watched range has at most this many keys, a read first checks when they last changed. If
-/// none has changed since the watch's position, the read does not search the history.
+/// If the watched range has at most this many keys, a read first checks the last revision of each key.
+/// If none has changed since the watch's position, the read does not search the history.
 const QUICK_KEYS: usize = 100;
 
 /// The maximum size of the records in an answer, in bytes. The limit is small, because the answers

@@ -17,8 +17,8 @@ fn hears(node: &mut Machine, from: u64, message: Message) {
     node.takes(Event::Transport(TransportEvent::Message { from: id(from), message }));
 }
 
-/// Regression test for openraft#1816: a node stops if its state machine returns too few replies for a batch.
-/// Otherwise each later caller would get the reply to another command.
+/// Regression test for openraft#1816: a node must stop if its state machine returns too few replies for a
+/// batch. Otherwise each later caller would get the reply to another command.
 #[test]
 fn a_missing_reply_stops_the_node() {
     let mut cluster = Cluster::alone(Settings::default());

@@ -24,7 +24,7 @@ const ROUNDS: usize = 7;
 /// In each round, each log gets this many turns. Short turns spread a slow phase of the disk over all logs.
 const TURNS: usize = 5;
 const TURN: Duration = Duration::from_millis(100);
-/// The number of turns before the measurement. At 5,000 syncs per second, raft-log fills two segments in them.
+/// The number of turns before the measurement. They last long enough for raft-log to start reusing segments.
 const WARM_UP: usize = 80;
 /// The logs remove old entries after this many writes, and keep as many.
 const KEPT: u64 = 1024;

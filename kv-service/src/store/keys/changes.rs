@@ -41,7 +41,7 @@ pub(in crate::store) struct Changes {
 struct End {
     /// The position after the last change of the revision.
     position: u64,
-    /// The value of [`Changes::added`] after the revision.
+    /// The estimated memory of all changes through the revision, in bytes. See [`Changes::added`].
     added: u64,
 }
 

@@ -1,6 +1,6 @@
 //! Background load for a benchmark: watches, leases and sessions that stay open during the measurement.
 //!
-//! The load stands for other programs. So it has its own client and thread, and the measured requests do not
+//! The load simulates other programs. So it has its own client and thread, and the measured requests do not
 //! wait behind its tasks.
 
 use std::time::Duration;

@@ -41,8 +41,8 @@ const CANDIDATE_BYTES: usize = 4 << 10;
 /// The pause between two checks for leases that have ended in etcd.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
 
-/// The new cluster starts at etcd's current revision plus this number. The revisions of the two
-/// clusters do not overlap unless etcd makes this many changes during the import.
+/// The new cluster starts at etcd's current revision plus this number. So the new cluster reuses none
+/// of etcd's revisions, unless etcd makes this many changes during the import.
 const SKIPPED: u64 = 1_000_000_000;
 
 /// The maximum number of attempts for a transaction that fails because a copied lease has expired.
@@ -55,8 +55,9 @@ const START_AGAIN: &str = "delete all keys of the new cluster, and start again";
 pub(crate) struct EtcdArgs {
     /// Copy all keys of a running etcd, and follow their changes until you press Ctrl-C
     ///
-    /// The new cluster must be empty. Stop the clients of etcd, press Ctrl-C, and start the clients with the
-    /// addresses of the new cluster. Values and leases are the same; revisions and versions are new.
+    /// The new cluster must be empty. When the copy is complete, stop the clients of etcd. Then press Ctrl-C to
+    /// end the import, and start the clients with the addresses of the new cluster.
+    /// Values and leases are the same; revisions and versions are new.
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
     from_etcd: Vec<String>,
     /// CA certificate that verifies etcd, as a PEM file, if etcd uses TLS

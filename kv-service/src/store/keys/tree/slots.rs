@@ -66,7 +66,7 @@ impl<T: Keyed> Slots<T> {
         self.heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize
     }
 
-    /// Inserts an item at the position at which it belongs. The node must not be full.
+    /// Inserts an item at the position `at`. The keys must stay sorted, and the node must not be full.
     pub(super) fn insert(&mut self, at: usize, item: T) {
         let head = item.key().strip_prefix(&self.prefix[..]).filter(|_| !self.is_empty()).map(head);
         self.items.insert(at, item);
