@@ -42,8 +42,7 @@ fn compare(tree: &Tree, model: &Model, rng: &mut Rng) {
     for _ in 0..10 {
         let ends = [key(rng), key(rng)];
         assert_eq!(tree.get(&ends[0]).map(Version::revision), model.get(&ends[0]).copied());
-        // A prefetch may return any version, but it must not panic for any key.
-        tree.prefetch(&[&ends[0], &ends[1]]);
+        assert!(tree.prefetch(&[&ends[0], &ends[1]]).len() <= 2);
         let bounds: Bounds<'_> = ends
             .each_ref()
             .map(|key| {
