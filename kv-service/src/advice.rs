@@ -13,6 +13,11 @@ pub(crate) const REPLACE: &str = "\
     if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
+/// The advice for a running node that has lost its snapshot.
+pub(crate) const AWAIT_SNAPSHOT: &str = "\
+    the node serves no data until the leader has sent a new snapshot. If no other member exists or can lead, put back \
+    the snapshot file, or see kvd snapshot restore --help";
+
 /// The advice for a node of the old cluster after `kvd recover` has created a new cluster from another node.
 /// Error messages append this text to their description of the problem.
 pub(crate) const LEFT_BEHIND: &str = "\

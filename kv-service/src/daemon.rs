@@ -38,7 +38,7 @@ pub use error::RunError;
 use crate::bootstrap::{Note, join_cluster};
 use crate::clock;
 use crate::config::{Address, Config};
-use crate::data_folder::{DataFolder, Opened};
+use crate::data_folder::{DataFolder, Opened, Peers};
 use crate::etcd::OPEN_BYTES;
 use crate::network::Network;
 use crate::replica::{Connected, Wired};
@@ -171,7 +171,8 @@ impl Daemon {
             peers::refuse_other_cluster(&config.dir, &local, &ancestors, &connector).await?;
         }
         let channels = node::channels();
-        let opened = folder.open(&config.log, &channels.0)?;
+        let peers = Peers::among(&config.join, config.peer_address.as_str());
+        let opened = folder.open(&config.log, &channels.0, peers)?;
         refuse_other_member(&config, &opened)?;
         // An interrupted `kvd recover` can leave the node's current cluster in `ancestors`, which
         // must list only its former clusters.

@@ -14,9 +14,10 @@
 //! whole folder. A folder that is refused is unchanged, and the error lists all problems.
 //!
 //! Invariant (one-identity): a node id is created only if there is neither a log nor a snapshot. If
-//! there is a snapshot but no log, the node has lost its term and vote. If the log starts after the
-//! end of the newest valid snapshot, the node has lost acknowledged entries. The program refuses
-//! the folder in both cases.
+//! there is a snapshot but no log, the node has lost its term and vote, and the program refuses the folder.
+//!
+//! If the log starts after the end of the newest valid snapshot, the node has lost a snapshot. Only another
+//! member can replace that snapshot, so the program refuses the folder unless the node has peers.
 
 mod ancestors;
 mod error;
@@ -44,6 +45,8 @@ use raft_snapshot::{SnapshotFiles, SnapshotThread};
 use rand::TryRng;
 use rand::rngs::SysRng;
 
+use crate::advice::AWAIT_SNAPSHOT;
+
 pub use error::FolderError;
 
 const LOCK: &str = "LOCK";
@@ -58,6 +61,23 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct DataFolder {
     path: PathBuf,
     _lock: <StdFs as Fs>::Lock,
+}
+
+/// Whether a node may have peers that can replace a lost snapshot. The folder cannot tell, because the lost
+/// snapshot contained the list of members.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Peers {
+    /// The options of the node name another node.
+    Listed,
+    /// The node may be the only member of its cluster.
+    Unknown,
+}
+
+impl Peers {
+    /// The peers of a node with the peer address `own` and the addresses `join` in its `--join` list.
+    pub(crate) fn among(join: &[impl ToString], own: &str) -> Self {
+        if join.iter().any(|address| address.to_string() != own) { Self::Listed } else { Self::Unknown }
+    }
 }
 
 /// The contents of the data folder. The threads of the log and of the snapshot store have not started yet.
@@ -85,6 +105,8 @@ pub(crate) struct Started {
 pub(crate) struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
+    /// The entry before the first one of the log, if no valid snapshot covers it.
+    lost_through: Option<EntryId>,
 }
 
 impl DataFolder {
@@ -135,20 +157,29 @@ impl DataFolder {
     }
 
     /// Opens the contents of the folder. A new folder gets a node id and an empty log.
-    pub(crate) fn open(&self, options: &LogOptions, sinks: &Sinks) -> Result<Opened, FolderError> {
+    pub(crate) fn open(
+        &self,
+        options: &LogOptions,
+        sinks: &Sinks,
+        peers: Peers,
+    ) -> Result<Opened, FolderError> {
         let options_of_snapshots = raft_snapshot::Options::default();
         let looked = SnapshotFiles::look(&self.path.join(SNAPSHOTS), StdFs, options_of_snapshots)?;
         let newest = looked.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
-        let open = || raft_log::open(&log_path, StdFs, options, &newest, sinks.log.clone());
-        let (is_fresh, opened) = match open() {
+        let open = |floor| raft_log::open(&log_path, StdFs, options, floor, sinks.log.clone());
+        let (is_fresh, opened) = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
                 if newest.last != EntryId::ZERO || !looked.damaged().is_empty() {
                     return Err(self.log_missing(looked));
                 }
                 raft_log::create(&log_path, StdFs, options, mint_node_id()?)?;
-                (true, open())
+                (true, open(newest.last))
             }
+            Err(raft_log::OpenError::EntriesLost { base, .. }) => match peers {
+                Peers::Listed => (false, open(base)),
+                Peers::Unknown => return Err(self.snapshot_lost(base, looked)),
+            },
             opened => (false, opened),
         };
         let (log, raft_log::Opened { node_id, recovered, report, .. }) = match opened {
@@ -158,9 +189,20 @@ impl DataFolder {
                 return Err(FolderError::Log { source, damaged });
             }
         };
+        let lost_through = Some(recovered.base).filter(|base| base.index > newest.last.index);
+        // `--join` can list former members. A configuration in the log is newer than the lost one.
+        let is_alone = recovered.configurations.last().is_some_and(|(_, newest)| newest.members().len() == 1);
+        if let Some(base) = lost_through.filter(|_| is_alone) {
+            return Err(self.snapshot_lost(base, looked));
+        }
         let (snapshots, found) = looked.mend(sinks.snapshots.clone());
-        let findings = Findings { log: report, snapshots: found };
+        let findings = Findings { log: report, snapshots: found, lost_through };
         Ok(Opened { node_id, recovered, findings, is_fresh, newest_snapshot: newest, log, snapshots })
+    }
+
+    fn snapshot_lost(&self, base: EntryId, looked: raft_snapshot::Findings<StdFs>) -> FolderError {
+        let whole = looked.latest().map_or(EntryId::ZERO, |info| info.meta.last);
+        FolderError::SnapshotLost { path: self.path.clone(), base, whole, damaged: damaged_files(looked) }
     }
 
     fn log_missing(&self, looked: raft_snapshot::Findings<StdFs>) -> FolderError {
@@ -178,7 +220,7 @@ impl Opened {
         self.recovered.hard_state.cluster_id
     }
 
-    /// The newest configuration in the log or the snapshot.
+    /// The newest configuration in the log or the snapshot. It can be outdated if a snapshot is lost.
     pub(crate) fn configuration(&self) -> Option<&Configuration> {
         let in_log = self.recovered.configurations.last().map(|(_, configuration)| configuration);
         in_log.or(self.newest_snapshot.configuration.as_deref())
@@ -237,6 +279,9 @@ impl Findings {
             tracing::warn!(
                 "one of the two copies of term and vote was incomplete; restored it from the other one"
             );
+        }
+        if let Some(base) = self.lost_through {
+            tracing::error!("the snapshot that covers entry {base} is damaged or missing: {AWAIT_SNAPSHOT}");
         }
         if let Some(base) = self.log.reset_to {
             tracing::info!(%base, "the log ends before the newest snapshot; it continues after the snapshot");

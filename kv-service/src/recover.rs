@@ -25,7 +25,7 @@ use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
 use crate::config::Encryption;
-use crate::data_folder::{DataFolder, FolderError, Opened, mint_cluster_id};
+use crate::data_folder::{DataFolder, FolderError, Opened, Peers, mint_cluster_id};
 use crate::network::Network;
 
 pub use others::Alive;
@@ -94,7 +94,7 @@ impl Survivor {
         }
         let folder = DataFolder::lock(dir)?;
         let (sinks, events) = sinks();
-        let opened = folder.open(&LogOptions::default(), &sinks)?;
+        let opened = folder.open(&LogOptions::default(), &sinks, Peers::Unknown)?;
         let new_cluster = mint_cluster_id()?;
         let recovery =
             recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)

@@ -51,7 +51,7 @@ pub use error::StartError;
 
 use crate::bootstrap::join_cluster;
 use crate::config::Address;
-use crate::data_folder::{DataFolder, Opened, Started};
+use crate::data_folder::{DataFolder, Opened, Peers, Started};
 use crate::network::Network;
 use crate::room;
 
@@ -165,7 +165,8 @@ impl<M: StateMachine> Replica<M> {
         })?;
         let folder = DataFolder::lock(&dir)?;
         let channels = node::channels();
-        let opened = folder.open(&LogOptions::default(), &channels.0)?;
+        let opened =
+            folder.open(&LogOptions::default(), &channels.0, Peers::among(&replicas, address.as_str()))?;
         let local = Local {
             node_id: opened.node_id,
             name,

@@ -379,6 +379,7 @@ impl Service {
         match error {
             ReadError::NotLeader { leader } => self.not_leader(leader),
             ReadError::Busy { .. } => Refusal::Busy,
+            ReadError::StateLost => Refusal::NotApplied(Reason::NothingApplied),
             ReadError::Stopped => Refusal::NotApplied(Reason::Stopping),
             _ => Refusal::NotApplied(Reason::LeadershipLost),
         }

@@ -129,10 +129,14 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Whether this node leads, or a leader has contacted it recently.
+    /// Whether this node leads, or a leader has contacted it recently. Also true if the check is impossible.
     async fn is_in_touch(&mut self, observation: &Observation) -> bool {
         // A node that has stopped needs no check.
         let Some(status) = self.node.status().await else { return true };
+        // A node that has lost its snapshot has lost its list of members too.
+        if status.raft.has_lost_snapshot() {
+            return true;
+        }
         let silent = status.raft.leader_silent_for;
         if observation.role == RoleName::Leader || silent.is_some_and(|silent| silent < self.election_timeout)
         {

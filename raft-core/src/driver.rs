@@ -172,6 +172,9 @@ pub struct Driver<L, T, S, M: StateMachine> {
     transport: T,
     snapshots: S,
     applier: Applier<M>,
+    /// The entry before the first one of the recovered log. The state is before this entry only if the node
+    /// has lost its snapshot.
+    base_at_start: LogIndex,
     proposals: Proposals,
     /// The proposals of the current batch.
     gathering: BlockBuilder,
@@ -189,6 +192,8 @@ pub struct Driver<L, T, S, M: StateMachine> {
     newest_snapshots: [LogIndex; 2],
     /// Whether reading the newest snapshot failed while the transport was sending it to a peer.
     unreadable: Unreadable,
+    /// A peer needs a snapshot that covers this entry, see [`Effect::CreateSnapshot`].
+    peer_needs: LogIndex,
     turns: Turns,
     /// `Raft` allows the log to be compacted through this index.
     unneeded: LogIndex,
@@ -233,6 +238,7 @@ where
         let healing_pause = options.election_timeout.saturating_mul(HEALING_PAUSE);
         let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         Ok(Self {
+            base_at_start: recovered.base.index,
             raft: Raft::new(id, options, seed, now, recovered, snapshot)?,
             log,
             transport,
@@ -250,6 +256,7 @@ where
             told_cluster: None,
             newest_snapshots: [applied.index, LogIndex::ZERO],
             unreadable: Unreadable::default(),
+            peer_needs: LogIndex::ZERO,
             turns: Turns::default(),
             unneeded: LogIndex::ZERO,
             log_is_full: false,
@@ -330,12 +337,13 @@ where
 
     /// Takes a snapshot if an applied entry is damaged in the log. The log can then remove the entry, and
     /// peers that lack the entry receive the snapshot. The driver also takes a new snapshot if the transport
-    /// failed to read the current one. If the damage remains, the driver tries again after `HEALING_PAUSE`.
+    /// failed to read the current one, or if a peer needs a newer one. If the snapshot fails, the driver tries
+    /// again after `HEALING_PAUSE`.
     fn heal_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
         let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
-        if now >= self.heals_from && is_damaged {
-            self.heals_from = now + self.healing_pause;
+        if now >= self.heals_from && (is_damaged || self.applier.could_cover(self.peer_needs)) {
+            (self.heals_from, self.peer_needs) = (now + self.healing_pause, LogIndex::ZERO);
             self.applier.want_snapshot();
         }
     }
@@ -442,9 +450,15 @@ where
         self.proposals_lapse_at().map_or(deadline, |at| at.min(deadline))
     }
 
-    /// The state machine, or `None` while a [`StateJob`] owns it.
-    pub const fn state(&self) -> Option<&M> {
-        self.applier.state()
+    /// The state machine. `None` while a [`StateJob`] owns it, or if it [is lost](Self::state_is_lost).
+    pub fn state(&self) -> Option<&M> {
+        self.applier.state().filter(|_| !self.state_is_lost())
+    }
+
+    /// Whether the node has [lost its snapshot](crate::Status::has_lost_snapshot), and has not loaded the
+    /// leader's snapshot yet.
+    pub fn state_is_lost(&self) -> bool {
+        self.applied().index < self.base_at_start
     }
 
     /// The last applied entry.

@@ -14,8 +14,8 @@ pub enum StartError {
     /// The options are invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// The log does not contain the last entry of the newest snapshot, and does not start directly after that
-    /// entry. Entries are lost, or the log and the snapshots do not belong together.
+    /// The log does not contain the last entry of the newest snapshot, and does not start after that entry.
+    /// The log and the snapshots do not belong together.
     #[error(
         "start: the newest snapshot ends at entry {snapshot}, the log holds {base} (exclusive) to {last} and has \
          {} there (expected the snapshot's last entry inside the log; are both from the same folder and moment?)",
@@ -183,6 +183,10 @@ pub enum ReadError {
         /// The number of waiting reads.
         waiting: usize,
     },
+    /// This node has lost its snapshot, and has no state until the leader has sent a new one. Retry on another
+    /// node.
+    #[error("read: the node has lost its snapshot, and waits for a new one from the leader")]
+    StateLost,
     /// This node is stopping. Retry on another node.
     #[error("read: the node is stopping")]
     Stopped,

@@ -115,6 +115,9 @@ pub fn recover_alone(
     snapshot: &SnapshotMeta,
     new_cluster: ClusterId,
 ) -> Result<Recovery, RecoveryError> {
+    if recovered.base.index > snapshot.last.index {
+        return Err(RecoveryError::Damaged { index: snapshot.last.index.next() });
+    }
     let newest_first: Vec<_> = configurations(recovered, snapshot).collect();
     let &(newest, in_force) = newest_first.first().ok_or(RecoveryError::NoCluster { id })?;
     if in_force.quorum().voters() == [id] {

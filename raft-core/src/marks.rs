@@ -89,6 +89,7 @@ mod counters {
         TailForgotten: "a disk loses the last entries of its log, and the store cannot tell how many there were",
         VoteBelowFloorRefused: "a node refuses its vote because the candidate may lack entries that the node has lost",
         TailMadeGood: "a node has received the last entries of its log again",
+        SnapshotLost: "a follower reports that it has lost the snapshot before its log",
         FolderLost: "a node loses its data folder",
         NodeGreeted: "a new node learns the id of its cluster",
         // Members.

@@ -151,17 +151,20 @@ pub enum LogEvent {
 /// * **Snapshot.** The function that opens the log gets the last entry of the newest published snapshot. If
 ///   the log ends before that entry, or has an entry of another term at its index, the function removes all
 ///   entries. The log then starts after the snapshot. This change is durable before the function returns.
-/// * **No gap.** `base` is not after the last entry of the snapshot. Otherwise the entries between the
-///   snapshot and the log are lost.
 /// * **Terms.** No entry of the log or of the snapshot has a later term than `hard_state.current_term`. If an
 ///   entry has a later term, the node has lost its term and vote.
 ///
 /// If a rule is broken, the node does not start, and [`StartError`](crate::StartError) names the reason.
+///
+/// # A lost snapshot
+/// `base` is after the last entry of the snapshot only if a newer snapshot is damaged or missing. The node then
+/// starts, votes, and waits for a snapshot from the leader. The node may have lost its configuration too, so it
+/// cannot tell whether it has peers. Do not start a node in this state if it is the only member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// The newest durable hard state.
     pub hard_state: HardState,
-    /// The entry before the first entry of the log. This entry is not after the last entry of the snapshot.
+    /// The entry before the first entry of the log.
     pub base: EntryId,
     /// The last entry of the log, or `base` if the log is empty.
     pub last: EntryId,

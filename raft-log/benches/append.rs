@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
+use raft_core::EntryId;
 use raft_core::block::{Block, BlockBuilder, EntryKind};
 use raft_core::fs::StdFs;
-use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, LogStore, Sink, Write};
 use raft_core::{LogIndex, NodeId, Term, WriteId};
 use raft_log::{LogOptions, LogThread, SegmentedLog, create, open};
@@ -72,7 +72,7 @@ fn new_log(folder: &Path) -> Bench {
     // The log closes after the receiver is dropped, so ignore events that cannot be sent.
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
     create(&path, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a fresh folder");
-    let (log, _) = open(&path, StdFs, &options, &SnapshotMeta::NONE, sink).expect("just created");
+    let (log, _) = open(&path, StdFs, &options, EntryId::ZERO, sink).expect("just created");
     Bench { log, events, dir }
 }
 

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
+use raft_core::EntryId;
 use raft_core::block::{BlockBuilder, EntryKind};
 use raft_core::fs::StdFs;
-use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, LogStore, Sink, Write};
 use raft_core::{LogIndex, NodeId, Term, WriteId};
 use raft_log::{LogOptions, LogThread, create, open};
@@ -28,7 +28,7 @@ fn appends(folder: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
     // The log closes after the receiver is dropped, so ignore events that cannot be sent.
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
     create(&path, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a fresh folder");
-    let (log, _) = open(&path, StdFs, &options, &SnapshotMeta::NONE, sink).expect("just created");
+    let (log, _) = open(&path, StdFs, &options, EntryId::ZERO, sink).expect("just created");
     let mut log = LogThread::spawn(log).expect("a thread");
     let payload = vec![0x5A; entry_bytes];
     let append = |index: u64| {

@@ -270,6 +270,9 @@ pub enum OpenError {
     },
     /// Entries between the newest intact snapshot and the log are lost. The log removed these entries because
     /// a newer snapshot covered them, but that snapshot is now missing or damaged.
+    ///
+    /// If the cluster has other members, call [`open`](crate::open) again with `base` as the floor. The log
+    /// keeps its entries, and the node gets a snapshot from the leader.
     #[error(
         "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor} (expected {base} or \
          later), so the entries between them are lost; restore the newer snapshot that covered them, or else {ADVICE}",

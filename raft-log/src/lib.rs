@@ -64,7 +64,7 @@
 //! use std::sync::{Arc, mpsc};
 //!
 //! use raft_core::fs::StdFs;
-//! use raft_core::snapshot::SnapshotMeta;
+//! use raft_core::EntryId;
 //! use raft_core::storage::{LogEvent, LogStore, Write};
 //! use raft_core::{BlockBuilder, EntryKind, HardState, LogIndex, NodeId, Term, WriteId};
 //! use raft_log::{LogOptions, LogThread, create, open};
@@ -78,7 +78,7 @@
 //!
 //! let (sender, events) = mpsc::channel();
 //! let sink = Arc::new(move |event| drop(sender.send(event)));
-//! let (log, opened) = open(&dir, StdFs, &options, &SnapshotMeta::NONE, sink)?;
+//! let (log, opened) = open(&dir, StdFs, &options, EntryId::ZERO, sink)?;
 //! assert_eq!(opened.node_id, new_node_id);
 //!
 //! let mut log = LogThread::spawn(log)?;

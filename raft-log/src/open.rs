@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::fs::{Fs, is_full};
-use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, Recovered, Sink, VoteFloor};
 use raft_core::{EntryId, HardState, NodeId};
 
@@ -91,9 +90,9 @@ pub fn identify<F: Fs>(dir: &Path, fs: F) -> Result<Option<(NodeId, HardState)>,
     Ok(Some((metadata.node_id(), metadata.hard_state())))
 }
 
-/// Opens a log. `floor` is the newest verified snapshot, or [`SnapshotMeta::NONE`]. If the log contains the
-/// last entry of this snapshot, the log keeps all its entries. Otherwise, opening removes all entries, and
-/// the log starts after the snapshot.
+/// Opens a log. `floor` is the last entry of the newest verified snapshot, or [`EntryId::ZERO`]. If the log
+/// contains this entry, the log keeps all its entries. Otherwise, opening removes all entries, and the log
+/// starts after the snapshot.
 ///
 /// Opening reads all headers, and all of the last segment. With [`Verify::All`](crate::Verify::All), it reads
 /// every file completely.
@@ -104,7 +103,7 @@ pub fn open<F: Fs>(
     dir: &Path,
     fs: F,
     options: &LogOptions,
-    floor: &SnapshotMeta,
+    floor: EntryId,
     sink: Sink<LogEvent>,
 ) -> Result<(SegmentedLog<F>, Opened), OpenError> {
     let folder = Folder::new(fs, dir);
@@ -123,7 +122,7 @@ pub fn open<F: Fs>(
     let node_id = metadata.node_id();
     let segments = open_segments(&folder, node_id, &listing.segments)?;
     let recovery = Recovery::run(&folder, node_id, options.verify, segments)?;
-    let reset_to = judge(&folder, &recovery, &metadata, floor.last)?;
+    let reset_to = judge(&folder, &recovery, &metadata, floor)?;
     let (configurations, damaged) = match reset_to {
         Some(_) => (Vec::new(), Vec::new()),
         None => (recovery.configurations()?, recovery.damaged.iter().copied().collect()),

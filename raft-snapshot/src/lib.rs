@@ -10,7 +10,8 @@
 //! # Files
 //!
 //! A folder contains the newest two snapshots (`<index>-<term>.snap`) and a lock file. It may also contain
-//! partial files (`.part`), which the store never accepts as snapshots, and damaged snapshots (`.damaged`).
+//! partial files (`.part`), which the store never accepts as snapshots, and damaged snapshots (`.damaged`),
+//! which the store keeps for inspection until disk space is low.
 //!
 //! ```text
 //! file      pages | trailer

@@ -5,7 +5,7 @@
 //! | `<index>-<term>.snap` | a published snapshot; `(index, term)` is its last entry |
 //! | `<index>-<term>.part` | a snapshot that is being created; useless after a restart |
 //! | `<index>-<term>-<digest>.part` | a partly received snapshot; a later transfer can continue it |
-//! | `<index>-<term>.snap.damaged` | a damaged snapshot that opening has renamed; no store uses it |
+//! | `<index>-<term>.snap.damaged` | a damaged snapshot that opening has renamed; removed if disk space is low |
 //! | `lock` | locked while a store is open |
 
 use std::fmt;
@@ -15,14 +15,14 @@ use raft_core::types::{EntryId, LogIndex, Term};
 
 /// The lock file.
 pub(crate) const LOCK: &str = "lock";
-/// Suffix for the name of a damaged snapshot.
-pub(crate) const DAMAGED: &str = ".damaged";
 
 /// A name of a snapshot file or a partial file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Name {
     /// A published snapshot.
     Snapshot(EntryId),
+    /// A published snapshot that has failed verification.
+    Damaged(EntryId),
     /// A snapshot that is being created.
     Creating(EntryId),
     /// A snapshot that is being received. The name includes the file's digest, because two different files
@@ -32,10 +32,12 @@ pub(crate) enum Name {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Snapshot(last) | Self::Creating(last) | Self::Receiving(last, _)) = self;
+        let (Self::Snapshot(last) | Self::Damaged(last) | Self::Creating(last) | Self::Receiving(last, _)) =
+            self;
         write!(f, "{:016x}-{:016x}", last.index.0, last.term.0)?;
         match self {
             Self::Snapshot(_) => f.write_str(".snap"),
+            Self::Damaged(_) => f.write_str(".snap.damaged"),
             Self::Creating(_) => f.write_str(".part"),
             Self::Receiving(_, digest) => write!(f, "-{}.part", blake3::Hash::from_bytes(*digest)),
         }
@@ -50,7 +52,7 @@ impl FromStr for Name {
     type Err = Foreign;
 
     fn from_str(text: &str) -> Result<Self, Foreign> {
-        let (stem, kind) = text.rsplit_once('.').ok_or(Foreign)?;
+        let (stem, kind) = text.split_once('.').ok_or(Foreign)?;
         let mut numbers = stem.splitn(3, '-');
         let mut number = || {
             let digits = numbers.next().ok_or(Foreign)?;
@@ -60,6 +62,7 @@ impl FromStr for Name {
         let last = EntryId::new(Term(term), LogIndex(index));
         let name = match (kind, numbers.next()) {
             ("snap", None) => Self::Snapshot(last),
+            ("snap.damaged", None) => Self::Damaged(last),
             ("part", None) => Self::Creating(last),
             ("part", Some(digest)) => {
                 let digest = blake3::Hash::from_hex(digest).map_err(|_| Foreign)?;
@@ -81,7 +84,9 @@ mod tests {
     fn names_are_read_back_and_sort_by_index() {
         let last = |index, term| EntryId::new(Term(term), LogIndex(index));
         let names = [Name::Snapshot(last(9, 7)), Name::Snapshot(last(0x10, 2)), Name::Creating(last(3, 1))];
-        for name in names.into_iter().chain([Name::Receiving(last(3, 1), [0xab; 32])]) {
+        for name in
+            names.into_iter().chain([Name::Receiving(last(3, 1), [0xab; 32]), Name::Damaged(last(3, 1))])
+        {
             assert_eq!(name.to_string().parse(), Ok(name));
         }
         assert_eq!(names[1].to_string(), "0000000000000010-0000000000000002.snap");
@@ -95,12 +100,12 @@ mod tests {
             snapshot.to_lowercase().parse(),
             Ok(Name::Snapshot(EntryId::new(Term(1), LogIndex(0xab))))
         );
-        let damaged = format!("{}{DAMAGED}", snapshot.to_lowercase());
+        let copy = format!("{}.bak", snapshot.to_lowercase());
         let foreign = [
             "lock",
             "1-2.snap",
             snapshot,
-            &damaged,
+            &copy,
             "+000000000000001-0000000000000001.snap",
             ".snap",
             "-.part",

@@ -19,14 +19,14 @@ use raft_core::types::EntryId;
 use crate::error::{FsError, OpenError};
 use crate::flaw::FileError;
 use crate::folder::{Folder, drop_cache, sync_file};
-use crate::name::{DAMAGED, Name};
+use crate::name::Name;
 use crate::options::Options;
 use crate::scan::Verified;
 use crate::store::SnapshotFiles;
 
 /// What to do when a snapshot is damaged.
-const ADVICE: &str = "an older snapshot and the log, or another node, can replace a damaged snapshot; otherwise the log does \
-    not open. Never replace the whole folder by an older copy, which lacks votes and acknowledged entries";
+const ADVICE: &str = "an older snapshot and the log, or another node, can replace a damaged snapshot. \
+    Never replace the whole folder by an older copy, which lacks votes and acknowledged entries";
 
 /// What the store found and cleaned up when it was opened.
 #[derive(Debug, Default)]
@@ -158,7 +158,7 @@ impl<F: Fs> fmt::Debug for Findings<F> {
 const fn snapshot(name: &Name) -> Option<EntryId> {
     match name {
         Name::Snapshot(last) => Some(*last),
-        Name::Creating(_) | Name::Receiving(..) => None,
+        Name::Damaged(_) | Name::Creating(_) | Name::Receiving(..) => None,
     }
 }
 
@@ -185,9 +185,7 @@ impl OpenReport {
     /// is harmless: the store detects the damage again when it is next opened.
     fn set_aside<F: Fs>(&mut self, folder: &Folder<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {
-            let mut aside = found.reason.path.clone().into_os_string();
-            aside.push(DAMAGED);
-            let aside = PathBuf::from(aside);
+            let aside = folder.path_of(Name::Damaged(found.last));
             match folder.rename(&found.reason.path, &aside) {
                 Ok(()) => found.set_aside = Some(aside),
                 Err(error) => self.refused.push(error),
@@ -202,7 +200,7 @@ impl OpenReport {
         for name in names {
             let path = folder.path_of(*name);
             match name {
-                Name::Snapshot(_) => {}
+                Name::Snapshot(_) | Name::Damaged(_) => {}
                 Name::Receiving(last, _) if last.index > latest.index => self.resumable.push(path),
                 Name::Creating(_) | Name::Receiving(..) => match folder.remove(&path) {
                     Ok(()) => self.removed.push(path),

@@ -101,10 +101,27 @@ impl<F: Fs> Shared<F> {
         Some((info, Box::new(self.sources.open(path, snapshot))))
     }
 
-    /// Ends the stalled transfers of all snapshots except the newest one, so that removing their files frees
-    /// disk space. Returns whether there was such a transfer.
-    pub(crate) fn close_stalled_sources(&self) -> bool {
-        self.sources.close_stalled(self.last())
+    /// Frees space on a full disk: removes the spare snapshots, and ends their stalled transfers, which keep
+    /// the files open. Returns whether there was such a snapshot or transfer.
+    pub(crate) fn make_room(&self) -> Result<bool, FsError> {
+        let has_freed = self.sources.close_stalled(self.last()) | self.remove_spare_snapshots()?;
+        // Journaling file systems reuse the space of a removed file only after the removal is durable.
+        self.folder.sync()?;
+        Ok(has_freed)
+    }
+
+    /// Removes the damaged snapshots, and those that are older than the newest one. Returns whether there was
+    /// such a file.
+    pub(crate) fn remove_spare_snapshots(&self) -> Result<bool, FsError> {
+        let newest = self.last();
+        let mut names = self.folder.names()?;
+        names.retain(|name| match name {
+            Name::Snapshot(last) => *last < newest,
+            Name::Damaged(_) => true,
+            Name::Creating(_) | Name::Receiving(..) => false,
+        });
+        names.iter().try_for_each(|name| self.folder.remove(&self.folder.path_of(*name)))?;
+        Ok(!names.is_empty())
     }
 
     /// Implements [`SnapshotStore::reader`](raft_core::storage::SnapshotStore::reader).

@@ -80,7 +80,7 @@ impl<F: Fs> FileSink<F> {
         if let Some(Received { part, .. }) = inbox.finished.take() {
             self.shared.folder.discard(&part);
         }
-        if let Err(error) = self.remove_older_snapshots() {
+        if let Err(error) = self.shared.make_room() {
             tracing::warn!(%error, "cannot remove an old snapshot to make room for a received one");
         }
     }
@@ -95,20 +95,6 @@ impl<F: Fs> FileSink<F> {
             }
         }
         Ok(())
-    }
-
-    /// Removes all snapshots except the newest one, and makes all removals durable.
-    fn remove_older_snapshots(&self) -> Result<(), FsError> {
-        let (folder, newest) = (&self.shared.folder, self.shared.last());
-        self.shared.close_stalled_sources();
-        for name in folder.names()? {
-            if matches!(name, Name::Snapshot(last) if last < newest) {
-                folder.remove(&folder.path_of(name))?;
-            }
-        }
-        // Sync, because journaling file systems reuse the space of a removed file only after the removal is
-        // durable.
-        folder.sync()
     }
 
     /// Opens the partial file, sets its length, and finds the chunks that it already has.

@@ -23,7 +23,7 @@ use raft_core::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotView};
 use raft_core::storage::{Sink, SnapshotEvent};
 use raft_core::types::EntryId;
 
-use crate::error::JobError;
+use crate::error::{FsError, JobError};
 use crate::flaw::Flaw;
 use crate::folder::{drop_cache, sync_file};
 use crate::format::encode_header;
@@ -67,7 +67,7 @@ pub(crate) struct Worker<F: Fs> {
     /// Set when the store is closing. The current job then stops soon, and the waiting jobs fail.
     pub(crate) closing: Arc<AtomicBool>,
     /// The id of the last entry of each published snapshot, in ascending order. Older snapshots may be
-    /// damaged, because the store verifies only the newest one at startup.
+    /// damaged, because the store verifies only the newest one at startup. They may also be removed already.
     pub(crate) published: Vec<EntryId>,
 }
 
@@ -113,16 +113,11 @@ impl<F: Fs> Worker<F> {
         self.retire();
         let had_parts = self.remove_parts_through(meta.last);
         let mut written = self.write(&part, meta, &*view);
-        let is_full = written.as_ref().is_err_and(JobError::is_full);
-        let had_sources = is_full && self.shared.close_stalled_sources();
-        if is_full && (had_parts || had_sources || self.published.len() > 1) {
-            // The disk is full, so remove all published snapshots except the newest, and retry. Sync the
-            // folder, because journaling file systems reuse the space of a removed file only after the
-            // removal is durable.
+        if written.as_ref().is_err_and(JobError::is_full) {
             self.shared.folder.remove(&part)?;
-            self.keep(1);
-            self.shared.folder.sync()?;
-            written = self.write(&part, meta, &*view);
+            if self.shared.make_room()? || had_parts {
+                written = self.write(&part, meta, &*view);
+            }
         }
         // The view keeps old data of the state machine in memory, and reading the file back takes long.
         drop(view);
@@ -180,7 +175,11 @@ impl<F: Fs> Worker<F> {
     fn retire(&mut self) {
         let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);
-        self.keep(if lacks_room { 1 } else { KEPT });
+        let removed =
+            if lacks_room { self.shared.remove_spare_snapshots().map(drop) } else { self.keep(KEPT) };
+        if let Err(error) = removed {
+            tracing::warn!(%error, "cannot remove an old snapshot; the next job will retry");
+        }
         self.remove_parts_through(self.shared.last());
     }
 
@@ -197,16 +196,14 @@ impl<F: Fs> Worker<F> {
         !names.is_empty()
     }
 
-    /// Removes all snapshots except the newest `count`. If a removal fails, the next job tries again.
-    fn keep(&mut self, count: usize) {
+    /// Removes all snapshots except the newest `count`.
+    fn keep(&mut self, count: usize) -> Result<(), FsError> {
         while self.published.len() > count {
             let folder = &self.shared.folder;
-            if let Err(error) = folder.remove(&folder.path_of(Name::Snapshot(self.published[0]))) {
-                tracing::warn!(%error, "cannot remove an old snapshot; the next job will retry");
-                return;
-            }
+            folder.remove(&folder.path_of(Name::Snapshot(self.published[0])))?;
             self.published.remove(0);
         }
+        Ok(())
     }
 }
 

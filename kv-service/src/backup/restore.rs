@@ -22,7 +22,7 @@ use raft_log::LogOptions;
 
 use super::{Backup, BackupError};
 use crate::CLUSTER_VERSION;
-use crate::data_folder::{DataFolder, LOG, SNAPSHOTS, mint_cluster_id};
+use crate::data_folder::{DataFolder, LOG, Peers, SNAPSHOTS, mint_cluster_id};
 use crate::store::Stats;
 
 /// The folder that contains the new files until they are complete.
@@ -101,7 +101,7 @@ fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupE
         Some(reason) => Err(BackupError::Store { path: dir.to_owned(), reason }),
         None => Ok(()),
     };
-    let open = || folder.open(&LogOptions::default(), &sinks);
+    let open = || folder.open(&LogOptions::default(), &sinks, Peers::Unknown);
     // The hard state is written first, so that the snapshot's term is never after the current term.
     let opened = open()?;
     let member = Member {

@@ -35,12 +35,31 @@ pub enum FolderError {
     /// The snapshots cannot be opened.
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::OpenError),
-    /// The log cannot be opened, or there is a gap between the newest valid snapshot and the log.
+    /// The log cannot be opened.
     #[error("log: {source}{}{}", Besides(.damaged), Advice(is_loss(.source)))]
     Log {
         /// The reason why the log cannot be opened.
         source: Box<raft_log::OpenError>,
         /// The damaged snapshots, which cannot replace the missing part of the log.
+        damaged: Vec<FileError>,
+    },
+    /// The log starts after the end of the newest valid snapshot, and no other node is known to have the
+    /// entries in between.
+    #[error(
+        "data folder {}: the log starts after entry {base}, but the newest intact snapshot ends at entry {whole}, so a \
+         snapshot is damaged or missing{}. Nothing was changed. If other members can elect a leader, start this node \
+         with their peer addresses in --join, and the leader sends a new snapshot. Otherwise, put back the snapshot file, \
+         run kvd recover on another member, or see kvd snapshot restore --help",
+        path.display(), Besides(.damaged)
+    )]
+    SnapshotLost {
+        /// The path of the data folder.
+        path: PathBuf,
+        /// The entry before the first one in the log.
+        base: EntryId,
+        /// The last entry of the newest valid snapshot, or zero if there is none.
+        whole: EntryId,
+        /// The damaged snapshots.
         damaged: Vec<FileError>,
     },
     /// There are snapshots, but no log.
@@ -71,14 +90,13 @@ impl From<raft_log::OpenError> for FolderError {
 /// Whether the error means that durable data is lost. Other errors may be temporary.
 const fn is_loss(error: &raft_log::OpenError) -> bool {
     use raft_log::OpenError::{
-        Damaged, EntriesLost, FileLength, LostMetadata, MetadataDamaged, MetadataMissing, MissingSegment,
-        NoSegment, SegmentHeader,
+        Damaged, FileLength, LostMetadata, MetadataDamaged, MetadataMissing, MissingSegment, NoSegment,
+        SegmentHeader,
     };
     matches!(
         error,
         Damaged(_)
             | FileLength { .. }
-            | EntriesLost { .. }
             | LostMetadata { .. }
             | MetadataDamaged { .. }
             | MetadataMissing { .. }

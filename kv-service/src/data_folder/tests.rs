@@ -7,7 +7,8 @@ fn a_fresh_folder_gets_an_id_and_keeps_it() {
     let above = tempfile::tempdir().unwrap();
     let path = above.path().join("a/b");
     let (sinks, _events) = raft_core::node::channels();
-    let open = || DataFolder::lock(&path).unwrap().open(&LogOptions::default(), &sinks).unwrap();
+    let open =
+        || DataFolder::lock(&path).unwrap().open(&LogOptions::default(), &sinks, Peers::Unknown).unwrap();
     let first = open();
     assert!(first.is_fresh && first.cluster_id().is_none());
     let id = first.node_id;

@@ -107,9 +107,11 @@ impl Api {
         Err(response)
     }
 
-    /// Checks that the user has all permissions, according to the entries that this node has applied.
-    pub(super) fn check_operator(&self) -> Result<(), Status> {
-        self.service.access().rights(self.user).and_then(Rights::everything).map_err(errors::access)
+    /// Checks that the user has all permissions, according to the entries that this node has applied. Fails if
+    /// the node cannot tell whether access control is enabled.
+    pub(super) async fn check_operator(&self) -> Result<(), Status> {
+        let access = self.service.sure_access().await.map_err(|refusal| errors::refused(&refusal))?;
+        access.rights(self.user).and_then(Rights::everything).map_err(errors::access)
     }
 
     /// Returns a copy of this `Api` for another user.

@@ -29,7 +29,7 @@ pub(super) async fn list(mut call: Call, request: MemberListRequest) -> Result<M
 /// node chooses its own id.
 pub(super) async fn add(mut call: Call, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
     let address = address(&request.peer_ur_ls)?;
-    call.api.check_operator()?;
+    call.api.check_operator().await?;
     let Some(newcomer) = call.api.service.ask_newcomer(address).await else {
         let text = format!(
             "no node answers at {address}: start it with kvd run --join-existing first, or use kvctl member add --id"

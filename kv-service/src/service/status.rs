@@ -11,10 +11,10 @@ use kv_client::protocol::{
     Answer, DiskStatus, Durations, LogStatus, MemberRole, MemberStatus, NodeStatus, Reason, Refusal, Role,
     StateHash, StoreStatus, times,
 };
-use raft_core::RoleName;
 use raft_core::configuration::{self, Configuration, Member};
 use raft_core::metrics::Histogram;
 use raft_core::node::{self, Consistency, Observation};
+use raft_core::{ReadError, RoleName};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::Service;
 use super::reply::Answered;
 use crate::CLUSTER_VERSION;
-use crate::advice::REPLACE;
+use crate::advice::{AWAIT_SNAPSHOT, REPLACE};
 use crate::metrics::{Page, Usage};
 use crate::retention::live_bytes;
 use crate::store::{Checkpoint, Store};
@@ -106,8 +106,8 @@ impl Service {
         let look = self.parts.node.read(Consistency::Serializable, store_status);
         let (store, loading) = match timeout(STATE_TIMEOUT, look).await {
             Ok(Ok(store)) => (store, None),
-            Ok(Err(_)) => return None,
-            Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),
+            Ok(Err(ReadError::Stopped)) => return None,
+            Ok(Err(_)) | Err(_) => (StoreStatus::default(), Some("a snapshot is being loaded".to_owned())),
         };
         let note = self.parts.note.borrow().clone().or_else(|| ailment(&status.raft)).or(loading);
         let observation = self.observed.borrow().clone();
@@ -183,6 +183,9 @@ impl Service {
 fn ailment(raft: &raft_core::Status) -> Option<String> {
     if !raft.may_vote {
         return Some(format!("the end of its log is lost, so the node never votes again: {REPLACE}"));
+    }
+    if raft.has_lost_snapshot() {
+        return Some(format!("its snapshot is damaged or missing: {AWAIT_SNAPSHOT}"));
     }
     if let Some(index) = raft.first_hole {
         return Some(format!(

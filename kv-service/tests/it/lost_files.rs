@@ -1,8 +1,11 @@
 //! Tests data folders with damaged or missing files. If other files contain the same data, the node
-//! must start. Otherwise, the node must refuse to start.
+//! must start. It must also start if other members can send the data. Otherwise, the node must refuse to start.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use kv_client::ReadOptions;
+use kv_client::protocol::Consistency;
 
 use crate::bad_starts::{refused, says};
 use crate::cluster::{Cluster, Node, eventually};
@@ -74,16 +77,13 @@ async fn a_damaged_newest_snapshot_is_replaced_by_the_older_one_and_the_log() {
 }
 
 #[tokio::test]
-async fn a_node_with_only_damaged_snapshots_refuses_to_start_and_names_them() {
+async fn a_single_node_with_only_damaged_snapshots_refuses_to_start_and_names_them() {
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let names: Vec<_> = snapshots(node).iter().map(|path| damage(path, 1000)).collect();
     // The second start must fail in the same way, because a failed start leaves the damaged files unchanged.
     for _ in 0..2 {
-        says(
-            &refused(node),
-            &[&names[0], &names[1], "checksum", "never an older copy", "kvctl member replace"],
-        );
+        says(&refused(node), &[&names[0], &names[1], "checksum", "--join", "kvd snapshot restore"]);
     }
 }
 
@@ -133,4 +133,49 @@ async fn damaged_entries_are_repaired_while_the_cluster_serves() {
     cluster.settle().await;
     let log = cluster.nodes[damaged].log();
     assert!(!log[before..].contains("damaged"), "the log is whole after the repair: {}", &log[before..]);
+}
+
+/// A follower loses all its snapshots, and with them its state and its list of members. While the leader is
+/// down, the follower must not answer reads from its empty state, but its vote must elect the third node.
+#[tokio::test]
+async fn the_leader_replaces_the_damaged_snapshots_of_a_member() {
+    let mut cluster = Cluster::start_with(3, &FLAGS);
+    let client = cluster.client();
+    for number in 0..200 {
+        client.put(format!("key-{number}").as_bytes(), VALUE).await.expect("three nodes are a cluster");
+    }
+    let damaged = cluster.follower().await;
+    eventually("a log that was compacted", async || {
+        client.put(b"more", VALUE).await.expect("three nodes are a cluster");
+        (!cluster.nodes[damaged].dir.join("log/0000000000000001.seg").exists()).then_some(())
+    })
+    .await;
+    cluster.settle().await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let names: Vec<_> = snapshots(&cluster.nodes[damaged]).iter().map(|path| damage(path, 1000)).collect();
+
+    // The second start finds only renamed files.
+    for _ in 0..2 {
+        let node = &mut cluster.nodes[damaged];
+        if node.is_running() {
+            node.kill();
+        }
+        node.start();
+        let note = eventually("a note in the status", async || node.status().await?.note).await;
+        assert!(note.contains("snapshot is damaged or missing"), "{note}");
+    }
+    let local = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
+    let read = cluster.nodes[damaged].own_client().with_reads(local).get("key-0").await;
+    assert!(read.as_ref().is_err_and(|error| error.to_string().contains("ask another node")), "{read:?}");
+
+    cluster.nodes[(damaged + 1) % 3].start();
+    client.put(b"after", b"value").await.expect("two nodes are a majority");
+    let node = &cluster.nodes[damaged];
+    for number in 0..200 {
+        node.has_applied(&format!("key-{number}"), VALUE).await;
+    }
+    for name in &names {
+        node.says(name).await;
+    }
+    assert_eq!(node.status().await.unwrap().members.len(), 3);
 }

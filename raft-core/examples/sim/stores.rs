@@ -4,11 +4,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use raft_core::NodeId;
-use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore, StoreError};
 use raft_core::testing::SimFs;
 use raft_core::testing::cluster::{Disks, OpenedStores, Stepped};
+use raft_core::{EntryId, NodeId};
 use raft_log::{LogOptions, OpenError, SegmentedLog, Verify};
 use raft_snapshot::{Options, SnapshotFiles};
 
@@ -28,15 +27,16 @@ pub(crate) fn open(
 ) -> Result<OpenedStores, StoreError> {
     let looked = SnapshotFiles::look(SNAPSHOTS.as_ref(), disks.snapshots.clone(), SNAPSHOT_OPTIONS);
     let looked = looked.map_err(|error| Arc::new(error) as StoreError)?;
-    let newest = looked.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
+    let newest = looked.latest().map_or(EntryId::ZERO, |info| info.meta.last);
     let options =
         LogOptions { segment_bytes: SEGMENT_PAGES * 4096, verify: Verify::All, ..LogOptions::default() };
     let dir = Path::new(LOG);
-    let open = || raft_log::open(dir, disks.log.clone(), &options, &newest, log_events.clone());
-    let opened = match open() {
+    let open = |floor| raft_log::open(dir, disks.log.clone(), &options, floor, log_events.clone());
+    let opened = match open(newest) {
         Err(OpenError::NotInitialised { .. }) => {
-            raft_log::create(dir, disks.log.clone(), &options, id).and_then(|()| open())
+            raft_log::create(dir, disks.log.clone(), &options, id).and_then(|()| open(newest))
         }
+        Err(OpenError::EntriesLost { base, .. }) => open(base),
         opened => opened,
     };
     let (log, found) = opened.map_err(|error| Arc::new(error) as StoreError)?;

@@ -260,11 +260,16 @@ impl<M: StateMachine> Applier<M> {
     /// Requests a snapshot at the next opportunity. Does nothing if the newest snapshot already covers the
     /// applied state.
     pub(super) const fn want_snapshot(&mut self) {
+        self.wanted |= self.could_cover(self.applied.index);
+    }
+
+    /// Whether a snapshot that starts now would be the first one to cover the entry at `index`.
+    pub(super) const fn could_cover(&self, index: LogIndex) -> bool {
         let taken = match self.creating {
             Some(last) => last,
             None => self.covered,
         };
-        self.wanted |= self.state.is_some() && self.applied.index.0 > taken.0;
+        self.state.is_some() && taken.0 < index.0 && index.0 <= self.applied.index.0
     }
 
     pub(super) const fn wants_snapshot(&self) -> bool {

@@ -51,6 +51,7 @@ where
             }
             Effect::ReadReady { ticket, outcome } => self.read_ready(ticket, outcome),
             Effect::SendSnapshot { to, term } => self.send_snapshot(now, to, term),
+            Effect::CreateSnapshot { through } => self.peer_needs = through,
             Effect::AcceptSnapshot { transfer, offer } => {
                 let sink = self.snapshots.sink(&offer);
                 self.transport.accept_snapshot(transfer, sink);

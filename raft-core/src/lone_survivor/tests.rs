@@ -143,6 +143,8 @@ fn nodes_that_cannot_continue_alone_are_refused() {
     assert_eq!(refused, Err(RecoveryError::Alone { id: id(1) }));
     let damaged = Recovered { damaged: vec![LogIndex(4), LogIndex(6)], ..recovered() };
     assert_eq!(alone(&damaged), Err(RecoveryError::Damaged { index: LogIndex(4) }));
+    let without_snapshot = Recovered { base: entry(1, 2), configurations: Vec::new(), ..recovered() };
+    assert_eq!(alone(&without_snapshot), Err(RecoveryError::Damaged { index: LogIndex(1) }));
     for floor in [VoteFloor::Entry(entry(3, 9)), VoteFloor::Unknown] {
         let incomplete = Recovered { floor, ..recovered() };
         assert_eq!(alone(&incomplete), Err(RecoveryError::Damaged { index: LogIndex(8) }));

@@ -231,6 +231,7 @@ where
                 self.proposals.insert(ticket, done);
                 self.driver.propose(now, ticket, &[&command.head, &command.body]);
             }
+            Request::Read(_, done) if self.driver.state_is_lost() => done(Err(ReadError::StateLost)),
             Request::Read(Consistency::Linearizable, done) => {
                 self.reads.insert(ticket, done);
                 self.driver.read(now, ticket, ReadProof::Quorum);

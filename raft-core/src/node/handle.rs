@@ -293,7 +293,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// whose disk hangs, the read can wait forever. For a deadline, wrap the call in a timeout.
     ///
     /// # Errors
-    /// [`ReadError`]: the leader did not confirm the read, or the node has stopped.
+    /// [`ReadError`]: the leader did not confirm the read, or the node has lost its snapshot or has stopped.
     pub async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -317,7 +317,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// Waits until this node has applied all entries committed before this call. Returns the applied index.
     ///
     /// # Errors
-    /// [`ReadError`]: the leader did not confirm the read, or the node has stopped.
+    /// [`ReadError`]: the leader did not confirm the read, or the node has lost its snapshot or has stopped.
     pub async fn read_index(&self) -> Result<LogIndex, ReadError> {
         let (done, outcome) = oneshot::channel();
         self.submit_read(Consistency::Linearizable, move |state| {

@@ -53,6 +53,12 @@ pub enum Effect {
         /// The term of the leader, which the driver puts into the [`SnapshotOffer`].
         term: Term,
     },
+    /// Create a snapshot, because a peer needs a newer one than this node has. `Raft` repeats the request
+    /// until [`Input::SnapshotCreated`](crate::Input::SnapshotCreated) reports such a snapshot.
+    CreateSnapshot {
+        /// The snapshot must cover this entry. The entry is committed, but may not be applied yet.
+        through: LogIndex,
+    },
     /// Accept an offered snapshot and receive it. [`Input::SnapshotReceived`](crate::Input::SnapshotReceived)
     /// reports the end of the transfer.
     AcceptSnapshot {

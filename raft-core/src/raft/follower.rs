@@ -140,6 +140,11 @@ impl Follower {
     }
 
     fn on_append_entries(&mut self, server: &mut Server, from: NodeId, request: AppendEntries, echo: Echo) {
+        // Enforces invariant `no-append-without-snapshot`: the answer asks for a snapshot instead.
+        if server.lost_snapshot().is_some() {
+            self.unanswered = Some(echo);
+            return;
+        }
         let prev = request.prev_entry;
         // If this node has already compacted the entry `prev`, it treats `prev` as matching. Compacted
         // entries are committed, so the log of every later leader contains them. `[Raft §5.4]`
@@ -187,6 +192,10 @@ impl Follower {
         // Enforces invariant `ack-durable`: the current term must be durable.
         if !server.term_is_durable() {
             return;
+        }
+        if let Some(base) = server.lost_snapshot() {
+            self.unanswered = None;
+            return server.respond(leader, AppendOutcome::SnapshotLost { base }, echo);
         }
         // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and undamaged.
         let match_index = self.matched.min(server.intact_through());

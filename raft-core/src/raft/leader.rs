@@ -159,16 +159,21 @@ impl Leader {
         // Enforces invariant `commit-own-term`: all entries from `term_start` on are of this term.
         // `[Raft Figure 8]`
         if reached > server.commit_index && reached >= self.term_start {
-            let before = std::mem::replace(&mut server.commit_index, reached);
             self.reads.unpark(reached);
-            self.progress.iter_mut().for_each(|(_, progress)| progress.knows_commit = false);
-            if (before.next()..=reached).contains(&server.configurations.latest_index()) {
-                self.configuration_is_committed(server);
-            }
+            self.commit_through(server, reached);
         }
         // Followers can form a quorum before an entry is durable on the leader. Such a committed entry must
         // stay in the leader's memory, so it still counts towards `max_uncommitted_bytes`.
         self.uncommitted.committed(server.commit_index.min(server.writes.durable_last()));
+    }
+
+    /// Raises the commit index to `index`.
+    pub(super) fn commit_through(&mut self, server: &mut Server, index: LogIndex) {
+        let before = std::mem::replace(&mut server.commit_index, index);
+        self.progress.iter_mut().for_each(|(_, progress)| progress.knows_commit = false);
+        if (before.next()..=index).contains(&server.configurations.latest_index()) {
+            self.configuration_is_committed(server);
+        }
     }
 
     /// The highest `x` such that a quorum of voters has a value (for example a match index) of at least `x`.

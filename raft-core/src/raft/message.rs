@@ -164,6 +164,12 @@ pub enum AppendOutcome {
         /// next `prev_entry`. So one round trip skips all conflicting entries of a term. `[Raft §5.3]`
         hint: EntryId,
     },
+    /// The follower has lost the snapshot that precedes its log. It accepts no entries until it has received
+    /// a snapshot that covers `base`.
+    SnapshotLost {
+        /// The entry before the first one of the follower's log. This entry is committed.
+        base: EntryId,
+    },
 }
 
 /// An AppendEntries without entries and without `prev_entry`. A heartbeat shows that the leader is alive, and

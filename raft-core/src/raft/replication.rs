@@ -9,6 +9,7 @@
 pub(crate) mod admission;
 pub(crate) mod apply;
 pub(crate) mod fetch;
+mod lost_snapshot;
 pub(crate) mod progress;
 pub(crate) mod snapshots;
 
@@ -118,7 +119,7 @@ impl Leader {
 
     pub(super) fn on_append_entries_response(
         &mut self,
-        server: &Server,
+        server: &mut Server,
         from: NodeId,
         response: AppendEntriesResponse,
     ) {
@@ -128,6 +129,7 @@ impl Leader {
                 self.on_matched(server, from, match_index, response.hole.is_some());
             }
             AppendOutcome::Conflict { prev_index, hint } => self.on_conflict(server, from, prev_index, hint),
+            AppendOutcome::SnapshotLost { base } => return self.on_snapshot_lost(server, from, base),
         }
         self.on_hole(server, from, response.hole);
     }

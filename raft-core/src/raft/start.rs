@@ -31,7 +31,8 @@ impl Raft {
     /// depend only on `seed` and `id`.
     ///
     /// `snapshot` is the newest published snapshot. The recovered log must contain the last entry of the
-    /// snapshot, or start right after it.
+    /// snapshot, or start after it. If entries are missing between the two, the node waits for a snapshot from
+    /// the leader.
     ///
     /// # Errors
     /// [`StartError`]: the options are invalid, the stores contradict each other, or data is lost that no
@@ -47,13 +48,10 @@ impl Raft {
         options.validate()?;
         let terms = LogTerms::new(recovered.base, &recovered.runs, recovered.last.index);
         check_recovered(recovered.hard_state.current_term, &terms, recovered.floor, snapshot.last)?;
-        let mut configurations =
-            Configurations::new(snapshot.configuration_index, snapshot.configuration.clone());
-        for (index, configuration) in recovered.configurations {
-            if index > snapshot.configuration_index {
-                configurations.push(index, Arc::new(configuration));
-            }
-        }
+        let first_lost = (terms.base().index > snapshot.last.index).then(|| snapshot.last.index.next());
+        // The lost entries may contain a newer configuration, so the one in the snapshot does not count.
+        let known = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
+        let configurations = configurations(known, recovered.configurations);
         let hard_state = unless_half_founded(recovered.hard_state, terms.last(), recovered.floor);
         // Enforces invariant `promise-kept`: before restarting, this node may have promised a leader to vote
         // for no other candidate. Promises are not stored, so it refuses votes for one election timeout.
@@ -69,13 +67,14 @@ impl Raft {
             now,
             hard_state,
             writes: Writes::new(hard_state, terms.last().index),
-            damage: Damage::new(recovered.damaged, recovered.floor),
+            damage: Damage::new(first_lost.into_iter().chain(recovered.damaged), recovered.floor),
+            // A log removes only committed entries.
+            commit_index: snapshot.last.index.max(terms.base().index),
             terms,
             cache: Cache::default(),
             sizes: LogSizes::default(),
             held: Held::default(),
             configurations,
-            commit_index: snapshot.last.index,
             applying: Applying::new(snapshot.last.index),
             fetches: BTreeMap::new(),
             next_fetch: 1,
@@ -148,6 +147,17 @@ impl Server {
     }
 }
 
+/// Returns the configuration of the snapshot, followed by the later ones of the log.
+fn configurations(snapshot: &SnapshotMeta, in_log: Vec<(LogIndex, Configuration)>) -> Configurations {
+    let mut all = Configurations::new(snapshot.configuration_index, snapshot.configuration.clone());
+    for (index, configuration) in in_log {
+        if index > snapshot.configuration_index {
+            all.push(index, Arc::new(configuration));
+        }
+    }
+    all
+}
+
 /// Returns the hard state to start with. A crash during `initialize` can leave the cluster id on the disk
 /// without the first configuration entry. The node then starts as a new node without a cluster. No peer knows
 /// the discarded id, because a node reveals the id only after the configuration is durable too. If the log is
@@ -158,9 +168,9 @@ fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -
     if is_half { HardState::default() } else { hard_state }
 }
 
-/// Invariant (stores-agree): the log contains the snapshot's last entry or starts right after it, and no
-/// entry has a later term than the stored `current_term`. The second condition holds even after a crash,
-/// because a node stores a leader's term before it stores entries or a snapshot from that leader.
+/// Invariant (stores-agree): the log contains the snapshot's last entry or starts after it, and no entry has
+/// a later term than the stored `current_term`. The second condition holds even after a crash, because a node
+/// stores a leader's term before it stores entries or a snapshot from that leader.
 fn check_recovered(
     current_term: Term,
     terms: &LogTerms,
@@ -168,7 +178,8 @@ fn check_recovered(
     snapshot: EntryId,
 ) -> Result<(), StartError> {
     let (base, last) = (terms.base(), terms.last());
-    if !terms.contains(snapshot) {
+    let precedes_log = snapshot.index < base.index && snapshot.term <= base.term;
+    if !precedes_log && !terms.contains(snapshot) {
         let found = terms.term_at(snapshot.index);
         return Err(StartError::SnapshotNotInLog { snapshot, base, last, found });
     }

@@ -49,6 +49,15 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
 }
 
+impl Status {
+    /// Whether the node has lost the snapshot that precedes its log, and waits for one from the leader. Until
+    /// then, the node has no state to read, and may not know its configuration.
+    #[must_use]
+    pub fn has_lost_snapshot(&self) -> bool {
+        self.base.index > self.snapshot.index
+    }
+}
+
 /// What a leader knows about one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -1,7 +1,4 @@
-//! A fast hash for traces and fingerprints. The hash gives the same result on every machine. An attacker can
-//! easily find two inputs with the same hash.
-
-use std::hash::Hasher;
+//! A fast hash for traces, with the same result on every machine. The hash does not resist an attacker.
 
 /// The hash of a sequence of numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,23 +20,5 @@ impl TraceHash {
     pub const fn value(self) -> u64 {
         let mixed = (self.0 ^ (self.0 >> 32)).wrapping_mul(0xD6E8_FEB8_6659_FD93);
         mixed ^ (mixed >> 32)
-    }
-}
-
-impl Hasher for TraceHash {
-    fn finish(&self) -> u64 {
-        self.value()
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        self.add_all(bytes.iter().map(|byte| u64::from(*byte)));
-    }
-
-    fn write_u32(&mut self, value: u32) {
-        self.add(u64::from(value));
-    }
-
-    fn write_u64(&mut self, value: u64) {
-        self.add(value);
     }
 }

@@ -19,6 +19,7 @@ mod lease;
 mod log_stores;
 mod lost_leaders;
 mod lost_quorum;
+mod lost_snapshots;
 mod membership;
 mod membership_faults;
 #[cfg(feature = "node")]

@@ -37,7 +37,7 @@ fn a_log_with_the_last_entry_of_the_snapshot_is_accepted() {
 }
 
 /// A node refuses to start if its log does not contain the last entry of the snapshot. Either entries are
-/// missing, or the log and the snapshot have different histories.
+/// missing at the end of the log, or the log and the snapshot have different histories.
 #[test]
 fn a_log_without_the_last_entry_of_the_snapshot_is_refused() {
     for (at, found) in [(entry(3, 5), None), (entry(2, 3), Some(Term(3))), (entry(3, 2), Some(Term(1)))] {
@@ -46,7 +46,7 @@ fn a_log_without_the_last_entry_of_the_snapshot_is_refused() {
         let StartError::SnapshotNotInLog { snapshot, found: seen, .. } = refused else { panic!("{refused}") };
         assert_eq!((snapshot, seen), (at, found));
     }
-    let after = Recovered { base: entry(3, 9), last: entry(3, 9), ..Recovered::default() };
+    let after = Recovered { base: entry(2, 9), last: entry(2, 9), ..Recovered::default() };
     assert!(matches!(start_on(after, snapshot(3, 7)), Err(StartError::SnapshotNotInLog { found: None, .. })));
 }
 

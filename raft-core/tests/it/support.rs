@@ -178,7 +178,7 @@ pub(crate) const fn conflict(term: u64, prev_index: u64, hint: EntryId) -> Messa
     append_answer(term, AppendOutcome::Conflict { prev_index: LogIndex(prev_index), hint })
 }
 
-const fn append_answer(term: u64, outcome: AppendOutcome) -> Message {
+pub(crate) const fn append_answer(term: u64, outcome: AppendOutcome) -> Message {
     Message::AppendEntriesResponse(AppendEntriesResponse {
         term: Term(term),
         outcome,

@@ -210,7 +210,9 @@ fn a_gap_between_snapshot_and_log_is_refused() {
     assert!(base.index > floor.index);
     assert!(error.to_string().contains("restore the newer snapshot that covered them"), "{error}");
     assert_advice(&error);
-    open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(world.floor)).unwrap();
+    let kept = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(*base)).unwrap().opened.recovered;
+    let whole = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(world.floor)).unwrap().opened.recovered;
+    assert_eq!(kept, whole, "with `base` as the floor, the log keeps its entries");
 }
 
 #[test]

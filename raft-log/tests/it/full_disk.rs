@@ -191,7 +191,7 @@ fn the_threads_try_again_until_the_disk_has_room() {
     });
     let (sender, events) = channel();
     let sink = Arc::new(move |event| drop(sender.send(event)));
-    let (log, _) = open(Path::new(DIR), fs, &SMALL, &SnapshotMeta::NONE, sink).unwrap();
+    let (log, _) = open(Path::new(DIR), fs, &SMALL, SnapshotMeta::NONE.last, sink).unwrap();
     let mut log = LogThread::spawn(log).unwrap();
     let mut told = Vec::new();
     let mut wait_for = |expected: &str| {

@@ -60,7 +60,7 @@ pub(crate) fn open_log<F: Fs>(
     let events = Events::default();
     let keep = events.0.clone();
     let sink = Arc::new(move |event| keep.lock().unwrap().push(event));
-    let (log, opened) = open(dir, fs.clone(), options, floor, sink)?;
+    let (log, opened) = open(dir, fs.clone(), options, floor.last, sink)?;
     Ok(Opening { log, opened, events })
 }
 

@@ -39,7 +39,7 @@ fn spawn_with<F: Fs>(
     let sender = Mutex::new(sender);
     // The log may close after the end of the test, so ignore events that cannot be sent.
     let sink = Arc::new(move |event| drop(sender.lock().unwrap().send(event)));
-    let (log, opened) = open(dir, fs.clone(), options, floor, sink).unwrap();
+    let (log, opened) = open(dir, fs.clone(), options, floor.last, sink).unwrap();
     (LogThread::spawn(log).unwrap(), opened.recovered, events)
 }
 

@@ -407,6 +407,28 @@ fn a_received_file_that_was_never_published_gives_way_on_a_full_disk() {
 }
 
 #[test]
+fn a_damaged_snapshot_gives_way_on_a_full_disk() {
+    for is_received in [false, true] {
+        let fs = disk();
+        Store::open(&fs).create(10);
+        fs.flip_bit(format!("{DIR}/{}", file_name(10)), 1000).unwrap();
+        let mut store = Store::open(&fs);
+        let damaged = fs.contents(format!("{DIR}/{}.damaged", file_name(10))).unwrap().len();
+        assert_eq!(raft_snapshot::reusable_bytes(DIR.as_ref(), &fs), damaged as u64);
+        let (info, mut source) = from_another_node(20);
+        fs.set_capacity(Some(info.length as usize + damaged - 1));
+        if is_received {
+            transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
+            transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
+            store.publish(&info);
+        } else {
+            store.create(20);
+        }
+        assert_eq!(snapshots(&fs), [file_name(20)]);
+    }
+}
+
+#[test]
 fn large_snapshots_are_written_and_received_with_a_sync_after_every_4_mib() {
     let disks = [disk(), disk()];
     let [mut sender, mut receiver] =

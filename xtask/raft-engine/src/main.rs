@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use raft::eraftpb::Entry;
 use raft_core::block::{BlockBuilder, EntryKind};
 use raft_core::fs::StdFs;
-use raft_core::snapshot::SnapshotMeta;
+use raft_core::EntryId;
 use raft_core::storage::{LogEvent, LogStore, Sink, Write};
 use raft_core::{LogIndex, NodeId, Term, WriteId};
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
@@ -80,7 +80,7 @@ fn new_log(folder: &Path) -> (SegmentedLog<StdFs>, Receiver<LogEvent>) {
     let (options, (sender, events)) = (LogOptions::default(), channel());
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
     create(folder, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a new folder");
-    let (log, _) = open(folder, StdFs, &options, &SnapshotMeta::NONE, sink).expect("just created");
+    let (log, _) = open(folder, StdFs, &options, EntryId::ZERO, sink).expect("just created");
     (log, events)
 }
 

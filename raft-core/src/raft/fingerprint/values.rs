@@ -142,6 +142,10 @@ impl AppendEntriesResponse {
                 mixer.index(*prev_index);
                 mixer.entry(*hint);
             }
+            AppendOutcome::SnapshotLost { base } => {
+                mixer.add(2);
+                mixer.entry(*base);
+            }
         }
         mixer.option(*hole, Mixer::index);
         mixer.add(*read_seq);

@@ -230,9 +230,9 @@ impl Progress {
             // This acknowledgement answers a heartbeat or an earlier message, and not the probe. The leader
             // still does not know the last common entry.
             ProgressState::Probe { .. } => {}
-            // The match index has increased, because the peer has installed the snapshot or received delayed
-            // entries. So the leader resumes normal replication.
-            ProgressState::Snapshot { .. } if news => {
+            // The peer has installed the snapshot or received delayed entries, so the leader resumes normal
+            // replication. A snapshot that repairs the peer does not have to increase the match index.
+            ProgressState::Snapshot { last, .. } if news || (match_index >= *last && !has_hole) => {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());
             }

@@ -128,9 +128,11 @@ impl Server {
         self.configurations.compact(covered);
     }
 
-    /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost.
+    /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost. A
+    /// snapshot that ends before the start of the log is useless, because a gap would remain.
     fn lacks(&self, index: LogIndex) -> bool {
-        index > self.commit_index || self.first_hole().is_some_and(|hole| hole <= index)
+        let is_lost = self.first_hole().is_some_and(|hole| hole <= index);
+        index > self.commit_index || (is_lost && index >= self.terms.base().index)
     }
 
     pub(in crate::raft) fn on_snapshot_received(&mut self, offer: SnapshotOffer, is_complete: bool) {

@@ -73,6 +73,8 @@ pub enum Action {
         /// Whether the log still records the index and the term of the last lost entry.
         known: bool,
     },
+    /// This many of the newest snapshots of a node that is down become damaged.
+    DamageSnapshots(usize),
     /// Sets whether the disk is full.
     DiskFull(bool),
     /// The process is paused. Inputs for the node wait until the process continues.

@@ -112,7 +112,10 @@ impl Checker {
             self.configurations.entry(id).or_insert_with(|| Arc::new(members));
         }
         // Recovery omits configurations in damaged entries, so take them from the writes observed earlier.
-        let written = self.configurations.iter().filter(|(id, _)| log.contains(**id));
+        // A lost snapshot may have covered committed ones.
+        let is_covered =
+            |id: EntryId| id.index < base.index && self.history.committed_at(id.index) == Some(id);
+        let written = self.configurations.iter().filter(|(id, _)| log.contains(**id) || is_covered(**id));
         let written = written.map(|(id, members)| (id.index, Arc::clone(members)));
         let configurations = members::recovered(running.driver.raft().snapshot(), written);
         let view = View {

@@ -1,7 +1,5 @@
 //! Determines the kind, the hashes and the description of a message.
 
-use std::hash::Hasher as _;
-
 use crate::fingerprint::{AsNamed, Mixer};
 use crate::raft::message::{AppendOutcome, Message};
 use crate::testing::hash::TraceHash;
@@ -30,7 +28,7 @@ pub const fn kind(message: &Message) -> &'static str {
 /// removes earlier actions from a recording, and a replay must still find the message.
 pub(super) fn content(message: &Message) -> u64 {
     let mut hash = TraceHash::default();
-    hash.write(facts(message).as_bytes());
+    hash.add_all(facts(message).bytes().map(u64::from));
     hash.value()
 }
 
@@ -63,42 +61,36 @@ pub fn summary(message: &Message) -> String {
 
 /// The description of `message` without its timestamps and its `read_seq`.
 fn facts(message: &Message) -> String {
-    match message {
-        Message::RequestVote(request) => {
-            let forced = if request.forced { ", forced" } else { "" };
-            format!("term {}, log ends at {}{forced}", request.term, request.last_entry)
+    let rest = match message {
+        Message::RequestVote(request) if request.forced => {
+            format!(", log ends at {}, forced", request.last_entry)
         }
-        Message::RequestVoteResponse(response) => {
-            let answer = if response.granted { "granted" } else { "refused" };
-            format!("term {}, {answer}", response.term)
-        }
+        Message::RequestVote(request) => format!(", log ends at {}", request.last_entry),
+        Message::RequestVoteResponse(response) if response.granted => ", granted".to_owned(),
+        Message::RequestVoteResponse(_) => ", refused".to_owned(),
         Message::AppendEntries(request) => {
             let entries = match (request.blocks.first(), request.blocks.last()) {
                 (Some(first), Some(last)) => format!("entries {} to {}", first.first_index(), last.last_id()),
                 _ => "no entries".to_owned(),
             };
-            let (prev, commit) = (request.prev_entry, request.leader_commit);
-            format!("term {}, {entries} after {prev}, commit {commit}", request.term)
+            format!(", {entries} after {}, commit {}", request.prev_entry, request.leader_commit)
         }
         Message::AppendEntriesResponse(response) => match response.outcome {
-            AppendOutcome::Matched { match_index } => format!("term {}, match {match_index}", response.term),
+            AppendOutcome::Matched { match_index } => format!(", match {match_index}"),
             AppendOutcome::Conflict { prev_index, hint } => {
-                format!("term {}, conflict at {prev_index}, hint {hint}", response.term)
+                format!(", conflict at {prev_index}, hint {hint}")
             }
+            AppendOutcome::SnapshotLost { base } => format!(", snapshot lost through {base}"),
         },
-        Message::Heartbeat(heartbeat) => {
-            format!("term {}, commit {}", heartbeat.term, heartbeat.leader_commit)
-        }
-        Message::HeartbeatResponse(response) => {
-            let ability = if response.can_lead { "" } else { ", cannot lead" };
-            format!("term {}{ability}", response.term)
-        }
-        Message::Committed(message) => format!("term {}, commit {}", message.term, message.leader_commit),
-        Message::TimeoutNow(request) => format!("term {}", request.term),
-        Message::ReadIndex(request) => format!("term {}, by {:?}", request.term, request.proof),
+        Message::Heartbeat(heartbeat) => format!(", commit {}", heartbeat.leader_commit),
+        Message::HeartbeatResponse(response) if !response.can_lead => ", cannot lead".to_owned(),
+        Message::HeartbeatResponse(_) | Message::TimeoutNow(_) => String::new(),
+        Message::Committed(message) => format!(", commit {}", message.leader_commit),
+        Message::ReadIndex(request) => format!(", by {:?}", request.proof),
         Message::ReadIndexResponse(response) => match response.index {
-            Some(index) => format!("term {}, read at {index}", response.term),
-            None => format!("term {}, refused", response.term),
+            Some(index) => format!(", read at {index}"),
+            None => ", refused".to_owned(),
         },
-    }
+    };
+    format!("term {}{rest}", message.term())
 }

@@ -16,7 +16,7 @@ use crate::driver::{Driver, Event, Parts, StateJob};
 use crate::membership::configuration::{Configuration, MemberChange};
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
-use crate::raft::{Raft, RoleName};
+use crate::raft::{Raft, RoleName, Status};
 use crate::testing::lock;
 use crate::testing::rules::durability::Sender as _;
 use crate::testing::sim_log::{LogImage, SimLog};
@@ -34,6 +34,8 @@ pub(in crate::testing) struct SimNode {
     pub(in crate::testing) is_gone: bool,
     /// Whether entries were damaged since the node started. The node may not have detected this damage yet.
     pub(super) latent_damage: bool,
+    /// The last entry of the newest snapshot that a fault has damaged.
+    damaged_snapshot: LogIndex,
     pub(super) running: Option<Running>,
     pub(super) log_image: LogImage,
     snapshot_image: SnapshotImage,
@@ -85,6 +87,7 @@ impl SimNode {
             incarnation: 0,
             is_gone: false,
             latent_damage: false,
+            damaged_snapshot: LogIndex::ZERO,
             running: None,
             log_image,
             snapshot_image: SnapshotImage::default(),
@@ -127,6 +130,10 @@ impl SimNode {
             state_machine,
         };
         let driver = Driver::new(self.clock.read(at), parts)?;
+        let Status { base, snapshot, .. } = driver.raft().status();
+        if base.index > snapshot.index.max(self.damaged_snapshot) {
+            return Err(format!("its log starts after {base}, but no snapshot has covered that entry").into());
+        }
         self.incarnation += 1;
         self.latent_damage = false;
         self.running = Some(Running {
@@ -245,6 +252,25 @@ impl SimNode {
         }
     }
 
+    /// Damages the newest `count` snapshots of a node that is down. Returns `false` if this is not possible.
+    pub(super) fn damage_snapshots(&mut self, count: usize) -> bool {
+        let newest = self.snapshot_on_disk();
+        if self.is_up() || newest == LogIndex::ZERO {
+            return false;
+        }
+        self.damaged_snapshot = self.damaged_snapshot.max(newest);
+        match &self.real {
+            Some(real) => (0..count).for_each(|_| real.damage_snapshot()),
+            None => self.snapshot_image.remove_newest(count),
+        }
+        true
+    }
+
+    /// Whether the log on disk starts after the end of the newest snapshot.
+    pub(in crate::testing) fn has_lost_snapshot(&self) -> bool {
+        self.with_disk(LogImage::base).index > self.snapshot_on_disk()
+    }
+
     /// The index of the first entry after `after` that is damaged or lost on disk.
     pub(in crate::testing) fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
         self.with_disk(|image| image.first_damaged(after))
@@ -260,10 +286,10 @@ impl SimNode {
         }
     }
 
-    /// Whether `entry` is on disk, in the log or in a snapshot.
+    /// Whether `entry` is on disk: in the log, or in a snapshot, even a damaged one.
     pub(super) fn disk_holds(&self, entry: EntryId) -> bool {
         self.with_disk(|image| image.term_at(entry.index) == Some(entry.term))
-            || entry.index <= self.snapshot_on_disk()
+            || entry.index <= self.snapshot_on_disk().max(self.damaged_snapshot)
     }
 
     /// Whether this node counts toward the commit quorum of `entry`: the entry is on disk, or was durable

@@ -18,17 +18,17 @@ pub(super) fn sent(message: &Message) {
         Message::RequestVoteResponse(response) if !response.granted => mark!(VoteRefused),
         Message::AppendEntries(request) if request.blocks.is_empty() => mark!(ProbeSent),
         Message::AppendEntries(request) if request.blocks.len() > 1 => mark!(ManyBlocksAtOnce),
-        Message::AppendEntriesResponse(response) => {
-            if response.hole.is_some() {
-                mark!(HoleReported);
-            }
-            if let AppendOutcome::Conflict { prev_index, hint } = response.outcome {
+        Message::AppendEntriesResponse(response) => match response.outcome {
+            AppendOutcome::Matched { .. } if response.hole.is_some() => mark!(HoleReported),
+            AppendOutcome::Matched { .. } => {}
+            AppendOutcome::Conflict { prev_index, hint } => {
                 mark!(ConflictReported);
                 if prev_index.since(hint.index) > 2 {
                     mark!(ConflictSkipsEntries);
                 }
             }
-        }
+            AppendOutcome::SnapshotLost { .. } => mark!(SnapshotLost),
+        },
         Message::TimeoutNow(_) => mark!(TimeoutNowSent),
         Message::ReadIndexResponse(response) if response.index.is_none() => mark!(ReadForwardRefused),
         _ => {}

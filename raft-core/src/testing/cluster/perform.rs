@@ -70,6 +70,7 @@ impl Cluster {
             Action::Join(seed) => self.join(seed),
             Action::Damage(back) => Ok(self.damage(node, back)),
             Action::LoseTail { count, known } => Ok(self.lose_tail(node, count, known)),
+            Action::DamageSnapshots(count) => Ok(self.nodes[node].damage_snapshots(count)),
             Action::TriggerSnapshot => self.with_running(node, |running| running.driver.trigger_snapshot()),
             Action::Crash(loss) => Ok(self.crash(node, loss)),
             Action::CrashAfter(effects, loss) => {

@@ -163,6 +163,15 @@ impl RealStores {
         copies > 0
     }
 
+    /// Flips a bit in the newest snapshot of a node that is down. Each file contains the id of its last entry.
+    pub(super) fn damage_snapshot(&self) {
+        let mut state = lock(&self.0);
+        let EntryId { index, term } = state.newest_snapshot();
+        state.disks.snapshots.damage([index.0, term.0].map(u64::to_le_bytes).as_flattened());
+        state.restart(Leaves::Cache);
+        state.published = state.newest_snapshot();
+    }
+
     /// Performs a job of the snapshot store. If `fails` is set, one of the next four operations on the disk
     /// fails.
     pub(super) fn carry_out(&self, job: Job, fails: bool) -> SnapshotEvent {
@@ -215,7 +224,7 @@ impl State {
         let writes: Vec<_> =
             queue.with_writes_after(self.submitted, |new| new.take(count).cloned().collect());
         self.submitted = writes.last().map_or(self.submitted, |write| write.id);
-        let compacted = queue.with_durable(LogImage::base).index;
+        let compacted = queue.with_durable(LogImage::base).index.min(self.newest_snapshot().index);
         self.with_log(|log| {
             writes.into_iter().for_each(|write| log.store().submit(write));
             log.store().compact(compacted);

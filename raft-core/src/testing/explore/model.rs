@@ -11,7 +11,7 @@ use super::history::History;
 use super::node::{Envelope, Node};
 use super::state::State;
 use super::symmetry::{Renaming, renamings};
-use super::tables::{Interned, Table};
+use super::tables::Interned;
 use crate::block::EntryKind;
 use crate::membership::configuration::{MemberChange, MemberRole};
 use crate::raft::RoleName;
@@ -37,7 +37,7 @@ pub(super) struct Model {
     pub(super) nodes: Interned<Node>,
     pub(super) messages: Interned<Envelope>,
     histories: Interned<History>,
-    reactions: Table<(u32, Event), Reaction>,
+    reactions: foldhash::HashMap<(u32, Event), Reaction>,
     renamings: Vec<Renaming>,
     /// The changes of the members that an operator can request.
     pub(super) changes: Vec<Vec<MemberChange>>,
@@ -53,7 +53,7 @@ impl Model {
             nodes: Interned::new(count, Node::fingerprint_as),
             messages: Interned::new(count, Envelope::fingerprint_as),
             histories: Interned::new(count, History::fingerprint_as),
-            reactions: Table::default(),
+            reactions: foldhash::HashMap::default(),
             renamings,
             changes: if spare > 0 { changes(usize::from(bounds.nodes)) } else { Vec::new() },
             bounds,

@@ -4,14 +4,10 @@
 //! of a cluster therefore consists of a few numbers, and the search computes each reaction of a node only
 //! once.
 
-use std::collections::HashMap;
-use std::hash::BuildHasherDefault;
+use foldhash::HashMap;
 
 use super::symmetry::Renaming;
 use crate::fingerprint::Naming;
-use crate::testing::hash::TraceHash;
-
-pub(super) type Table<K, V> = HashMap<K, V, BuildHasherDefault<TraceHash>>;
 
 /// A table of distinct values. Also stores each value's fingerprint under every permutation of the node ids.
 pub(super) struct Interned<T> {
@@ -20,13 +16,13 @@ pub(super) struct Interned<T> {
     /// fingerprint per permutation of the node ids, starting with the identity.
     prints: Vec<u64>,
     renamings: usize,
-    numbers: Table<u128, u32>,
+    numbers: HashMap<u128, u32>,
     fingerprint: fn(&T, &dyn Naming) -> u128,
 }
 
 impl<T> Interned<T> {
     pub(super) fn new(renamings: usize, fingerprint: fn(&T, &dyn Naming) -> u128) -> Self {
-        Self { values: Vec::new(), prints: Vec::new(), renamings, numbers: Table::default(), fingerprint }
+        Self { values: Vec::new(), prints: Vec::new(), renamings, numbers: HashMap::default(), fingerprint }
     }
 
     /// Interns `value` and returns its index. Values with equal fingerprints share an index.

@@ -34,7 +34,7 @@ impl Needs {
             Message::AppendEntriesResponse(response) => match response.outcome {
                 AppendOutcome::Matched { match_index } => Self::Log(match_index),
                 AppendOutcome::Conflict { .. } if response.sent_at == Time::ZERO => Self::Nothing,
-                AppendOutcome::Conflict { .. } => Self::Term,
+                AppendOutcome::Conflict { .. } | AppendOutcome::SnapshotLost { .. } => Self::Term,
             },
             // An answer that contains the send time of the heartbeat extends the leader's lease. The term of
             // the follower must therefore survive a crash.

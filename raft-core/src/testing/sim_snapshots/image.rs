@@ -75,6 +75,11 @@ impl SnapshotImage {
         self.files.drain(..surplus);
     }
 
+    /// Removes the newest `count` files.
+    pub fn remove_newest(&mut self, count: usize) {
+        self.files.truncate(self.files.len().saturating_sub(count));
+    }
+
     /// Removes the files that fail verification. Returns their descriptions.
     pub(super) fn set_aside_damaged(&mut self) -> Vec<SnapshotInfo> {
         let damaged = self.files.extract_if(.., |file| file.verify().is_err());

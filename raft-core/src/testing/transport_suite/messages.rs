@@ -43,6 +43,7 @@ fn every_kind(number: u64) -> Vec<Message> {
         append(number, 5_000),
         answer(AppendOutcome::Matched { match_index: LogIndex(number) }, None),
         answer(AppendOutcome::Conflict { prev_index: LogIndex(number), hint: last_entry }, Some(LogIndex(3))),
+        answer(AppendOutcome::SnapshotLost { base: last_entry }, Some(LogIndex(1))),
         heartbeat(number),
         Message::Committed(Committed { term, leader_commit: LogIndex(number) }),
         Message::TimeoutNow(TimeoutNow { term, lapses_at: Time::ZERO + Duration::from_millis(number) }),

@@ -42,7 +42,7 @@ faults! {
     8 DiskFailure: "A disk fails.",
     6 Snapshot: "An operator asks a node for a snapshot.",
     8 DiskFull: "A disk is full for a while.",
-    6 Damage: "An entry on disk is damaged, or the end of a log is lost.",
+    6 Damage: "An entry or a snapshot on disk is damaged, or the end of a log is lost.",
     12 Wipe: "A node and its disks are lost, and a new node starts.",
     3 Members: "An operator changes the members.",
     6 Transfer: "An operator transfers leadership.",
@@ -227,18 +227,19 @@ impl World {
     }
 
     /// Damages a disk, if a quorum of undamaged disks remains. Usually an entry becomes damaged. Sometimes
-    /// the end of the log is lost. In rare cases, the log then cannot determine which entry was its last one.
+    /// snapshots do, or the end of the log is lost. In rare cases, the log then cannot determine its last entry.
     fn damage(&mut self, node: usize) -> Result<(), Violation> {
         if !self.can_lose(node) || self.cluster.checker.is_only_voter(node) {
             return Ok(());
         }
         let most = self.dice.pick(&[2, 8, 40]);
         let back = self.dice.below(most);
-        if !self.dice.chance(250) {
-            return self.act(node, Action::Damage(back));
-        }
-        let known = !self.dice.chance(100);
-        self.act(node, Action::LoseTail { count: back + 1, known })
+        let action = match self.dice.below(10) {
+            count @ 1..=2 => self.crash(node).map(|()| Action::DamageSnapshots(count as usize))?,
+            3..=4 => Action::LoseTail { count: back + 1, known: !self.dice.chance(100) },
+            _ => Action::Damage(back),
+        };
+        self.act(node, action)
     }
 
     fn wipe(&mut self, node: usize) -> Result<(), Violation> {
@@ -252,10 +253,10 @@ impl World {
         self.act(node, Action::Wipe)
     }
 
-    /// Whether the node still has its disks, and no entry in its log is damaged.
+    /// Whether the node still has its disks and its snapshot, and no entry in its log is damaged.
     pub(super) fn is_sound(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
-        !view.is_gone && view.first_damaged(LogIndex::ZERO).is_none()
+        !view.is_gone && !view.has_lost_snapshot() && view.first_damaged(LogIndex::ZERO).is_none()
     }
 
     /// Whether the node can be part of a quorum that serves requests. A node with damage only in applied

@@ -265,7 +265,7 @@ const fn word(message: &Message) -> &'static str {
         },
         Message::AppendEntriesResponse(response) => match response.outcome {
             AppendOutcome::Matched { .. } => "stored",
-            AppendOutcome::Conflict { .. } => "no",
+            AppendOutcome::Conflict { .. } | AppendOutcome::SnapshotLost { .. } => "no",
         },
         Message::Heartbeat(_) => "heartbeat",
         _ => kind(message),

@@ -12,6 +12,7 @@ pub(super) fn deed(number: u64, effect: &Effect) -> Option<String> {
         Effect::Restore(last) => format!("loads the snapshot that ends at {last}"),
         Effect::Compact { through } => format!("removes entries through {through}"),
         Effect::SendSnapshot { to, .. } => format!("has to send its snapshot to node {to}"),
+        Effect::CreateSnapshot { through } => format!("has to take a snapshot through {through}"),
         Effect::AcceptSnapshot { .. } => "accepts the snapshot".to_owned(),
         Effect::RefuseSnapshot { .. } => "refuses the snapshot".to_owned(),
         Effect::LogDamaged { index, .. } => format!("finds entry {index} damaged"),

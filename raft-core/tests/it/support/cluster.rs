@@ -125,12 +125,7 @@ impl Machine {
     /// Runs the event loop once: passes the events of the stores to the driver, flushes it, and collects the
     /// outcomes. Returns whether the node may have more to do.
     pub(crate) fn turns(&mut self) -> bool {
-        let events = std::mem::take(&mut *self.events.lock().unwrap());
-        let mut busy = !events.is_empty();
-        for event in events {
-            self.takes(event);
-        }
-        self.driver.flush(self.now);
+        let mut busy = self.flushes();
         busy |= self.collect_outcomes();
         if self.job.is_none() {
             self.job = self.driver.take_state_job();
@@ -139,6 +134,17 @@ impl Machine {
             busy |= self.restores();
         }
         busy || self.driver.next_deadline() == Time::ZERO
+    }
+
+    /// Passes the events of the stores to the driver, and flushes it. Returns whether there was an event.
+    pub(crate) fn flushes(&mut self) -> bool {
+        let events = std::mem::take(&mut *self.events.lock().unwrap());
+        let any = !events.is_empty();
+        for event in events {
+            self.takes(event);
+        }
+        self.driver.flush(self.now);
+        any
     }
 
     fn collect_outcomes(&mut self) -> bool {
@@ -365,7 +371,13 @@ impl Cluster {
 
     /// Simulates a power failure of node `number`, and restarts the node.
     pub(crate) fn restart(&mut self, number: u64) {
-        let (log, snapshots) = self.node(number).crashes();
+        self.restart_without_snapshots(number, 0);
+    }
+
+    /// Like [`restart`](Self::restart), but the node loses its newest `count` snapshots.
+    pub(crate) fn restart_without_snapshots(&mut self, number: u64, count: usize) {
+        let (log, mut snapshots) = self.node(number).crashes();
+        snapshots.remove_newest(count);
         let now = self.node(number).now;
         let settings = self.settings.clone();
         *self.node(number) = Machine::start(number, &settings, log, snapshots);

@@ -206,6 +206,7 @@ impl Peer {
             Effect::Halt(halt) => self.halt = Some(halt),
             Effect::LogDamaged { .. }
             | Effect::SendSnapshot { .. }
+            | Effect::CreateSnapshot { .. }
             | Effect::AcceptSnapshot { .. }
             | Effect::RefuseSnapshot { .. } => {}
         }

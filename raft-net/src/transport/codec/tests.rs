@@ -78,6 +78,7 @@ fn messages() -> Vec<(Message, &'static str)> {
             response(AppendOutcome::Conflict { prev_index: LogIndex(10), hint }, None),
             "03 07 01 0a 0204 00 01 02 |",
         ),
+        (response(AppendOutcome::SnapshotLost { base: hint }, None), "03 07 02 0204 00 01 02 |"),
         (
             Message::Heartbeat(Heartbeat { term: Term(7), leader_commit: LogIndex(9), read_seq, sent_at }),
             "04 07 09 01 02 |",
