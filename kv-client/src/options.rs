@@ -14,8 +14,10 @@ pub struct Options {
     pub deadline: Duration,
     /// The time that the client waits for one node before it sends the request to another node.
     /// This time should be longer than the slowest expected commit, so that the client does not
-    /// repeat requests under load. If a node sends nothing at all, the client tries another node
-    /// earlier. For a read, the timeout doubles after each slow attempt.
+    /// repeat requests under load. For a read, the timeout doubles after each slow attempt.
+    ///
+    /// A slow node sends keep-alives. If a node sends nothing for about half a second, the client tries
+    /// another node without waiting for this timeout.
     ///
     /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
     /// The exception is a client with `endpoints_only`: there, an unanswered write fails after this timeout,

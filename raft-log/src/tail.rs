@@ -5,7 +5,7 @@
 //! when this batch was encoded. Only [`Tail::commit`] increases the watermark, after a successful sync.
 //!
 //! Invariant (sealed): the last batch of a full segment is its *seal*, an empty batch with the flag `sealed`.
-//! Before the log writes the seal, all other batches of the segment and the file of the next segment are
+//! The log writes the seal only after the next segment's file and all earlier batches of this segment are
 //! durable. So invalid bytes before a seal are always corruption, never an incomplete write. If the last
 //! segment in the folder has a seal, the segment after it was lost. Only the last segment can end in an
 //! incomplete write (a torn tail).

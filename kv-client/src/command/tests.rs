@@ -94,7 +94,7 @@ fn the_format_of_commands_has_not_changed() {
     }
 }
 
-/// The server refuses these commands if a client sends them.
+/// Checks the encoding of the commands that only the leader may propose.
 #[test]
 fn the_format_of_the_leaders_commands_has_not_changed() {
     let (lease, granted) = (3, 4);

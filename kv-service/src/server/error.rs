@@ -22,7 +22,7 @@ pub(crate) enum ConnectionError {
     /// The client was refused, and has received the reason.
     #[error("refused: {0}")]
     Refused(#[from] HelloRefusal),
-    /// No byte was read or written for too long, although a frame is incomplete.
+    /// The connection has stalled in the middle of a frame.
     #[error("no progress for {0:?}: the client hangs or has become unreachable")]
     Stalled(Duration),
     /// The client sends its request so slowly that it would hold its reserved memory for too long.

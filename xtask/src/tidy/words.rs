@@ -120,7 +120,7 @@ impl Scope {
     }
 }
 
-/// Whether a file belongs to a program. Programs may print.
+/// Whether a file is part of an executable, and not of a library. Only executables may print.
 fn is_program(path: &str) -> bool {
     let inside = path.split_once('/').map_or(path, |(_, inside)| inside);
     path.starts_with("xtask/")
