@@ -190,11 +190,6 @@ impl DataFolder {
             }
         };
         let lost_through = Some(recovered.base).filter(|base| base.index > newest.last.index);
-        // `--join` can list former members. A configuration in the log is newer than the lost one.
-        let is_alone = recovered.configurations.last().is_some_and(|(_, newest)| newest.members().len() == 1);
-        if let Some(base) = lost_through.filter(|_| is_alone) {
-            return Err(self.snapshot_lost(base, looked));
-        }
         let (snapshots, found) = looked.mend(sinks.snapshots.clone());
         let findings = Findings { log: report, snapshots: found, lost_through };
         Ok(Opened { node_id, recovered, findings, is_fresh, newest_snapshot: newest, log, snapshots })

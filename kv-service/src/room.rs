@@ -27,6 +27,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two snapshots that are taken to free space.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
+/// The space that the log leaves free while the node waits for the replacement of a lost snapshot, whose size
+/// is unknown. On a disk with more free space, one more file of the log rarely matters.
+const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
+
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
 /// when the node has stopped.
 pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
@@ -36,7 +40,10 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
         let was_low = room.is_low();
         match measure(dir.clone()).await {
             Ok(Space { free, reusable }) => {
-                log.set(status.next_snapshot_bytes.saturating_sub(reusable));
+                log.set(match status.raft.has_lost_snapshot() {
+                    true => RESERVE_FOR_REPLACEMENT,
+                    false => status.next_snapshot_bytes.saturating_sub(reusable),
+                });
                 room.measured(free + reusable, status.next_snapshot_bytes);
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),

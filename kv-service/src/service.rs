@@ -209,6 +209,10 @@ impl Service {
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let reply = reply.measured(&self.requests, Kind::of(&request.body), request.terms.began);
         let user = request.terms.caller.user;
+        if self.state_is_lost() && !matches!(request.body, Body::Status) {
+            reply.send(self.refused(self.read_refusal(ReadError::StateLost)));
+            return Submitted::done();
+        }
         if let Err(error) = self.admit(user, &request.body) {
             reply.send(self.refused(Refusal::Access(error)));
             return Submitted::done();
@@ -271,6 +275,12 @@ impl Service {
     fn cluster_version(&self) -> u32 {
         let observation = self.observed.borrow();
         observation.configuration.as_ref().map_or(u32::MAX, |configuration| configuration.cluster_version())
+    }
+
+    /// Whether this node waits for the replacement of a lost snapshot. The node then knows neither the keys
+    /// nor the current users and members, so clients must use another node.
+    fn state_is_lost(&self) -> bool {
+        self.observed.borrow().state_is_lost
     }
 
     /// Whether the cluster refuses writes that make the store larger, because of the quota or low disk space.

@@ -49,7 +49,7 @@ pub enum StartError {
     /// Entries are damaged or missing, and no other node can send them. According to the readable part of the
     /// log, this node is the only voter.
     #[error(
-        "start: the entry at index {index} is damaged. According to the readable part of the log, this node is the only voter, \
+        "start: the entry at index {index} is damaged, or its snapshot is lost. According to the readable part of the log, this node is the only voter, \
          so no other node can send the entry again (if voters were added later, replace this node by a new one; if not, put back this \
          folder as it was when the node stopped, or create a new cluster from an export)"
     )]

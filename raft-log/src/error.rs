@@ -275,7 +275,8 @@ pub enum OpenError {
     /// keeps its entries, and the node gets a snapshot from the leader.
     #[error(
         "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor} (expected {base} or \
-         later), so the entries between them are lost; restore the newer snapshot that covered them, or else {ADVICE}",
+         later), so the entries between them are lost; restore the newer snapshot that covered them, or open the log \
+         with {base} as its floor to get one from the leader, or else {ADVICE}",
         dir.display()
     )]
     EntriesLost {

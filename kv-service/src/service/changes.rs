@@ -83,6 +83,9 @@ impl Service {
         until: Instant,
         reply: &Reply,
     ) -> Option<Answered> {
+        if self.state_is_lost() {
+            return Some(self.refused(self.read_refusal(ReadError::StateLost)));
+        }
         // A non-empty `after` means that the query resumes in the middle of a revision. The client
         // library buffers that revision's changes until it learns that the revision is complete. So
         // the node must answer at the end of the revision, even if no more changes match.

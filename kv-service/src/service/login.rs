@@ -84,7 +84,8 @@ impl Service {
 
     /// Whether this node has applied enough entries since its start to know if access control is enabled.
     pub(crate) fn knows_access(&self) -> bool {
-        self.logins.is_up_to_date.load(Ordering::Relaxed) || self.access().is_enabled()
+        self.logins.is_up_to_date.load(Ordering::Relaxed)
+            || (self.access().is_enabled() && !self.state_is_lost())
     }
 
     /// Like [`access`](Self::access), but a newly started node first applies the entries that were committed

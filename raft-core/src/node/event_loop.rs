@@ -377,6 +377,7 @@ where
         configuration_committed: raft.configuration_index() <= raft.commit_index(),
         own_term_committed: raft.role() == RoleName::Leader && committed_term == Some(term),
         lacks_room: raft.lacks_room(),
+        state_is_lost: driver.state_is_lost(),
     }
 }
 

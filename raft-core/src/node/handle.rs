@@ -76,6 +76,8 @@ pub struct Observation {
     pub own_term_committed: bool,
     /// On a leader: whether too few voters have enough disk space for new entries.
     pub lacks_room: bool,
+    /// Whether this node has lost its snapshot, and has not loaded a new one from the leader yet.
+    pub state_is_lost: bool,
 }
 
 /// Why a transfer of leadership has failed.

@@ -3,7 +3,7 @@
 //! A recorded delivery identifies its message by the link (sender and receiver) and the content. If steps
 //! were removed from the run, the nodes may not send exactly this message. The replay then delivers a message
 //! of the same link that differs only in timestamps and `read_seq`. If there is no such message, the replay
-//! delivers the oldest undelivered message of the same kind.
+//! delivers the oldest undelivered message of the same kind on that link.
 //!
 //! All sent messages stay available, so that a message can arrive twice. The replay skips impossible steps.
 //!

@@ -61,7 +61,7 @@ pub(crate) struct Progress {
     /// The next entry to send (`nextIndex` of `[Raft Figure 2]`).
     pub(crate) next_index: LogIndex,
     pub(crate) state: ProgressState,
-    /// When the peer last answered. If it has not answered yet, when the leader started to replicate to it.
+    /// The time of the peer's last answer. Before the first answer, the time at which replication began.
     pub(crate) heard_at: Time,
     /// The highest `read_seq` that the peer has echoed. Once a quorum has echoed a number, the leader can
     /// serve the reads that wait for that round of heartbeats.
@@ -124,8 +124,8 @@ pub(crate) enum ProgressState {
     /// The leader knows the last entry that both logs share. The leader sends messages without waiting for
     /// answers, until the unanswered messages reach their limit (the *window*).
     Replicate(Inflights),
-    /// The leader's log no longer contains the entries that the peer needs, so the leader sends a snapshot.
-    /// Entries follow when the peer has acknowledged the snapshot.
+    /// The leader sends a snapshot, because its log no longer contains the entries that the peer needs, or
+    /// because the peer has lost its own snapshot. Entries follow when the peer has acknowledged the snapshot.
     Snapshot {
         /// When the leader probes the peer again, and offers another snapshot if necessary. `Time::MAX`
         /// (never) while the snapshot is still being sent.

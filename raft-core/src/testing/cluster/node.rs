@@ -16,7 +16,7 @@ use crate::driver::{Driver, Event, Parts, StateJob};
 use crate::membership::configuration::{Configuration, MemberChange};
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
-use crate::raft::{Raft, RoleName, Status};
+use crate::raft::{Raft, RoleName};
 use crate::testing::lock;
 use crate::testing::rules::durability::Sender as _;
 use crate::testing::sim_log::{LogImage, SimLog};
@@ -103,6 +103,10 @@ impl SimNode {
         state_machine: SimMachine,
         serving: Option<Serving>,
     ) -> Result<(), Box<dyn Error>> {
+        let base = self.log_image.base();
+        if base.index > self.snapshot_on_disk().max(self.damaged_snapshot) {
+            return Err(format!("its log starts after {base}, but no snapshot has covered that entry").into());
+        }
         let events = Events::default();
         let (push_log, push_snapshot) = (Arc::clone(&events), Arc::clone(&events));
         let snapshot_image = std::mem::take(&mut self.snapshot_image);
@@ -130,10 +134,6 @@ impl SimNode {
             state_machine,
         };
         let driver = Driver::new(self.clock.read(at), parts)?;
-        let Status { base, snapshot, .. } = driver.raft().status();
-        if base.index > snapshot.index.max(self.damaged_snapshot) {
-            return Err(format!("its log starts after {base}, but no snapshot has covered that entry").into());
-        }
         self.incarnation += 1;
         self.latent_damage = false;
         self.running = Some(Running {
