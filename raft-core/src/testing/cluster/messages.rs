@@ -2,7 +2,6 @@
 
 use crate::fingerprint::{AsNamed, Mixer};
 use crate::raft::message::{AppendOutcome, Message};
-use crate::testing::hash::TraceHash;
 use crate::time::Time;
 
 /// The kind of a message.
@@ -27,9 +26,7 @@ pub const fn kind(message: &Message) -> &'static str {
 /// A hash of `message` without its timestamps and its `read_seq`. These fields can change when the shrinker
 /// removes earlier actions from a recording, and a replay must still find the message.
 pub(super) fn content(message: &Message) -> u64 {
-    let mut hash = TraceHash::default();
-    hash.add_all(facts(message).bytes().map(u64::from));
-    hash.value()
+    crc32fast::hash(facts(message).as_bytes()).into()
 }
 
 /// A hash of the whole `message`. Messages with equal hashes between the same nodes are interchangeable.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::queue::Event;
 use super::{Report, World};
-use crate::testing::cluster::{Action, Loss, Violation};
+use crate::testing::cluster::{Action, Loss, Rule, Violation};
 use crate::testing::sim_log::LogImage;
 use crate::time::Time;
 
@@ -68,10 +68,13 @@ impl World {
         Ok(is_done(self))
     }
 
-    /// Runs for exactly the given time.
+    /// Runs for exactly the given time. Fails after a million events, because a node is then busy without end.
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
-        let end = self.now + time;
-        while self.run_next(end)? {}
+        let (end, mut events) = (self.now + time, 0..1_000_000);
+        while self.run_next(end)? {
+            let what = || format!("the simulated time stands still; {}", self.describe_nodes());
+            Rule::Recovery.require(events.next().is_some(), what)?;
+        }
         self.now = end;
         Ok(())
     }
