@@ -229,7 +229,7 @@ impl World {
     /// Damages a disk, if a quorum of undamaged disks remains. Usually an entry becomes damaged. Sometimes
     /// snapshots do, or the end of the log is lost. In rare cases, the log then cannot determine its last entry.
     fn damage(&mut self, node: usize) -> Result<(), Violation> {
-        if !self.can_lose(node) || self.cluster.checker.is_only_voter(node) {
+        if !self.can_lose(node) || self.cluster.checker.was_only_voter(node) {
             return Ok(());
         }
         let most = self.dice.pick(&[2, 8, 40]);

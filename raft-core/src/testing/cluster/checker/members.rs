@@ -98,11 +98,11 @@ impl Checker {
         }
     }
 
-    /// Whether a configuration in the node's log has this node as its only voter. No other node could repair
-    /// the log of such a node.
-    pub(in crate::testing) fn is_only_voter(&self, place: usize) -> bool {
+    /// Whether any configuration so far has this node as its only voter. Damage can leave the node with that
+    /// configuration, and the node then refuses to start, because it knows no voter that could repair it.
+    pub(in crate::testing) fn was_only_voter(&self, place: usize) -> bool {
         let id = node_id(place);
-        self.configurations_of(place).any(|members| members.quorum().voters() == [id])
+        self.configurations.values().any(|members| members.quorum().voters() == [id])
     }
 
     /// The configurations in the log of a node, ascending by index.
