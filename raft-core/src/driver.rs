@@ -175,6 +175,8 @@ pub struct Driver<L, T, S, M: StateMachine> {
     /// The entry before the first one of the recovered log. The state is before this entry only if the node
     /// has lost its snapshot.
     base_at_start: LogIndex,
+    /// The last entry of the recovered log.
+    last_at_start: LogIndex,
     proposals: Proposals,
     /// The proposals of the current batch.
     gathering: BlockBuilder,
@@ -239,6 +241,7 @@ where
         let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         Ok(Self {
             base_at_start: recovered.base.index,
+            last_at_start: recovered.last.index,
             raft: Raft::new(id, options, seed, now, recovered, snapshot)?,
             log,
             transport,

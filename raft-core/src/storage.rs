@@ -239,9 +239,11 @@ pub trait LogStore {
     /// Allows the store to remove all entries through `through` (inclusive).
     fn compact(&mut self, through: LogIndex);
 
-    /// The number of bytes that the store has written since it was opened, including padding. If this number
-    /// is much larger than the size of the entries, the node takes snapshots earlier, to limit the log's disk
-    /// usage. The default is 0, for a store that does not count these bytes.
+    /// The number of bytes that the store has written, including padding. The count starts with the bytes
+    /// that the entries after the newest snapshot occupied when the store was opened, and never decreases.
+    ///
+    /// If this number is much larger than the size of the entries, the node takes snapshots earlier, to limit
+    /// the log's disk usage. The default is 0, for a store that does not count these bytes.
     fn written_bytes(&self) -> u64 {
         0
     }

@@ -46,6 +46,15 @@ impl<F: Fs> Durable<F> {
         Found::At(segment.clone(), position)
     }
 
+    /// The bytes of the batch that contains the entry at `index`, and of all later batches.
+    pub(crate) fn bytes_from(&self, index: LogIndex) -> u64 {
+        let state = self.state();
+        let Some(first) = state.index.find(index) else { return 0 };
+        let segments = state.segments.iter().filter(|segment| segment.sequence >= first.segment);
+        let bytes: u64 = segments.map(|segment| segment.durable_end() - FIRST_BATCH).sum();
+        bytes - (first.offset - FIRST_BATCH)
+    }
+
     pub(crate) fn publish(&self, changes: impl Iterator<Item = Change>) {
         let mut state = self.state_mut();
         changes.for_each(|change| state.index.apply(change));

@@ -143,6 +143,7 @@ pub fn open<F: Fs>(
         // index and term of every entry, even a damaged one.
         floor: VoteFloor::LastEntry,
     };
+    writer.stats.bytes_recovered.add(writer.durable.bytes_from(floor.index.next()));
     Ok((SegmentedLog::new(writer, node_id, sink), Opened { node_id, recovered, report }))
 }
 

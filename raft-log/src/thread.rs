@@ -115,7 +115,7 @@ impl LogStore for LogThread {
     }
 
     fn written_bytes(&self) -> u64 {
-        self.stats.bytes_written.get()
+        self.stats.bytes_recovered.get() + self.stats.bytes_written.get()
     }
 }
 

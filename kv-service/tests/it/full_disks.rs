@@ -160,3 +160,23 @@ async fn single_small_writes_cause_a_snapshot_by_the_room_that_they_take() {
     })
     .await;
 }
+
+/// No process writes enough pages for a snapshot. The pages of earlier processes must count, both before and
+/// after the first snapshot.
+#[tokio::test]
+async fn the_room_of_small_writes_adds_up_over_restarts() {
+    let mut cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);
+    for _ in 0..8 {
+        let client = cluster.client();
+        for _ in 0..160 {
+            client.put("key", "value").await.unwrap();
+        }
+        assert!(cluster.nodes[0].terminate().await.success());
+        cluster.nodes[0].start();
+    }
+    // A snapshot is due after 512 pages, so a snapshot after entry 600 is at least the second one.
+    eventually("a second snapshot", async || {
+        (cluster.nodes[0].status().await?.log.snapshot_index > 600).then_some(())
+    })
+    .await;
+}
