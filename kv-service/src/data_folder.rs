@@ -189,7 +189,7 @@ impl DataFolder {
                 return Err(FolderError::Log { source, damaged });
             }
         };
-        let lost_through = Some(recovered.base).filter(|base| base.index > newest.last.index);
+        let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
         let (snapshots, found) = looked.mend(sinks.snapshots.clone());
         let findings = Findings { log: report, snapshots: found, lost_through };
         Ok(Opened { node_id, recovered, findings, is_fresh, newest_snapshot: newest, log, snapshots })

@@ -209,21 +209,8 @@ impl Service {
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let reply = reply.measured(&self.requests, Kind::of(&request.body), request.terms.began);
         let user = request.terms.caller.user;
-        if self.state_is_lost() && !matches!(request.body, Body::Status) {
-            reply.send(self.refused(self.read_refusal(ReadError::StateLost)));
-            return Submitted::done();
-        }
-        if let Err(error) = self.admit(user, &request.body) {
-            reply.send(self.refused(Refusal::Access(error)));
-            return Submitted::done();
-        }
-        if matches!(request.effect, Effect::Grows | Effect::Copies) && !self.follows() && self.lacks_room() {
-            reply.send(self.refused(Refusal::NoRoom));
-            return Submitted::done();
-        }
-        let (needed, found) = (request.needed_version, self.cluster_version());
-        if needed > found {
-            reply.send(self.refused(Refusal::NotSupportedYet { needed, found }));
+        if let Err(refusal) = self.check(&request) {
+            reply.send(self.refused(refusal));
             return Submitted::done();
         }
         if request.terms.caller.forwards && request.needs_leader() && self.follows() {
@@ -270,11 +257,25 @@ impl Service {
         Submitted::done()
     }
 
-    /// Returns the cluster version, see [`crate::upgrade`]. A node without a cluster returns `u32::MAX`: it
-    /// cannot propose commands, so it needs no version check.
-    fn cluster_version(&self) -> u32 {
+    /// Refuses a request that this node must neither perform nor forward.
+    fn check(&self, request: &Request) -> Result<(), Refusal> {
         let observation = self.observed.borrow();
-        observation.configuration.as_ref().map_or(u32::MAX, |configuration| configuration.cluster_version())
+        let Observation { role, lacks_room, state_is_lost, .. } = *observation;
+        let version = observation.configuration.as_ref().map(|configuration| configuration.cluster_version());
+        drop(observation);
+        if state_is_lost && !matches!(request.body, Body::Status) {
+            return Err(self.read_refusal(ReadError::StateLost));
+        }
+        self.admit(request.terms.caller.user, &request.body).map_err(Refusal::Access)?;
+        let grows = matches!(request.effect, Effect::Grows | Effect::Copies);
+        if grows && role == RoleName::Leader && (lacks_room || self.parts.shared.quota.is_reached()) {
+            return Err(Refusal::NoRoom);
+        }
+        // A node without a cluster has no version, and cannot propose commands. See `crate::upgrade`.
+        match (request.needed_version, version) {
+            (needed, Some(found)) if needed > found => Err(Refusal::NotSupportedYet { needed, found }),
+            _ => Ok(()),
+        }
     }
 
     /// Whether this node waits for the replacement of a lost snapshot. The node then knows neither the keys

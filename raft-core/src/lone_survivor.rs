@@ -115,7 +115,7 @@ pub fn recover_alone(
     snapshot: &SnapshotMeta,
     new_cluster: ClusterId,
 ) -> Result<Recovery, RecoveryError> {
-    if recovered.base.index > snapshot.last.index {
+    if recovered.starts_after(snapshot.last) {
         return Err(RecoveryError::Damaged { index: snapshot.last.index.next() });
     }
     let newest_first: Vec<_> = configurations(recovered, snapshot).collect();

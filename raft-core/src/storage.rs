@@ -181,6 +181,15 @@ pub struct Recovered {
     pub floor: VoteFloor,
 }
 
+impl Recovered {
+    /// Whether entries are missing between the log and the snapshot that ends at `snapshot`. The newer
+    /// snapshot that covered these entries is lost.
+    #[must_use]
+    pub fn starts_after(&self, snapshot: EntryId) -> bool {
+        self.base.index > snapshot.index
+    }
+}
+
 /// The last entry that a node may have acknowledged. That entry may be committed, so the node votes only for
 /// candidates whose last entry is at least as up-to-date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

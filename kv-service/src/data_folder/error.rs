@@ -49,7 +49,8 @@ pub enum FolderError {
         "data folder {}: the log starts after entry {base}, but the newest intact snapshot ends at entry {whole}, so a \
          snapshot is damaged or missing{}. Nothing was changed. If other members can elect a leader, start this node \
          with their peer addresses in --join, and the leader sends a new snapshot. Otherwise, put back the snapshot file, \
-         run kvd recover on another member, or see kvd snapshot restore --help",
+         run kvd recover on another member, or see kvd snapshot restore --help. Put back only that file, never an older \
+         copy of the folder: it lacks votes and acknowledged writes",
         path.display(), Besides(.damaged)
     )]
     SnapshotLost {

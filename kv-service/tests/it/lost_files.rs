@@ -83,7 +83,9 @@ async fn a_single_node_with_only_damaged_snapshots_refuses_to_start_and_names_th
     let names: Vec<_> = snapshots(node).iter().map(|path| damage(path, 1000)).collect();
     // The second start must fail in the same way, because a failed start leaves the damaged files unchanged.
     for _ in 0..2 {
-        says(&refused(node), &[&names[0], &names[1], "checksum", "--join", "kvd snapshot restore"]);
+        let said = refused(node);
+        says(&said, &[&names[0], &names[1], "checksum"]);
+        says(&said, &["--join", "kvd snapshot restore", "never an older copy"]);
     }
 }
 

@@ -48,7 +48,7 @@ impl Raft {
         options.validate()?;
         let terms = LogTerms::new(recovered.base, &recovered.runs, recovered.last.index);
         check_recovered(recovered.hard_state.current_term, &terms, recovered.floor, snapshot.last)?;
-        let first_lost = (terms.base().index > snapshot.last.index).then(|| snapshot.last.index.next());
+        let first_lost = recovered.starts_after(snapshot.last).then(|| snapshot.last.index.next());
         // The lost entries may contain a newer configuration, so the one in the snapshot does not count.
         let known = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
         let configurations = configurations(known, recovered.configurations);

@@ -31,15 +31,14 @@ impl Leader {
     pub(in crate::raft) fn on_snapshot_lost(&mut self, server: &mut Server, peer: NodeId, base: EntryId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
         progress.has_hole = true;
-        let can_send = base.index <= server.snapshot.last.index;
-        match progress.state {
-            ProgressState::Snapshot { .. } => {}
-            _ if can_send => self.needs_snapshot(server, peer),
-            ProgressState::Replicate(_) => progress.probe(),
-            ProgressState::Probe { .. } => {}
-        }
-        if can_send {
+        if base.index <= server.snapshot.last.index {
+            if !matches!(progress.state, ProgressState::Snapshot { .. }) {
+                self.needs_snapshot(server, peer);
+            }
             return;
+        }
+        if matches!(progress.state, ProgressState::Replicate(_)) {
+            progress.probe();
         }
         // A snapshot has covered `base`, so an earlier leader or this one has committed it. This leader may
         // not know that yet, and may need this peer to commit an entry of its own term.
