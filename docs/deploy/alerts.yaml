@@ -129,6 +129,15 @@ groups:
           remedy: >-
             The node fetches the entries from the other members. Replace the disk if this alert returns.
 
+      - alert: KvdMemberLostEntries
+        expr: increase(kv_raft_peer_losses_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The leader {{ $labels.instance }} has found that a member lacks acknowledged entries.
+          remedy: >-
+            The leader sends the entries again, and its log names the member. Check the disk of that member.
+
       - alert: KvdDataDiverged
         expr: kv_state_diverged == 1
         labels:

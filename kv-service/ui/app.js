@@ -133,8 +133,7 @@ function stateOf(node, cluster) {
     return state('bad', 'In another cluster', `${name} belongs to another cluster.`, action);
   }
   if (member?.lost_acknowledged) {
-    const action =
-      'Start it with an empty data folder and `--join-existing`. Then run `kvctl member replace`.';
+    const action = 'The leader sends the entries again. Check the disk, and replace it if this repeats.';
     return state('bad', 'Has lost data', `${name} has lost entries that it had acknowledged.`, action);
   }
   const { free_bytes: free, size_bytes: size } = status.disk;

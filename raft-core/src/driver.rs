@@ -13,7 +13,7 @@ mod proposals;
 mod turns;
 mod unreadable;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -205,6 +205,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     is_low_on_room: bool,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
+    peer_losses: BTreeMap<NodeId, LogIndex>,
     /// The earliest time at which `heal_by_snapshot` may request another snapshot.
     heals_from: Time,
     healing_pause: Duration,
@@ -266,6 +267,7 @@ where
             is_low_on_room: false,
             snapshot_failure: None,
             log_damage: None,
+            peer_losses: BTreeMap::new(),
             heals_from: Time::ZERO,
             healing_pause,
             has_new_input: false,
@@ -493,6 +495,11 @@ where
     /// itself, with a copy from another member.
     pub const fn take_log_damage(&mut self) -> Option<StoreError> {
         self.log_damage.take()
+    }
+
+    /// Returns and removes one [`Effect::PeerLostEntries`]: the peer, and one of its lost entries.
+    pub fn take_peer_loss(&mut self) -> Option<(NodeId, LogIndex)> {
+        self.peer_losses.pop_first()
     }
 
     /// The reason why the node must stop. Once there is a reason, the driver applies nothing and sends

@@ -231,9 +231,8 @@ pub struct MemberStatus {
     /// How the leader sends entries to the member: `probe`, `replicate` or `snapshot`. Only the
     /// leader reports this field.
     pub feeding: Option<String>,
-    /// Whether the member has lost entries that it had acknowledged. The operator must replace the
-    /// member, because its disk has lost data, or its data folder is an old copy. Only the leader
-    /// reports this field.
+    /// Whether the member lacks entries that it had acknowledged, because its disk has lost data, or its
+    /// data folder is an old copy. The leader sends the entries again. Only the leader reports this field.
     pub lost_acknowledged: bool,
 }
 

@@ -52,6 +52,8 @@ impl Page {
         let is_member = status.members.iter().any(|member| member.node_id == status.node_id);
         to.gauge("kv_node_is_member", "1 if the node is a member of its cluster", is_member)?;
         to.counter("kv_raft_leader_changes", "Leaders that the node has seen since it started", changes)?;
+        let help = "How often the node, as the leader, has found that a member lacks acknowledged entries";
+        to.counter("kv_raft_peer_losses", help, metrics.peer_losses.get())?;
         to.gauge("kv_raft_first_index", "The first entry of the log", log.first_index)?;
         to.gauge("kv_raft_last_index", "The last entry of the log", log.last_index)?;
         to.gauge("kv_raft_commit_index", "The last committed entry", log.commit_index)?;

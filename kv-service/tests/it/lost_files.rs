@@ -137,6 +137,27 @@ async fn damaged_entries_are_repaired_while_the_cluster_serves() {
     assert!(!log[before..].contains("damaged"), "the log is whole after the repair: {}", &log[before..]);
 }
 
+/// A follower crashes directly after a write, and that write is damaged. No later batch shows that the write
+/// was complete, so the follower removes it. The same leader must send the entry again.
+#[tokio::test]
+async fn the_leader_resends_an_acknowledged_write_that_a_member_has_removed_as_incomplete() {
+    const PAGE: usize = 4096;
+    let mut cluster = Cluster::start(3);
+    let client = cluster.client();
+    client.put(b"last", VALUE).await.expect("three nodes are a cluster");
+    cluster.settle().await;
+    let (leader, damaged) = (cluster.leader().await, cluster.follower().await);
+    assert!(cluster.nodes[damaged].terminate().await.success());
+    let segment = &files(&cluster.nodes[damaged].dir.join("log"), "seg")[0];
+    let (at, mut bytes) = (inside_a_value(segment), fs::read(segment).unwrap());
+    bytes[at] ^= 1;
+    bytes[(at + VALUE.len()).next_multiple_of(PAGE)..].fill(0);
+    fs::write(segment, bytes).unwrap();
+    cluster.nodes[damaged].start();
+    cluster.nodes[leader].says("has lost entries that it had acknowledged").await;
+    cluster.nodes[damaged].has_applied("last", VALUE).await;
+}
+
 /// A follower loses all its snapshots, and with them its state and its list of members. While the leader is
 /// down, the follower must not answer reads from its empty state, but its vote must elect the third node.
 #[tokio::test]

@@ -64,6 +64,7 @@ where
                 self.snapshots.publish(info);
             }
             Effect::LogDamaged { reason, .. } => self.log_damage = Some(reason),
+            Effect::PeerLostEntries { peer, index } => _ = self.peer_losses.insert(peer, index),
             Effect::Halt(halt) => {
                 self.halt.get_or_insert(halt);
             }

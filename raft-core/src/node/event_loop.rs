@@ -309,6 +309,15 @@ where
         if let Some(reason) = self.driver.take_log_damage() {
             tracing::error!(%reason, "an entry of the log is damaged; asking the other members for it");
         }
+        while let Some((peer, index)) = self.driver.take_peer_loss() {
+            self.metrics.peer_losses.add(1);
+            tracing::error!(
+                %peer,
+                %index,
+                "a member has lost entries that it had acknowledged; sending them again. Check its disk, and \
+                 never start a node from an older copy of its data"
+            );
+        }
         if let Some(reason) = self.driver.take_snapshot_failure() {
             tracing::warn!(%reason, "snapshot failed; the log keeps growing until one succeeds");
         }

@@ -83,6 +83,17 @@ pub enum Effect {
         /// The error of the log store, which describes the damage and its location.
         reason: StoreError,
     },
+    /// Report to the operator that a peer lacks entries that it has acknowledged. Its disk has lost or damaged
+    /// durable writes, or its folder is an old copy. The leader sends the entries again. Until then, the
+    /// cluster has fewer copies of these entries than their commit assumed.
+    ///
+    /// If the transport reorders or duplicates messages, a late refusal can cause a false report.
+    PeerLostEntries {
+        /// The peer.
+        peer: NodeId,
+        /// One of the lost entries.
+        index: LogIndex,
+    },
     /// Stop the node.
     Halt(Halt),
 }

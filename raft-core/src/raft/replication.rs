@@ -128,14 +128,16 @@ impl Leader {
             AppendOutcome::Matched { match_index } => {
                 self.on_matched(server, from, match_index, response.hole.is_some());
             }
-            AppendOutcome::Conflict { prev_index, hint } => self.on_conflict(server, from, prev_index, hint),
+            AppendOutcome::Conflict { prev_index, hint } => {
+                self.on_conflict(server, from, prev_index, hint, response.hole);
+            }
             AppendOutcome::SnapshotLost { base } => return self.on_snapshot_lost(server, from, base),
         }
         self.on_hole(server, from, response.hole);
     }
 
     /// Resends entries from `hole` on, the first entry that the peer reports as damaged or missing. The match
-    /// index does not decrease, because a commit may already rely on the peer's earlier acknowledgement.
+    /// index does not decrease, because the peer knows of the damage and votes as if it still had the entries.
     fn on_hole(&mut self, server: &Server, from: NodeId, hole: Option<LogIndex>) {
         let last = server.terms.last().index;
         let Some(progress) = self.progress.get_mut(from) else { return };
@@ -168,23 +170,34 @@ impl Leader {
 
     /// `[Raft Figure 2, Leaders]`: "If AppendEntries fails because of log inconsistency: decrement nextIndex
     /// and retry". This leader skips all conflicting entries of a term at once. `[Raft §5.3]`
-    fn on_conflict(&mut self, server: &Server, from: NodeId, prev_index: LogIndex, hint: EntryId) {
+    fn on_conflict(
+        &mut self,
+        server: &mut Server,
+        from: NodeId,
+        prev_index: LogIndex,
+        hint: EntryId,
+        hole: Option<LogIndex>,
+    ) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         let is_stale = match &progress.state {
             ProgressState::Probe { .. } => prev_index != progress.next_index.prev(),
-            ProgressState::Replicate(_) => false,
+            ProgressState::Replicate(_) => prev_index <= progress.match_index,
             ProgressState::Snapshot { .. } => true,
         };
-        if is_stale {
+        // All logs match at index 0, so a correct peer never refuses there.
+        if is_stale || prev_index == LogIndex::ZERO {
             return;
         }
-        // The peer claims to lack an entry that it has acknowledged. Either the response is outdated, or the
-        // peer has lost durable entries. The leader does not retry at once, because a peer that has lost the
-        // entry would reject the retry as well. The match index stays unchanged, because a commit may already
-        // rely on it.
+        // The peer has refused the current probe at an entry that it had acknowledged, so it has lost entries.
         if prev_index <= progress.match_index {
-            progress.lost_acknowledged |= matches!(progress.state, ProgressState::Probe { .. });
-            return;
+            // If the peer reports lost entries up to here, `on_hole` resends them.
+            if hole.is_some_and(|hole| hole <= prev_index) {
+                return;
+            }
+            if progress.lost_through.is_none() {
+                server.effects.push(Effect::PeerLostEntries { peer: from, index: prev_index });
+            }
+            progress.forget_match();
         }
         let hint = EntryId { index: hint.index.min(prev_index.prev()), ..hint };
         let common = server.terms.last_not_after(hint);

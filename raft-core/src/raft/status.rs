@@ -71,9 +71,8 @@ pub struct PeerStatus {
     /// The replication state: `probe` (the leader searches for the last entry that both logs share),
     /// `replicate` or `snapshot`.
     pub state: &'static str,
-    /// Whether the peer lacks entries that it has acknowledged. Either its disk has lost durable writes, or
-    /// its folder was restored from an old copy. Committed entries may be lost, so replace the peer by a new
-    /// node.
+    /// Whether the peer lacks entries that it has acknowledged, see
+    /// [`Effect::PeerLostEntries`](crate::Effect::PeerLostEntries). The leader sends these entries again.
     pub lost_acknowledged: bool,
     /// Whether the peer has reported damaged or missing entries. The leader sends these entries again.
     pub has_hole: bool,
@@ -147,7 +146,7 @@ impl Raft {
                 ProgressState::Replicate(_) => "replicate",
                 ProgressState::Snapshot { .. } => "snapshot",
             },
-            lost_acknowledged: progress.lost_acknowledged,
+            lost_acknowledged: progress.lost_through.is_some(),
             has_hole: progress.has_hole,
             silent_for: self.server.now.saturating_since(progress.heard_at),
             was_heard: progress.was_heard,

@@ -17,6 +17,7 @@ mod known_bugs;
 mod labs;
 mod lease;
 mod log_stores;
+mod lost_entries;
 mod lost_leaders;
 mod lost_quorum;
 mod lost_snapshots;

@@ -79,14 +79,14 @@ fn a_hint_is_not_a_match() {
 }
 
 /// Regression test for etcd/raft#149, openraft commit cecb5de8 and openraft#1500. Invariant (progress): late
-/// and repeated answers never lower the match index of a follower. The next entry to send is always after the
-/// match index.
+/// and repeated answers do not lower the match index of a follower, unless they look like the refusal of the
+/// current probe (see `lost_entries.rs`). The next entry to send is always after the match index.
 #[test]
 fn late_answers_do_not_lower_the_match_index() {
     let mut node = leader(options());
     node.proposes_all(&["a", "b", "c"]).unwrap();
     node.receives(2, matched(2, 5));
-    for stale in [matched(2, 2), matched(2, 4), conflict(2, 1, entry(0, 0)), conflict(2, 5, entry(1, 1))] {
+    for stale in [conflict(2, 5, entry(1, 1)), matched(2, 2), matched(2, 4), conflict(2, 1, entry(0, 0))] {
         node.receives(2, stale.clone());
         let progress = node.progress(2);
         // An acknowledgement below the match index makes the leader probe the follower, which may have
@@ -166,33 +166,6 @@ fn a_commit_index_after_the_end_of_the_log_is_harmless() {
     node.receives(2, append(2, entry(1, 1), &[], 1_000));
     node.receives(2, heartbeat(2, 1_000));
     assert_eq!((node.commit(), node.applied().len()), (1, 1));
-}
-
-/// If a follower has lost entries that it had acknowledged, the leader does not lower the follower's match
-/// index. The leader reports the loss in its status, and probes the follower only once per election timeout.
-#[test]
-fn a_follower_that_has_lost_acknowledged_entries_is_probed_slowly() {
-    let mut node = leader(options());
-    node.receives(2, matched(2, 2));
-    node.step(Input::Unreachable(id(2)));
-    let mut probes = 0;
-    for _ in 0..20 {
-        node.heartbeats();
-        node.receives(3, heartbeat_answer(2, 0));
-        for _ in 0..10 {
-            let appends = node.appends_to(2);
-            probes += appends.len();
-            for append in appends {
-                node.receives(2, conflict(2, append.prev_entry.index.0, entry(0, 0)));
-            }
-        }
-    }
-    assert!((1..=5).contains(&probes), "{probes} probes in four election timeouts");
-    assert_eq!(node.progress(2).match_index, LogIndex(2));
-    assert!(node.progress(2).lost_acknowledged, "the status shows the loss");
-    assert!(!node.progress(3).lost_acknowledged);
-    node.receives(2, matched(2, 2));
-    assert!(!node.progress(2).lost_acknowledged, "the follower has the entries again");
 }
 
 // The following tests check the window: the limit on unanswered AppendEntries to one follower.

@@ -244,8 +244,8 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
 /// explains it, because a starved node answers late even over a fast network.
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
-        let problem = "the node has lost acknowledged entries, because its disk or its folder was replaced";
-        let remedy = "Replace the member: kvctl member replace.";
+        let problem = "the node lacks acknowledged entries: its disk lost data, or its folder is an old copy";
+        let remedy = "The leader sends the entries again. Check the disk, and replace it if this repeats.";
         return Some(Finding { node: Some(member.name.clone()), problem: problem.to_owned(), remedy });
     }
     let other = nodes.iter().find(|node| node.after.node_id == member.node_id);

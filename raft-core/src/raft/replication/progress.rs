@@ -1,9 +1,9 @@
 //! What a leader knows about each peer: how far the logs match, which entry to send next, and which messages
 //! have no answer yet.
 //!
-//! Invariant (progress): within a term, `match_index` never decreases, and only an acknowledgement of this
-//! term raises it. `next_index` is after `match_index`, except while the leader resends entries that the peer
-//! has lost.
+//! Invariant (progress): only an acknowledgement of this term raises `match_index`. It decreases only if the
+//! peer refuses a probe at an entry that it has acknowledged. `next_index` is after `match_index`, except
+//! while the leader resends entries that the peer reports as damaged.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -73,9 +73,9 @@ pub(crate) struct Progress {
     pub(crate) round_trip: Option<Duration>,
     /// Measures whether a `Promotable` learner has caught up and can become a voter. `None` for other peers.
     pub(crate) catch_up: Option<CatchUp>,
-    /// Whether the peer lacks entries that it has acknowledged. Either its disk has lost durable writes, or
-    /// its folder was restored from an old copy.
-    pub(crate) lost_acknowledged: bool,
+    /// The match index at the time when the peer turned out to lack acknowledged entries. `None` if the peer
+    /// has lost nothing, or has acknowledged this entry again.
+    pub(crate) lost_through: Option<LogIndex>,
     /// Whether the peer has reported damaged or missing entries.
     pub(crate) has_hole: bool,
     /// Whether the peer has answered since the leader started to replicate to it.
@@ -147,7 +147,7 @@ impl Progress {
             read_seq: 0,
             answered_at: Time::ZERO,
             catch_up: None,
-            lost_acknowledged: false,
+            lost_through: None,
             round_trip: None,
             has_hole: false,
             was_heard: false,
@@ -193,6 +193,15 @@ impl Progress {
         self.fetching = None;
     }
 
+    /// Forgets the acknowledgements of a peer that has lost entries. The leader then searches for the last
+    /// common entry, as it does after an election. Committed entries stay committed. The lost copies no
+    /// longer count for later commits.
+    pub(crate) fn forget_match(&mut self) {
+        self.lost_through = self.lost_through.max(Some(self.match_index));
+        self.match_index = LogIndex::ZERO;
+        self.received = LogIndex::ZERO;
+    }
+
     /// Skips the next entry if it is damaged in the leader's log. The next AppendEntries then has the damaged
     /// entry as its `prev_entry`, and so asks whether the peer already has that entry.
     pub(crate) fn skip_hole(&mut self, damage: &Damage) {
@@ -217,7 +226,7 @@ impl Progress {
     /// `has_hole` means that the peer has lost an entry, and acknowledges only the entries before it.
     pub(crate) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
         let news = match_index > self.match_index;
-        self.lost_acknowledged &= match_index < self.match_index;
+        self.lost_through = self.lost_through.filter(|lost| match_index < *lost);
         // Enforces invariant `progress`: a delayed acknowledgement does not lower the match index.
         self.match_index = self.match_index.max(match_index);
         self.next_index = self.next_index.max(self.match_index.next());

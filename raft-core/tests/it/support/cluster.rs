@@ -378,6 +378,11 @@ impl Cluster {
     pub(crate) fn restart_without_snapshots(&mut self, number: u64, count: usize) {
         let (log, mut snapshots) = self.node(number).crashes();
         snapshots.remove_newest(count);
+        self.restart_from(number, (log, snapshots));
+    }
+
+    /// Restarts node `number` with other contents on its disks.
+    pub(crate) fn restart_from(&mut self, number: u64, (log, snapshots): (LogImage, SnapshotImage)) {
         let now = self.node(number).now;
         let settings = self.settings.clone();
         *self.node(number) = Machine::start(number, &settings, log, snapshots);

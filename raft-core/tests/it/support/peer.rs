@@ -205,6 +205,7 @@ impl Peer {
             }
             Effect::Halt(halt) => self.halt = Some(halt),
             Effect::LogDamaged { .. }
+            | Effect::PeerLostEntries { .. }
             | Effect::SendSnapshot { .. }
             | Effect::CreateSnapshot { .. }
             | Effect::AcceptSnapshot { .. }

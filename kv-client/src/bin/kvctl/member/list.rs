@@ -46,11 +46,11 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
             )?;
         }
     }
-    for liar in best.members.iter().filter(|member| member.lost_acknowledged) {
+    for member in best.members.iter().filter(|member| member.lost_acknowledged) {
         eprintln!(
             "ALARM: {} has lost entries that it had acknowledged: its disk lost synced data, or its data folder is an old \
-             copy; empty the folder, and run kvctl member replace {}",
-            liar.name, liar.name
+             copy. The leader sends the entries again; check the disk",
+            member.name
         );
     }
     if best.role == Role::Leader {

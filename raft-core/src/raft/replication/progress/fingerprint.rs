@@ -15,7 +15,7 @@ impl Progress {
             answered_at,
             round_trip: _,
             catch_up,
-            lost_acknowledged,
+            lost_through,
             has_hole,
             was_heard: _,
             can_lead,
@@ -37,7 +37,7 @@ impl Progress {
             mixer.index(target);
             mixer.flag(moment.now <= began + moment.election_timeout);
         });
-        mixer.flag(*lost_acknowledged);
+        mixer.option(*lost_through, Mixer::index);
         mixer.flag(*has_hole);
         mixer.flag(*can_lead);
         mixer.flag(*disk_is_full);
