@@ -79,16 +79,18 @@ pub enum Cause {
         /// The id of the session.
         session: u64,
     },
-    /// The outcome does not match the command. Client and node are incompatible.
+    /// The outcome does not match the command. Client and node are incompatible, or one has a bug.
     #[error("outcome {found:?} does not match the command: the versions of client and node are incompatible")]
     UnexpectedOutcome {
         /// The unexpected outcome.
         found: Outcome,
     },
-    /// The results of a transaction do not match its operations. Client and node are incompatible.
+    /// The results of a transaction do not match its operations. Client and node are incompatible, or one has
+    /// a bug.
     #[error("{0}: the versions of client and node are incompatible")]
     Results(ResultsError),
-    /// A node has sent an answer that does not match the request. Client and node are incompatible.
+    /// A node has sent an answer that does not match the request. Client and node are incompatible, or one
+    /// has a bug.
     #[error("{0}")]
     InvalidAnswer(Problem),
     /// The lease of this process has ended, or may have ended, because the client could not renew
@@ -230,7 +232,7 @@ pub enum Problem {
     /// The request does not fit into a frame, so the client has not sent it.
     #[error("the request is too long: {0}")]
     TooLong(TooLong),
-    /// The answer does not match the request. Client and node are incompatible.
+    /// The answer does not match the request. Client and node are incompatible, or one has a bug.
     #[error("unexpected answer (expected {expected}): the versions of client and node are incompatible")]
     Unexpected {
         /// The expected kind of answer.

@@ -8,8 +8,10 @@
 //!
 //! 1. Implement [`LogStore`], and a function that opens the log and returns [`Recovered`]. To store a
 //!    [`Block`], write its `header`, `table` and `payload`. To load it, call [`Block::from_parts`].
-//! 2. Test the log store with `testing::log_store_suite`. If your harness implements `crash`, the suite
-//!    crashes the store at every operation. `Passed::skipped` lists the checks that did not run.
+//!    [`Configuration::decode`] reads the payload of a configuration entry.
+//! 2. Enable the feature `testing`. Implement `LogHarness` of `testing::log_store_suite`, and pass it to
+//!    `check_log_store`. If the harness implements `crash`, the suite crashes the store at every operation.
+//!    `Passed::skipped` lists the checks that did not run.
 //!    `testing::snapshot_store_suite` tests a [`SnapshotStore`] in the same way.
 //! 3. Create the channels of the node, open the stores and the transport with them, and start the node:
 //!

@@ -7,8 +7,8 @@
 //!       40 voted for u64 (0: no vote) | 48 cluster id known u64 (0 or 1) | 56 cluster id u128 | zeros
 //! ```
 //! Each update gets the next *generation* number `g`. The log writes the update to slot `g % 2`, syncs,
-//! writes it to slot `g % 2 + 2`, and syncs again. A crash therefore leaves at least one intact copy in each
-//! pair of slots. A generation that was reported durable survives damage to one of its copies.
+//! writes it to slot `g % 2 + 2`, and syncs again. These two slots are a *pair*. A crash leaves at least one
+//! intact copy in each pair. A generation that was reported durable survives damage to one of its copies.
 //!
 //! Invariant (two copies): a generation is reported durable only when both of its copies are synced. If both
 //! copies of a pair are unreadable, the cause is damage and not a crash. The pair may have contained the

@@ -70,7 +70,7 @@ pub enum Body {
         /// The id of the new leader, or `None` for the voter with the most complete log.
         to: Option<u64>,
     },
-    /// Requests a lease with its remaining time and its keys.
+    /// Requests the remaining time and the keys of an existing lease.
     Lease {
         /// The id of the lease.
         lease: u64,

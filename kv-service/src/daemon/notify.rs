@@ -108,8 +108,8 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(name)
 }
 
-/// Returns half of the time limit in `WATCHDOG_USEC`, as `sd_watchdog_enabled(3)` recommends. The
-/// limit applies only to the process in `WATCHDOG_PID`.
+/// Returns half of the time limit in `WATCHDOG_USEC`, as `sd_watchdog_enabled(3)` recommends. If
+/// `WATCHDOG_PID` is set, the limit applies only to that process.
 fn watchdog_interval(time: Option<&str>, pid: Option<&str>) -> Option<Duration> {
     let limit = time?.parse().ok().filter(|micros| *micros > 1)?;
     let applies = pid.is_none_or(|pid| pid.parse() == Ok(process::id()));

@@ -55,8 +55,8 @@ fn add_user(cluster: &Cluster, name: &str, roles: &str, login: &[String]) {
     assert!(added.wait().expect("kvctl ends").success());
 }
 
-/// Creates the user `root` and the user `ann`, who may use the keys that start with `app/`. Then
-/// enables access control.
+/// Enables access control, with the users `root` and `ann`. `ann` may use the keys that start with `app/`,
+/// and read the key `shared`.
 pub(crate) async fn protect(cluster: &Cluster) -> [String; 4] {
     add_user(cluster, "root", "root", &[]);
     for arguments in [

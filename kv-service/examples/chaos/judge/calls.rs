@@ -12,9 +12,10 @@
 //!    revision is not lower than the revision of the other call. If the later call has changed the
 //!    store, its revision is higher.
 //!
-//! A run is strictly serializable if such an order exists. Calls with the same revision need no further
-//! real-time check. It is safe to put the call that created the revision first: by rule 2, none of the other
-//! calls ended before it began. The other calls change nothing, so their order does not affect their answers.
+//! A run is strictly serializable if such an order exists. Rule 2 compares only revisions, but it also
+//! covers calls with the same revision. The call that created the revision can come first: by rule 2, none of
+//! the other calls ended before it began. The other calls change nothing, so their order does not affect their
+//! answers.
 //!
 //! Exactly one call has created each revision. If no answer contains the revision, a write with an unknown
 //! outcome must have created it. Every write uses a unique value, so at most one call matches the changes at

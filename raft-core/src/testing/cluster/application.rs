@@ -32,7 +32,7 @@ pub struct Started {
     pub service: Box<dyn Service>,
 }
 
-/// The part of an application that uses a node, like the server of a database.
+/// The part of an application that passes the requests of its clients to its Raft node.
 pub trait Service: Send {
     /// Encodes a command that a client sends to this node. `first` is the log index at which the client's
     /// first command took effect, or `None` if it has not yet. An application can use a client's first

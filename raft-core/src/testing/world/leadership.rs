@@ -24,8 +24,8 @@ struct Leadership {
 }
 
 impl World {
-    /// Causes several harmless events. The leader must keep its term. Before each event, all members follow
-    /// one leader.
+    /// Causes several harmless events. The leader must keep its term. Before each event, waits until all
+    /// undamaged members follow the same leader.
     pub(super) fn check_stable_leadership(&mut self) -> Result<(), Violation> {
         // A late message from the fault injection phase can delay heartbeats, or grant a pre-vote. The checks
         // therefore start only after all late messages have arrived.
