@@ -143,9 +143,9 @@ impl Client {
         Ok(members.value)
     }
 
-    /// Waits for the writes in flight and until the leases of dropped `Lease` guards are revoked. Then closes
-    /// the session. Later writes fail with [`Cause::Closed`](crate::Cause::Closed). A closed client can still
-    /// read.
+    /// Closes the session. First waits until the leases of dropped `Lease` guards are revoked, and until the
+    /// writes in flight have ended. Later writes fail with [`Cause::Closed`](crate::Cause::Closed). A closed
+    /// client can still read.
     ///
     /// # Errors
     /// No node closed the session in time. The session stays open until the cluster removes it.

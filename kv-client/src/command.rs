@@ -38,10 +38,10 @@
 //!
 //! Invariant (structure apart from limits): [`Command::parse`] checks only the structure of a command, not
 //! its size limits. The client and the server check the limits before the command is proposed. No node checks
-//! them when it applies the entry, because two releases with different limits would then diverge. A few
-//! limits must be checked during apply: for example the session window, the length of a value after an
-//! append, and the number of sessions. These limits may change only together with the cluster version (the
-//! format version that all members support), so all nodes enforce the same limits.
+//! them when it applies the entry, because two releases with different limits would then diverge. The
+//! exceptions are a few limits that only the store can check: for example the session window, the length of a
+//! value after an append, and the number of sessions. These limits may change only together with the cluster
+//! version (the format version that all members support), so all nodes enforce the same limits.
 
 mod access;
 mod change;
@@ -104,8 +104,8 @@ pub const MAX_COMMAND_BYTES: usize = 2 * MAX_VALUE_BYTES + 4 * MAX_KEY_BYTES;
 pub const MAX_RESULT_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// The maximum number of requests that a session can have in flight. The store keeps at most this
-/// many replies for a session. A sequence number must be less than the lowest unacknowledged
-/// sequence number plus this size.
+/// many replies for a session. A request's sequence number must be less than
+/// `SessionTag::lowest_unacknowledged + SESSION_WINDOW`.
 pub const SESSION_WINDOW: u64 = 1024;
 
 /// The maximum size, in bytes, of one request's results that the store caches for retries. If the results are
@@ -155,8 +155,8 @@ pub enum Command<'a> {
         lease: u64,
     },
     /// Removes leases that were not renewed in time, and deletes their keys at one revision. Only a
-    /// leader proposes this command. The store ignores the command if the term of its log entry
-    /// differs from `term`, because another leader may have renewed the leases in between.
+    /// leader proposes this command. The store ignores the command if the term of its log entry differs from
+    /// `term`, because another leader may have renewed the leases between the two terms.
     ExpireLeases {
         /// The term in which the leader created the command.
         term: u64,
@@ -190,9 +190,8 @@ pub enum Command<'a> {
     },
     /// Changes the users and roles. Only a leader proposes this command.
     ChangeAccess {
-        /// Random bytes for signing login tokens. The store adopts them as its signing key in two cases: on
-        /// the first access change that it makes, and when `change` is `Enable`. In all other cases, the
-        /// store ignores the bytes.
+        /// Random bytes that become the store's key for signing login tokens. The store uses them only if
+        /// this is its first successful `ChangeAccess` command, or if `change` is `Enable`.
         secret: Box<[u8; 32]>,
         /// The change.
         change: Box<AccessChange<PasswordHash>>,

@@ -66,7 +66,7 @@ impl Client {
 async fn renew(client: Client, id: u64, ends: watch::Sender<Countdown>) {
     loop {
         let current = *ends.borrow();
-        // The time is random, so that leases that were granted together are not renewed together.
+        // The renewal starts at a random time, so that leases granted together are not renewed together.
         let left = rand::random_range(current.ttl * 2 / 3..=current.ttl * 3 / 4);
         current.reaches(left).await;
         let renewed = tokio::select! {
@@ -127,9 +127,9 @@ impl Lease {
     }
 
     /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller then has
-    /// `margin` to stop its work. Choose a `margin` well below two thirds of the time to live. The guard
-    /// may wait with a renewal until two thirds are left, so a larger margin makes this method return even
-    /// though renewals succeed.
+    /// `margin` to stop its work. Choose a `margin` well below two thirds of the time to live. The guard can
+    /// delay a renewal until two thirds are left. With a larger margin, this method can return even though
+    /// all renewals succeed.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {

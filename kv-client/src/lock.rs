@@ -27,8 +27,8 @@ use crate::store::{ReadOptions, Record, Response};
 /// The pause before a candidate retries, and before a holder starts to watch its key.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum number of attempts to take a lock when each attempt loses its lease. The limit no longer
-/// applies once the process has queued behind another candidate.
+/// The maximum number of attempts to take a lock, if the candidate's lease keeps expiring. Once the process
+/// has had to wait for another candidate, it retries without a limit.
 const ATTEMPTS: u64 = 3;
 
 /// A lock that this process holds, or an election that it has won. [`Client::lock`] and
@@ -280,9 +280,9 @@ impl Lock {
 
     /// The fencing token: the create revision of the key. Each later holder of the lock has a greater token.
     /// A resource outside of the store can refuse requests with a lower token than the greatest one that it
-    /// has seen. To protect writes to the store itself, use [`fence`](Self::fence) instead. Comparing the
-    /// create revision is not enough: a plain put of the key releases the lock, but leaves that revision
-    /// unchanged.
+    /// has seen. To protect writes to the store itself, use [`fence`](Self::fence) instead. A transaction
+    /// that compares the key's create revision with the token is not safe. A plain put of the key releases
+    /// the lock, but leaves the create revision unchanged.
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token

@@ -16,12 +16,12 @@ pub struct Options {
     /// This time should be longer than the slowest expected commit, so that the client does not
     /// repeat requests under load. For a read, the timeout doubles after each slow attempt.
     ///
-    /// A slow node sends keep-alives. If a node sends nothing for about half a second, the client tries
-    /// another node without waiting for this timeout.
+    /// A node that is slow but alive sends keep-alive frames. If a node sends nothing for about half a
+    /// second, the client tries another node without waiting for this timeout.
     ///
     /// A write without a session cannot be retried, so it ignores this timeout and waits until `deadline`.
-    /// The exception is a client with `endpoints_only`: there, an unanswered write fails after this timeout,
-    /// with an unknown outcome.
+    /// With `endpoints_only`, however, this timeout applies to such a write too. If no answer arrives in
+    /// time, the write fails with an unknown outcome.
     pub attempt_timeout: Duration,
     /// The time limit for a new connection, including the handshake.
     pub connect_timeout: Duration,

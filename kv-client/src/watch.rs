@@ -135,9 +135,8 @@ impl Watch {
         }
     }
 
-    /// Returns a revision up to which (inclusive) the watch has returned all changes. While
-    /// [`next`](Self::next) waits, this revision increases every few seconds, even if no watched
-    /// key changes.
+    /// Returns the watch's position: the watch has returned all changes at or before this revision. While
+    /// [`next`](Self::next) waits, this revision increases every few seconds, even if no watched key changes.
     #[must_use]
     pub fn seen(&self) -> u64 {
         let next = self.ready.front().or(self.begun.as_ref()).map(|update| update.revision);

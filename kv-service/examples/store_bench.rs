@@ -61,7 +61,8 @@ fn print(what: &str, operations: u64, time: Duration) {
     println!("{what:26} {:>9.0} ns", time.as_nanos() as f64 / operations as f64);
 }
 
-/// The order in which a measurement visits the keys. Keys are numbered, and key `n` is a hash of `n`.
+/// The order in which a measurement visits the keys. `Ascending` refers to the keys' numbers, not to their
+/// bytes: the bytes of key `n` are a hash of `n`.
 #[derive(Clone, Copy)]
 enum Keys {
     Ascending,
@@ -76,7 +77,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// Applies `count` commands. Returns the time for the commands, without the time to create
+    /// Applies `count` commands. Returns how long the store took to apply them, excluding the time to encode
     /// them.
     fn apply(
         &mut self,

@@ -2,8 +2,8 @@
 //! texts.
 
 /// The advice for a missing data folder. Restoring an older copy of the folder is dangerous: the
-/// node could vote twice in one term, and would lack entries that it has acknowledged. If only the
-/// log is damaged, the log's own error message gives the same warning.
+/// node could vote twice in one term, and would lack entries that it has acknowledged. The error
+/// messages of `raft-log` contain the same warning for a damaged log.
 pub(crate) const PUT_BACK: &str = "\
     put back this folder in its latest state, never an older copy: an older copy lacks votes and acknowledged writes. \
     Otherwise,";

@@ -4,8 +4,8 @@
 //!
 //! The module [`decision`] decides whether the node creates a cluster, and performs no I/O. This module keeps
 //! a connection to each listed node, and evaluates the decision again whenever a node answers or a connection
-//! ends. A listed node closes its connection when its [`Introduction`] has changed. This module also logs the
-//! reason why the node waits.
+//! ends. A listed node closes the connection when its [`Introduction`] (its description of itself) changes.
+//! This node then reconnects and receives the new description. This module also logs why the node waits.
 //!
 //! [`join_cluster`] returns when the node belongs to a cluster. Either the node has created the cluster, or a
 //! member of an existing cluster has contacted it.

@@ -2,15 +2,16 @@
 //! into its log entries, so that all nodes have the same cluster time.
 //!
 //! When a new leader has applied the first entry of its term, it reads the cluster time from the
-//! store. The cluster time from this read is the anchor of the term. Each later entry contains the
-//! anchor, plus the time for which the leader has run since it read the anchor. Entries that the
-//! leader proposes before it has the anchor contain the time 0. The store keeps the greatest time
-//! of all entries, so the cluster time never decreases. The cluster time does not advance while
-//! there is no leader. The clocks of different machines are never compared.
+//! store. This value is called the anchor of the term. The timestamp of each later entry is the
+//! anchor plus the time that has elapsed on the leader since that read. Entries that the leader
+//! proposes before it has the anchor contain the time 0. The store keeps the greatest time of all
+//! entries, so the cluster time never decreases. The cluster time does not advance while there is
+//! no leader. The clocks of different machines are never compared.
 //!
-//! If the leader's process is suspended, the cluster time advances by at most one election timeout during the
-//! suspension. So a long suspension of all nodes does not make the leases expire before clients can renew
-//! them. A command that takes long to apply, such as a large delete, counts as a suspension.
+//! If the leader's process is suspended, the cluster time advances by at most one election timeout
+//! during the suspension. So a long suspension of all nodes does not make the leases expire before
+//! clients can renew them. The time to apply a slow command, such as a large delete, also counts as
+//! a suspension, because clients cannot renew their leases meanwhile.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -109,7 +110,8 @@ impl ClusterClock {
         self.time().micros(term, self.clock.now())
     }
 
-    /// Whether this node, as the leader of `term`, has applied all entries of earlier terms.
+    /// Whether the anchor of `term` is set. If so, this node has applied all entries of earlier
+    /// terms, because the leader reads the anchor only after it has applied them.
     #[must_use]
     pub fn is_anchored(&self, term: Term) -> bool {
         self.time().is_anchored(term)
@@ -161,8 +163,9 @@ pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, patience: Durati
             }
         }
         if leads {
-            // This empty read waits while the store applies a slow command, and so delays the next tick.
-            // Clients cannot renew their leases during that time, so the clock treats it as a suspension.
+            // This empty read waits while the store applies a slow command, and so delays the next
+            // tick. The clock treats a long delay as a suspension. This is intended, because
+            // clients cannot renew their leases during the delay.
             _ = node.read(Consistency::Serializable, |_| ()).await;
         }
         if let Ok(Err(_stopped)) = timeout(TICK, observed.changed()).await {

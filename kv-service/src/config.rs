@@ -59,8 +59,8 @@ pub struct Config {
     pub request_timeout: Duration,
     /// The maximum number of connected clients.
     pub max_clients: u32,
-    /// The memory for the requests of all clients together, in bytes. An additional quarter of this
-    /// size is reserved for requests of at most 4 KiB.
+    /// The memory for the requests of all clients together, in bytes. Requests of at most 4 KiB use
+    /// a separate pool, whose size is a quarter of this value.
     pub request_memory: usize,
     /// The limits for the size of the store, and for the size and the age of its history.
     pub limits: Limits,

@@ -1,10 +1,9 @@
-//! Runs a node: starts its stores, its network, the consensus module and the client server, and
-//! stops them.
+//! Runs a node: starts and stops its storage, its network, the consensus module and the server for clients.
 //!
-//! A starting node first binds its ports. The node then locks the data folder, and checks that the nodes in
-//! `--join` belong to the folder's cluster. After that, the node opens the folder, and compares its contents
-//! with the options. Threads and tasks start last. So a start that fails can create or repair the folder, but
-//! changes nothing else in it.
+//! A starting node first binds its ports. The node then locks the data folder, and checks that the
+//! nodes in `--join` belong to the folder's cluster. After that, the node opens the folder, and
+//! compares its contents with the options. Threads and tasks start last. So a failed start may have
+//! created the folder or repaired it after a crash, but has changed nothing else in it.
 //!
 //! The network, the consensus module and the store run on one thread. The log and the snapshots
 //! have their own threads.
@@ -174,8 +173,8 @@ impl Daemon {
         let peers = Peers::among(&config.join, config.peer_address.as_str());
         let opened = folder.open(&config.log, &channels.0, peers)?;
         refuse_other_member(&config, &opened)?;
-        // An interrupted `kvd recover` can leave the node's current cluster in `ancestors`, which
-        // must list only its former clusters.
+        // `ancestors` must list only the node's former clusters. `kvd recover` adds a cluster to the list
+        // before the node leaves that cluster, so an interrupted recovery can leave the current one listed.
         ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
         let local = local(&config, opened.node_id, opened.cluster_id());
         announce(&config, &opened, &local);
@@ -315,8 +314,8 @@ fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Loc
     }
 }
 
-/// Refuses the start if the cluster needs a newer program, or if the cluster has another name for
-/// this node. A different name means that the data folder belongs to another member.
+/// Fails if the cluster needs a newer program, or if the stored configuration lists this node's id under a
+/// different name than `config.name`. A different name means that the data folder belongs to another member.
 fn refuse_other_member(config: &Config, opened: &Opened) -> Result<(), StartError> {
     let Some(configuration) = opened.configuration() else { return Ok(()) };
     let (found, needed) = (CLUSTER_VERSION, configuration.cluster_version());

@@ -63,11 +63,11 @@ pub(crate) struct DataFolder {
     _lock: <StdFs as Fs>::Lock,
 }
 
-/// Whether a node may have peers that can replace a lost snapshot. The folder cannot tell, because the lost
-/// snapshot contained the list of members.
+/// Whether a node may have peers that can replace a lost snapshot. The caller must supply this
+/// information, because the list of members was in the lost snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Peers {
-    /// The options of the node name another node.
+    /// The node is configured with the address of at least one other node.
     Listed,
     /// The node may be the only member of its cluster.
     Unknown,
@@ -105,7 +105,7 @@ pub(crate) struct Started {
 pub(crate) struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
-    /// The entry before the first one of the log, if no valid snapshot covers it.
+    /// If a snapshot is lost, the last lost entry: the one directly before the start of the log.
     lost_through: Option<EntryId>,
 }
 
@@ -120,8 +120,8 @@ impl DataFolder {
         }
         let file = path.join(LOCK);
         let lock = StdFs.lock(&file).or_else(|error| match error.kind() {
-            // Another process may be running `is_in_use`, which holds the lock briefly. One retry
-            // keeps that check from making the start fail.
+            // Another process may be running `is_in_use`, which holds the lock briefly. The node
+            // retries once, so that this brief lock does not make the start fail.
             io::ErrorKind::WouldBlock => {
                 thread::sleep(LOCK_PAUSE);
                 StdFs.lock(&file)
@@ -303,8 +303,9 @@ fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     for above in path.ancestors().skip(1) {
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
         match fs.sync_dir(above) {
-            // `PermissionDenied`: this user cannot read the folder, so the node has created nothing in it.
-            // `InvalidInput`: the file system is read-only, so it has no changes to sync.
+            // Two errors are harmless. `PermissionDenied` means that this user cannot read the
+            // parent folder, so the node has created nothing in it. `InvalidInput` means that the
+            // file system is read-only, so it has no changes to sync.
             Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput) => {}
             synced => synced.map_err(failed("sync the folder", above, ADVICE))?,
         }

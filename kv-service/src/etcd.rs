@@ -87,7 +87,7 @@ pub(crate) struct Api {
     arriving: Budget,
     /// The memory for the open streams and watches of all clients.
     open: Budget,
-    /// Counts the bytes of answers that the client has not read, except for watches.
+    /// Counts the bytes of answers that the client has not read. Watch events are counted separately.
     unsent: Unsent,
     /// Counts the bytes of watch events that the client has not read. Watches have their own
     /// counter, so that unread events do not delay other calls.

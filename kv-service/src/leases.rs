@@ -15,9 +15,9 @@ use crate::clock::ClusterClock;
 use crate::store::Store;
 pub(crate) use times::{Renewal, Times};
 
-/// The interval between checks for expired leases. Unless the leader changes, a lease expires late
-/// by at most this interval plus the time to commit two entries. The first entry records the
-/// lease's deadline, and the second removes the lease.
+/// The interval between checks for expired leases. Unless the leader changes, the expiry of a lease
+/// is delayed by at most this interval plus the time to commit two log entries. The first entry
+/// records the lease's deadline, and the second removes the lease.
 const TICK: Duration = Duration::from_millis(100);
 
 /// The times at which the leases expire. All clones share the same data.

@@ -1,8 +1,8 @@
 //! Measures the requests of clients, and creates the page `/metrics` for Prometheus.
 //!
-//! The measurements of the log, the network and the consensus module come from `raft-log`, `raft-net` and
-//! `raft-core`. Metrics that etcd also has are on the page twice, once with etcd's name, so that dashboards
-//! for etcd work without changes.
+//! The measurements of the log, the network and the consensus module come from `raft-log`,
+//! `raft-net` and `raft-core`. If etcd has an equivalent metric, the page repeats the value under
+//! etcd's name, so that dashboards for etcd work without changes.
 
 mod page;
 mod process;
@@ -26,7 +26,7 @@ pub(crate) enum Kind {
     Read,
     Write,
     RenewLease,
-    /// Requests about leases, members and the status.
+    /// Requests about members, users, the status, and leases (except renewals).
     Admin,
     /// A request of a watch, which can wait for changes for a long time. Its duration is not measured.
     Watch,

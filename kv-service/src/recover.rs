@@ -4,8 +4,8 @@
 //! The node must not be running, and the command locks its folder. Opening the folder repairs the effects of
 //! a crash, as at a normal start. The command writes nothing else before the operator has read the report and
 //! confirmed the recovery. After the confirmation, one durable write makes the node the only member of a new
-//! cluster. If a crash interrupts this write, the node gets no votes from other nodes, and the operator can
-//! repeat the recovery.
+//! cluster. If a crash interrupts this write, the operator can repeat the recovery. A partly recovered node
+//! cannot take over the old cluster, because the other nodes do not vote for it.
 
 mod others;
 
@@ -223,8 +223,9 @@ impl fmt::Display for Outlook<'_> {
             survivor.name
         )?;
         let (join, to) = (&survivor.peer_address, &survivor.client_address);
-        // If a member was being replaced, `dropped` contains the new member before the old member. Both
-        // members have the same address, so `is_new` keeps only the first member with each address.
+        // If a member was being replaced, `dropped` lists the new member and then the old one, with
+        // the same address. Only the new member needs instructions, so `is_new` keeps the first
+        // member with each address.
         let is_new =
             |at: usize| dropped[..at].iter().all(|other| other.peer_address != dropped[at].peer_address);
         let places = dropped.iter().enumerate().filter(|(at, _)| is_new(*at));

@@ -1,12 +1,12 @@
 //! Keeps the history (old versions of keys), the sessions and the size of the store within their limits.
 //!
 //! The leader removes old history with a command, so that all nodes remove the same revisions.
-//! While the disks are full, the leader keeps at most 2 MiB of history, because snapshots
-//! contain the history.
+//! While the cluster is low on disk space, the leader keeps at most 2 MiB of history. This makes
+//! the snapshots smaller, because they include the history.
 //!
-//! If the keys and their history still need too much memory, the leader refuses writes that can
-//! make the store larger. The leader still accepts deletes, and removes the history of the deleted
-//! keys. So deletes are enough to make room in the store again.
+//! If the keys and their history reach the quota despite these compactions, the leader refuses
+//! writes that can make the store larger. The leader still accepts deletes, and removes the history
+//! of the deleted keys. So deletes are enough to make room in the store again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use crate::store::{Stats, Store};
 /// The time between two measurements of the store.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The minimum time between two [`Mark`]s. Each records the store's revision at a point in time, so
-/// that the history can be compacted by age.
+/// The minimum time between two [`Mark`]s. A mark records the store's revision at a point in time,
+/// so that the history can be compacted by age.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
 /// For this time after a deletion, the deleted values do not count towards the size limit of the history.
@@ -110,8 +110,9 @@ pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node
                 }
                 None => None,
             };
-            // The store frees the memory of compacted revisions only while it applies entries. So
-            // the leader repeats the last compaction, to give an idle cluster entries to apply.
+            // The store frees the memory of compacted revisions only while it applies entries. An
+            // idle cluster has no new entries, so the leader proposes the last compaction again
+            // until the memory is free.
             let repeated = (stats.compacted_bytes > 0 && !lacks_room).then_some(stats.oldest_revision);
             let by_age = history.expired(limits.history_age, now).filter(|at| *at > stats.oldest_revision);
             if let Some(revision) = by_size.max(by_age).max(repeated)
@@ -190,15 +191,16 @@ impl History {
     fn shrinks_to(&self, limits: &Limits, stats: &Stats) -> Option<u64> {
         let room = limits.quota.saturating_sub(live_bytes(stats));
         let most_live = self.live.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-        // Recently deleted data is allowed on top of the limit. The factor is 4/3, because a key
-        // takes up to a third more memory in the history than it did before its deletion.
+        // The history may exceed its limit by the size of the recently deleted data. That size is
+        // multiplied by 4/3, because a key takes up to a third more memory in the history than it
+        // did before its deletion.
         let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
         let allowed = limits.history_bytes.saturating_add(deleted).min(room - room / 8);
         (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
     }
 
-    /// Returns the last revision that is older than `age`. Returns `None` until the oldest revision
-    /// is 12.5% older than `age`, so that compactions are rare.
+    /// Returns the newest revision that is older than `age`. To make compactions rare, returns
+    /// `None` until the age of the oldest revision exceeds `age` by 12.5%.
     fn expired(&self, age: Duration, now: Instant) -> Option<u64> {
         let is_older = |age: Duration| move |mark: &&Mark| now.saturating_duration_since(mark.at) >= age;
         self.marks.front().filter(is_older(age.saturating_add(age / 8)))?;

@@ -1,9 +1,10 @@
 //! Checks whether the disk has enough free space for the next snapshot.
 //!
-//! The log can shrink only after a snapshot. So the node reports that it is low on disk space ("low on room"
-//! in the code) early, while the next snapshot still fits. A leader that is low on space transfers leadership
-//! to a voter with more space. If too few voters have enough space, the cluster refuses writes that can make
-//! the store larger, but accepts deletes. Snapshots then shorten the log until enough space is free.
+//! The log can shrink only after a snapshot. So the node reports low disk space early, while the
+//! next snapshot still fits. The code calls this state "low on room". A leader that is low on space
+//! transfers leadership to a voter with more space. If too few voters have enough space, the
+//! cluster refuses writes that can make the store larger, but accepts deletes. Snapshots then
+//! shorten the log until enough space is free.
 //!
 //! The log preallocates files, but leaves room for the next snapshot. Otherwise, the log could fill a small
 //! disk permanently, because the snapshot that would shorten the log would not fit.
@@ -27,8 +28,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The minimum time between two snapshots that are taken to free space.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
-/// The space that the log leaves free while the node waits for the replacement of a lost snapshot, whose size
-/// is unknown. On a disk with more free space, one more file of the log rarely matters.
+/// The disk space that the log leaves free while the node waits for the replacement of a lost
+/// snapshot. The size of the replacement is unknown, so this value is a guess. If more than this is
+/// free, one more preallocated log file is unlikely to take space that the snapshot needs.
 const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
@@ -98,11 +100,11 @@ impl Room {
     /// Decides whether disk space is low, given the `free` bytes and the bytes `needed` for the
     /// next snapshot.
     ///
-    /// The decision includes a safety margin, because the log and the snapshot can both grow before
-    /// the next measurement, and more writes may be in flight. The margin is four times the growth
-    /// of `needed` since the last measurement. It is capped at half of `needed`, because replaying
-    /// the log grows the store much faster than clients could. While space is low, the margin stays
-    /// fixed, so that `is_low` does not flip with each write.
+    /// The decision includes a safety margin, because the log and the snapshot can both grow before the next
+    /// measurement, and more writes may be in flight. The margin is four times the growth of `needed` since
+    /// the last measurement. The margin is capped at half of `needed`. Without the cap, it would be far too
+    /// large while the node replays its log, which grows the store much faster than clients can. While space
+    /// is low, the margin stays fixed, so that `is_low` does not flip with each write.
     fn measured(&mut self, free: u64, needed: u64) {
         let growth = needed.saturating_sub(self.needed);
         let margin = self.margin.unwrap_or((growth * 4).min(needed / 2));

@@ -44,8 +44,8 @@ use crate::service::{Budget, Service};
 /// files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The maximum lifetime of a connection that is restricted to health checks. The limit keeps such
-/// connections from occupying the slots of other clients.
+/// The maximum lifetime of a connection that is restricted to health checks. The number of
+/// connections is limited, so long-lived restricted connections could lock out other clients.
 const LIMITED_TIME: Duration = Duration::from_secs(5);
 
 /// The data that all connections share.

@@ -66,8 +66,8 @@ use crate::metrics::{Kind, Requests};
 use crate::retention::Quota;
 use crate::store::{self, SharedAccess, Store};
 
-/// The maximum time limit that a client can set for a request, unless the default time limit is
-/// longer.
+/// The longest time limit that a client can set for a request. If the node's default time limit is
+/// longer, the default is the maximum instead.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
 /// The maximum number of long reads that run at the same time. A long read visits many keys, so it runs on
@@ -271,7 +271,8 @@ impl Service {
         if grows && role == RoleName::Leader && (lacks_room || self.parts.shared.quota.is_reached()) {
             return Err(Refusal::NoRoom);
         }
-        // A node without a cluster has no version, and cannot propose commands. See `crate::upgrade`.
+        // Refuses a request that needs a newer cluster version, see `crate::upgrade`. A node
+        // without a cluster has no version. It needs no check, because it cannot propose commands.
         match (request.needed_version, version) {
             (needed, Some(found)) if needed > found => Err(Refusal::NotSupportedYet { needed, found }),
             _ => Ok(()),

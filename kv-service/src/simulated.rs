@@ -1,9 +1,10 @@
 //! Tests the store in simulated clusters, under all faults of the simulator. The simulated nodes
 //! also run the parts of the service that depend on time: the cluster clock and lease expiry.
 //!
-//! Clients run transactions on several keys, through any node (`commands`). Lease owners renew their leases
-//! through the leader (`server`), and compete for a `lock`. Watches read the changes from all nodes. A simple
-//! model of the store executes the same log, and the module `witness` compares the nodes with this model.
+//! Clients run transactions on several keys, through any node (module `commands`). Lease owners
+//! renew their leases through the leader (module `server`), and compete for a lock (module `lock`).
+//! Watches read the changes from all nodes. A simple model of the store executes the same log, and
+//! the module `witness` compares the nodes with this model.
 //!
 //! The environment variable `KV_SEEDS` sets the number of simulated clusters (default 500), or the
 //! range of seeds to repeat, for example `42..43`.
@@ -44,7 +45,8 @@ struct Simulated {
 
 impl Simulated {
     fn new(options: &Options) -> Self {
-        // Without lease reads, the simulator lets clocks jump and drift without limit, and `drift` is `None`.
+        // `drift` is `None` if lease reads are disabled. The simulator then lets clocks jump and
+        // drift without limit.
         let drift = options.lease.map(|lease| lease.max_drift_permille);
         Self {
             witness: Arc::new(Mutex::new(Witness::new(drift))),

@@ -9,10 +9,11 @@
 //! The status of another node also shows whether that node was recovered with `kvd recover`. After such a
 //! recovery, this node remains in the old cluster, and is not a member of the new one.
 //!
-//! The result of this check can change, because a removed node can be added again. A message from a leader
-//! does not prove that the node was added again. A new leader also contacts removed members, until the leader
-//! knows that their removal is committed. So a node is a member again if a leader contacts it and the node is
-//! in its own newest configuration. The node is also a member again if another node reports it as a member.
+//! The result of this check can change, because a removed node can be added again. A message from a
+//! leader is not sufficient proof, because a new leader also contacts removed members until it
+//! knows that their removal is committed. So the node counts as a member again only if a leader
+//! contacts it and its own newest configuration lists it. If the node learned of its removal from
+//! another node, another node must also confirm that it is a member.
 
 use std::fmt;
 use std::sync::Arc;
@@ -133,7 +134,7 @@ impl Watcher {
     async fn is_in_touch(&mut self, observation: &Observation) -> bool {
         // A node that has stopped needs no check.
         let Some(status) = self.node.status().await else { return true };
-        // A node that has lost its snapshot has lost its list of members too.
+        // The check is impossible after the loss of a snapshot, which contained the list of members.
         if status.raft.has_lost_snapshot() {
             return true;
         }

@@ -17,8 +17,8 @@
 //! Invariant (deterministic): the state, the replies and the snapshots depend only on the entries,
 //! and not on the batches in which they were applied.
 //!
-//! Invariant (memory of its own): the store copies all data that it keeps, and never refers to the
-//! memory of a log block. So the node can always remove log blocks from memory.
+//! Invariant (memory of its own): the store copies all data that it keeps, and never refers to the memory of
+//! a log block (a batch of entries). So the node can always remove log blocks from memory.
 //!
 //! An entry without a valid command gets the reply [`Outcome::Malformed`] and changes nothing. If
 //! an entry contains a version, kind or flag that this program does not know, the node stops. If
@@ -174,8 +174,8 @@ impl Store {
         self.state.stats()
     }
 
-    /// Returns the lowest revision at which a compaction leaves at most `history_bytes` bytes of
-    /// history. Takes O(log n) for a history of n revisions.
+    /// Returns the lowest revision to which the history can be compacted so that at most
+    /// `history_bytes` bytes remain. Takes O(log n) for a history of n revisions.
     #[must_use]
     pub fn oldest_revision_within(&self, history_bytes: u64) -> u64 {
         self.state.keys.oldest_revision_within(history_bytes)
@@ -254,7 +254,7 @@ impl Store {
     }
 
     /// Replaces the key that signs tokens. The caller uses this method on a copy of a store, so
-    /// that neither store accepts the tokens of the other.
+    /// that the copy and the original do not accept each other's tokens.
     pub(crate) fn replace_secret(&mut self) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);

@@ -1,9 +1,9 @@
 //! Defines blocks. A block stores contiguous log entries in two buffers: a *table* with one row for each
-//! entry, and a *payload* with the bytes of all entries. So no entry needs its own memory allocation.
+//! entry, and a *payload* with the bytes of all entries. This layout avoids a memory allocation per entry.
 //!
 //! A leader collects the commands of a batch in a [`BlockBuilder`], which copies each command once. Log files
-//! and messages contain the same table and payload, so no node encodes an entry again. [`Block::slice`]
-//! returns a part of a block without copying its bytes.
+//! and messages contain the block's table and payload unchanged, so entries are never re-encoded.
+//! [`Block::slice`] returns a part of a block without copying its bytes.
 //!
 //! ```text
 //! header  first u64 | entries u32 | payload bytes u32 | runs u32 | runs × (first u64, term u64)

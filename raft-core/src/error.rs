@@ -14,8 +14,8 @@ pub enum StartError {
     /// The options are invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// The log does not contain the last entry of the newest snapshot, and does not start after that entry.
-    /// The log and the snapshots do not belong together.
+    /// The log and the newest snapshot do not belong together. The log must either contain the snapshot's
+    /// last entry or start after that entry.
     #[error(
         "start: the newest snapshot ends at entry {snapshot}, the log holds {base} (exclusive) to {last} and has \
          {} there (expected the snapshot's last entry inside the log; are both from the same folder and moment?)",
@@ -117,7 +117,7 @@ pub enum ProposeError {
     #[error("propose: the node is stopping")]
     Stopped,
     /// The proposal was not applied, because the command or the first configuration is too long. Shorten the
-    /// entry, or divide the command into several. Alternatively, increase
+    /// entry, or split the command into smaller ones. Alternatively, increase
     /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) on every node, and the transport's limit
     /// for messages as well.
     #[error("propose: an entry of {found} bytes (expected at most {limit})")]
@@ -183,8 +183,8 @@ pub enum ReadError {
         /// The number of waiting reads.
         waiting: usize,
     },
-    /// This node has lost its snapshot, and has no state until the leader has sent a new one. Retry on another
-    /// node.
+    /// This node has lost its snapshot, and has no state to read until the leader sends a new snapshot. Retry
+    /// on another node.
     #[error("read: the node has lost its snapshot, and waits for a new one from the leader")]
     StateLost,
     /// This node is stopping. Retry on another node.

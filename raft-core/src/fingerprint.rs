@@ -9,8 +9,9 @@
 //! Invariant (no-clock): the hash contains no times. The hash contains only how each time compares with the
 //! current time, for example whether a deadline has passed.
 //!
-//! Invariant (no-counter): the hash contains no ids of writes and log reads. These ids are counters, which
-//! can differ between equivalent states. Instead, each id is hashed as its distance from the newest id.
+//! Invariant (no-counter): the hash contains no ids of writes and log reads. These ids come from counters,
+//! which can differ between equivalent states. The hash uses the difference between each id and the next
+//! unused id instead.
 
 use std::time::Duration;
 
@@ -138,8 +139,8 @@ impl<'a> Mixer<'a> {
         self.add(count);
     }
 
-    /// Adds values as an unordered set. This suits a list sorted by node id, whose order changes when
-    /// `Naming` renames the nodes.
+    /// Adds values as an unordered set. Use this method for lists that are sorted by node id, because
+    /// renaming the nodes (see `Naming`) would change their order.
     pub(crate) fn set<T>(&mut self, values: impl IntoIterator<Item = T>, mut mix: impl FnMut(&mut Self, T)) {
         let (mut count, mut sum) = (0, 0u128);
         for value in values {

@@ -4,8 +4,8 @@
 //!
 //! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. The
 //! creation, renaming or removal of a file is durable after [`Fs::sync_dir`] of its folder. These two methods
-//! are `#[track_caller]`, so that a test can skip all syncs of one call site. If a simulated crash then
-//! causes a failure, the test has shown that the skipped sync is necessary.
+//! are `#[track_caller]`, so that a test can identify one call site and skip all its syncs. If a simulated
+//! crash then causes a failure, the test has shown that the skipped sync is necessary.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -37,8 +37,8 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// An error of the operating system.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
-    /// Returns the names in a folder, in any order. Omits names that are not UTF-8, because the users of this
-    /// trait create no such names.
+    /// Returns the names in a folder, in any order. Omits names that are not UTF-8, because raft-log and
+    /// raft-snapshot create no such names.
     ///
     /// # Errors
     /// An error of the operating system.
@@ -85,8 +85,8 @@ pub trait Fs: Clone + Send + Sync + 'static {
     #[track_caller]
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Locks the file `path` exclusively. Creates the file if it does not exist. Does not wait for another
-    /// process.
+    /// Locks the file `path` exclusively. Creates the file if it does not exist. Fails at once if another
+    /// process holds the lock.
     ///
     /// # Errors
     /// [`io::ErrorKind::WouldBlock`] if another process has the lock, or another error of the operating

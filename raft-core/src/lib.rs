@@ -15,7 +15,7 @@
 //! | [`Raft`] | Implements the protocol without I/O. It takes inputs and the time, and returns effects. |
 //!
 //! `Raft` is deterministic: the same inputs always lead to the same effects. The driver needs no async
-//! runtime and reads no clock. The node and the driver work with every implementation of these traits:
+//! runtime and reads no clock. The node and the driver work with any implementation of these traits:
 //!
 //! * [`StateMachine`](state_machine::StateMachine) is the application.
 //! * [`LogStore`](storage::LogStore) is the log. The crate raft-log implements this trait.

@@ -1,8 +1,8 @@
 //! Allows one surviving member to continue alone after a majority is lost permanently.
 //!
 //! This recovery is not part of the Raft protocol, and it can lose data. Entries that only the lost members
-//! had are gone. All entries of the survivor become committed, even those that were not committed before.
-//! [`Report`] describes both consequences to the operator.
+//! had are gone. All entries in the survivor's log become committed, even those that the old cluster never
+//! committed. [`Report`] describes both consequences to the operator.
 //!
 //! The recovery is one [`Write`] to the log of a stopped node. The write contains a configuration with the
 //! survivor as the only voter, a later term, and a new cluster id. When the survivor starts again, it elects
@@ -36,8 +36,8 @@ pub struct Recovery {
 pub struct Report {
     /// The member that continues alone.
     pub survivor: Member,
-    /// The other members, which the recovery removes. The list includes the members of the survivor's
-    /// previous configuration, because the newest one may be uncommitted. Acknowledged entries that only
+    /// The other members, which the recovery removes. The survivor's newest configuration may be uncommitted,
+    /// so the list also includes the members of the configuration before it. Acknowledged entries that only
     /// these members had are lost.
     pub dropped: Vec<Member>,
     /// The id of the lost cluster.
@@ -53,7 +53,8 @@ pub struct Report {
     /// The entry with the new configuration.
     pub configuration: EntryId,
     /// The index of the configuration entry that removed the survivor from the old cluster, if any. If this
-    /// entry was committed, the other members continued without the survivor, whose data may be outdated.
+    /// entry was committed, the old cluster continued without the survivor. The survivor's data may then be
+    /// outdated.
     pub removed_by: Option<LogIndex>,
 }
 
@@ -123,8 +124,8 @@ pub fn recover_alone(
     if in_force.quorum().voters() == [id] {
         return Err(RecoveryError::Alone { id });
     }
-    // Finds the newest configuration that lists the survivor. A later entry may remove the survivor, but no
-    // other member is left to confirm that it was committed, so the recovery ignores the removal.
+    // Finds the newest configuration that lists the survivor. If a later entry removes the survivor, the
+    // recovery ignores that entry, because no other member is left to confirm that it was committed.
     let is_member = |(_, configuration): &(_, &Configuration)| configuration.member(id).is_some();
     let listed = newest_first.iter().position(is_member);
     let oldest = newest_first.last().map_or(newest, |(index, _)| *index);

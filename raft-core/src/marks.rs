@@ -2,7 +2,7 @@
 //! nodes behave in it.
 //!
 //! `mark!(Name)` increments the counter of the state `Name` for the current thread. Without the feature
-//! `testing`, the macro does nothing. The simulator detects most of these states by observing the nodes.
+//! `testing`, the macro does nothing. The simulator detects most of the rare states by observing the nodes.
 //! `Raft` itself calls `mark!` only for states that are not visible from outside a node.
 
 /// Increments the counter of the named state.

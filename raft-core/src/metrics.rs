@@ -23,11 +23,11 @@ impl Counter {
 /// The number of buckets of a [`Histogram`] that have an upper bound.
 const BOUNDED: usize = 21;
 
-/// The bound of the first bucket in microseconds. The bound of each bucket is twice the previous one, so the
-/// last bound is about 16.8 seconds.
+/// The upper bound of the first bucket in microseconds. The bound of each bucket is twice the previous one,
+/// so the last bound is about 16.8 seconds.
 const FIRST_BOUND: u64 = 16;
 
-/// Counts durations in buckets. The bound of each bucket is twice the bound of the previous one.
+/// Counts durations in buckets. The upper bound of each bucket is twice the bound of the previous one.
 #[derive(Debug, Default)]
 pub struct Histogram {
     /// The number of durations in each bucket. The last bucket counts all durations above the largest bound.

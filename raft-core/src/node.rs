@@ -4,10 +4,11 @@
 //! 1. [`channels`] creates the channels between the node, its stores and its transport.
 //! 2. The application opens the stores and the transport with the [`Sinks`]. The module
 //!    [`storage`](crate::storage) contains an example.
-//! 3. [`start`] returns a [`NodeHandle`], which proposes commands and reads the state, and a task that ends
-//!    with the node.
+//! 3. [`start`] returns a [`NodeHandle`], which proposes commands and reads the state, and a task that
+//!    finishes when the node stops.
 //! 4. To create a cluster, the application calls [`NodeHandle::initialize`] on exactly one node, with the
-//!    list of all members. The other nodes receive this list from the leader. Until then, all nodes wait.
+//!    list of all members. The other nodes receive this list from the leader. A node is idle until it has the
+//!    list.
 //!
 //! The task owns the [`Driver`], and the handles send requests to the task. In each iteration of its loop,
 //! the task handles all inputs that have arrived, and then calls [`Driver::flush`] once. So under a higher
@@ -83,7 +84,7 @@ pub fn channels() -> (Sinks, Events) {
 pub type NodeTask = JoinHandle<Result<(), Halt>>;
 
 /// Starts a node on the current tokio runtime. First loads the newest snapshot into the state machine, on the
-/// caller's thread. Loading may take long.
+/// caller's thread. Loading can take a long time.
 ///
 /// # Errors
 /// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be

@@ -7,8 +7,8 @@ use std::time::Duration;
 pub struct Options {
     /// A node campaigns if it receives no message from a leader for a random time of one to two election
     /// timeouts. After a message from a leader, a node votes for no other candidate for one election timeout.
-    /// `[Ongaro §4.2.3]` If leases are off, and the transport reports that the leader's process has ended,
-    /// nodes campaign and vote without waiting for these timeouts.
+    /// `[Ongaro §4.2.3]` If lease reads are disabled, nodes skip both waits when the transport reports that
+    /// the leader's process has ended.
     ///
     /// Members can have different election timeouts, unless lease reads are enabled: see [`Lease`].
     pub election_timeout: Duration,
@@ -32,18 +32,17 @@ pub struct Options {
     /// The leader refuses proposals above this limit. If all its entries are committed and durable, the
     /// leader accepts one batch of any size.
     pub max_uncommitted_bytes: usize,
-    /// The bytes of recent entries that stay in memory, so that a leader can send them without reading its
-    /// disk. Entries that are not durable yet stay in memory even above this limit.
+    /// The maximum total size in bytes of the recent entries that stay in memory, so that a leader can send
+    /// them without reading its disk. Entries that are not durable yet stay in memory even above this limit.
     pub cache_bytes: usize,
     /// The approximate maximum number of bytes in committed entries that wait for the state machine.
     pub max_applying_bytes: usize,
     /// The number of entries that compaction keeps in the log although the newest snapshot covers them. A
     /// peer that is at most this many entries behind the snapshot can catch up from the log.
     pub retained_entries: u64,
-    /// A leader does not compact entries that a reachable peer lacks, unless the peer is more than this many
-    /// bytes behind. So the entries after a snapshot stay in the log while a peer installs that snapshot.
-    /// With 0, the leader may compact these entries in the meantime, and the peer then needs another
-    /// snapshot.
+    /// A leader keeps the entries that a reachable peer still needs, as long as the peer is at most this many
+    /// bytes behind. For example, while a peer installs a snapshot, the leader keeps the entries after that
+    /// snapshot. With 0, the leader may compact these entries, and the peer then needs another snapshot.
     pub max_lag_bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! `Raft` implements the consensus of one node: it takes inputs and the time, and returns effects. `Raft` is
+//! `Raft` implements the protocol for one node: it takes inputs and the time, and returns effects. `Raft` is
 //! deterministic, and uses no I/O, no clock and no threads.
 //!
 //! [`Raft`] consists of a [`Server`] and a [`Role`]. `Server` holds the state that all roles share. `Role`
@@ -194,7 +194,7 @@ impl Raft {
         let campaign_at = self.server.election_timer.expires_at();
         match &self.role {
             // Some reads wait for a new round of heartbeats to confirm the leadership. Only `drain` sends
-            // that round, so the leader asks for a tick at once.
+            // that round. A deadline of `now` makes the caller run `drain` without delay.
             Role::Leader(leader) if leader.reads.wants_round() => self.server.now,
             Role::Leader(leader) => {
                 leader.announce_at.map_or(leader.heartbeat_at, |at| at.min(leader.heartbeat_at))
@@ -263,7 +263,7 @@ impl Raft {
     }
 
     /// Handles a response, or a follower's request for a read index. Ignores responses of earlier terms,
-    /// because their indexes and sequence numbers are valid only within the term of the request.
+    /// because their log indexes and sequence numbers have no meaning in the current term.
     fn on_answer(&mut self, from: NodeId, message: Message) {
         let Self { server, role } = self;
         let is_current = message.term() == server.hard_state.current_term;

@@ -1,8 +1,9 @@
 //! Defines snapshots, and the interfaces through which their files move between nodes.
 //!
-//! A leader offers a snapshot file, and the follower answers which *chunks* (fixed-size parts) of the file it
-//! already has. The transport then copies the other chunks from a [`ChunkSource`] to a [`ChunkSink`]. The
-//! snapshot stores provide the source and the sink, and the follower's store verifies the received file.
+//! A leader offers a snapshot file, and the follower replies with a list of the *chunks* (fixed-size parts)
+//! of the file that it already has. The transport then copies the other chunks from a [`ChunkSource`] to a
+//! [`ChunkSink`]. The snapshot stores provide the source and the sink, and the follower's store verifies the
+//! received file.
 
 use std::io;
 use std::sync::Arc;
@@ -30,8 +31,8 @@ impl SnapshotMeta {
         Self { last: EntryId::ZERO, configuration_index: LogIndex::ZERO, configuration: None };
 
     /// Whether a correct leader of `term` could have sent this snapshot. The snapshot must not contain
-    /// entries of a later term. The snapshot must also have a configuration, whose entry is not after the
-    /// last entry of the snapshot. A node that installed an invalid snapshot could not start again.
+    /// entries of a later term. The snapshot must also have a configuration, whose index is at most the
+    /// snapshot's last index. A node that installed an invalid snapshot could not start again.
     pub(crate) fn is_sound(&self, term: Term) -> bool {
         self.last.term <= term && self.configuration.is_some() && self.configuration_index <= self.last.index
     }

@@ -34,9 +34,9 @@ pub trait StateMachine: Send + 'static {
     /// [`Halt::StateMachineFailed`](crate::Halt::StateMachineFailed).
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Self::Reply>) -> Result<(), ApplyError>;
 
-    /// Estimates how long it takes to apply this entry. A simple entry costs 1, which is about a microsecond.
-    /// Between two polls of the network, the node applies entries only up to a fixed total cost, so that
-    /// heartbeats are not delayed. The node may call this method before earlier entries are applied.
+    /// Estimates how long it takes to apply this entry. A simple entry costs 1, which stands for about a
+    /// microsecond. Between two polls of the network, the node applies entries only up to a fixed total cost,
+    /// so that heartbeats are not delayed. The node may call this method before earlier entries are applied.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
     /// the node still sends heartbeats and replicates entries, but reads and later entries wait.

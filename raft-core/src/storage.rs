@@ -10,9 +10,9 @@
 //!    [`Block`], write its `header`, `table` and `payload`. To load it, call [`Block::from_parts`].
 //!    [`Configuration::decode`] reads the payload of a configuration entry.
 //! 2. Enable the feature `testing`. Implement `LogHarness` of `testing::log_store_suite`, and pass it to
-//!    `check_log_store`. If the harness implements `crash`, the suite crashes the store at every operation.
-//!    `Passed::skipped` lists the checks that did not run.
-//!    `testing::snapshot_store_suite` tests a [`SnapshotStore`] in the same way.
+//!    `check_log_store`. If the harness implements `crash`, the suite also tests recovery from a crash at
+//!    each operation. `Passed::skipped` lists the checks that did not run. `testing::snapshot_store_suite`
+//!    tests a [`SnapshotStore`] in the same way.
 //! 3. Create the channels of the node, open the stores and the transport with them, and start the node:
 //!
 //! ```
@@ -159,9 +159,10 @@ pub enum LogEvent {
 /// If a rule is broken, the node does not start, and [`StartError`](crate::StartError) names the reason.
 ///
 /// # A lost snapshot
-/// `base` is after the last entry of the snapshot only if a newer snapshot is damaged or missing. The node then
-/// starts, votes, and waits for a snapshot from the leader. The node may have lost its configuration too, so it
-/// cannot tell whether it has peers. Do not start a node in this state if it is the only member.
+/// If the newest snapshot is damaged or missing, there can be a gap between the remaining snapshot and the
+/// start of the log (`base`). The node still starts and votes, and waits for a snapshot from the leader. Do
+/// not start a node in this state if it is the only member, because no leader can send it a snapshot. The
+/// node cannot detect this case itself, because it may have lost its configuration too.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// The newest durable hard state.
@@ -184,8 +185,8 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Whether entries are missing between the log and the snapshot that ends at `snapshot`. The newer
-    /// snapshot that covered these entries is lost.
+    /// Whether entries are missing between the snapshot that ends at `snapshot` and the start of the log. If
+    /// so, a newer snapshot covered these entries and has been lost.
     #[must_use]
     pub fn starts_after(&self, snapshot: EntryId) -> bool {
         self.base.index > snapshot.index
@@ -214,8 +215,9 @@ pub enum VoteFloor {
 /// * **Opening** is not part of this trait, because each store has its own options. The function that opens
 ///   the log follows the rules of [`Recovered`]. In particular, this function empties a log that conflicts
 ///   with, or ends before, the newest snapshot.
-/// * **Order.** Writes take effect and become durable in the order of `submit`. [`LogEvent::Durable`] names a
-///   write only when no power failure can undo this write or an earlier one. One sync can cover many writes.
+/// * **Order.** Writes take effect and become durable in the order of `submit`. [`LogEvent::Durable`] reports
+///   a write only when that write and all earlier ones would survive a power failure. One sync can cover many
+///   writes.
 /// * **Hard state first.** The hard state of a write is durable before any of its entries.
 /// * **Damage** to durable entries does not stop the store. The store reports damaged entries when it is
 ///   opened, and when they are read. Damaged entries keep their index and term, and the entries after them
@@ -229,10 +231,10 @@ pub enum VoteFloor {
 /// * **Errors.** After a failed write or sync, the store reports [`LogEvent::Failed`] once. The store never
 ///   retries a failed sync, and then reports no further write as durable.
 /// * **Full disks** do not stop the store. The store reports [`LogEvent::Full`] before a write has to wait
-///   for disk space. Later writes also wait, in order, and the store loses none of them. Storing the hard
-///   state needs no additional space, so it succeeds on a full disk unless it is queued behind blocked
-///   entries. A store can also be opened on a full disk. If a sync fails because the disk is full, the store
-///   may sync again, but only after it has written all unsynced bytes again.
+///   for disk space. Later writes also wait, in order, and the store loses none of them. The hard state needs
+///   no additional space. So a write of only the hard state succeeds on a full disk, unless an earlier write
+///   is waiting for space. A store can also be opened on a full disk. If a sync fails because the disk is
+///   full, the store may sync again, but only after it has written all unsynced bytes again.
 /// * **Reads** return durable entries with verified payloads. The answer contains all requested entries that
 ///   the log has, up to the limit `max_bytes`. The first entry can exceed `max_bytes`. A read during a
 ///   truncation can return removed entries. The caller detects them by comparing their terms with its log in
@@ -250,8 +252,8 @@ pub trait LogStore {
     /// Allows the store to remove all entries through `through` (inclusive).
     fn compact(&mut self, through: LogIndex);
 
-    /// The number of bytes that the store has written, including padding. The count starts with the bytes
-    /// that the entries after the newest snapshot occupied when the store was opened, and never decreases.
+    /// The number of bytes that the store has written, including padding. When the store is opened, the count
+    /// starts at the size on disk of the entries after the newest snapshot. The count never decreases.
     ///
     /// If this number is much larger than the size of the entries, the node takes snapshots earlier, to limit
     /// the log's disk usage. The default is 0, for a store that does not count these bytes.
@@ -286,8 +288,8 @@ pub enum SnapshotEvent {
 /// * **Order.** The store reports [`SnapshotEvent::Created`] or [`SnapshotEvent::Published`] only after the
 ///   file and its name are durable. Before the report, the store also reads the file again and compares the
 ///   digest.
-/// * **Retention.** The store keeps the newest two snapshots. The store removes the older snapshot only after
-///   it has published another one, or if the disk has no space for another one.
+/// * **Retention.** The store keeps the newest two snapshots. The store removes the older of the two only
+///   after it has published a third, or to make room for a third on a full disk.
 /// * **Errors** never remove a published snapshot. If the store finds a damaged snapshot when it is opened,
 ///   it renames and reports this snapshot, and never loads it.
 /// * No method waits for a disk. Only the returned sources, sinks and readers wait for the disk, on the
@@ -303,8 +305,8 @@ pub trait SnapshotStore {
     fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>);
 
     /// Returns the newest published snapshot, for a transfer to a peer. The source opens the file when it is
-    /// first used. It stays valid after newer snapshots are published, unless the transfer stalls and the
-    /// disk is full.
+    /// first used. The source stays valid after newer snapshots are published. If the transfer stalls while
+    /// the disk is full, the store may close the file to free space.
     fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)>;
 
     /// Returns a sink for a snapshot from a leader. The sink creates the file when it is first used. A second
@@ -320,7 +322,8 @@ pub trait SnapshotStore {
     fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)>;
 
     /// Returns an error if the store cannot publish any snapshot until it is opened again. The driver calls
-    /// this method after each failed job or transfer, and stops the node if there is an error.
+    /// this method after each failure to create, publish or transfer a snapshot, and stops the node if there
+    /// is an error.
     fn fatal_error(&self) -> Option<StoreError> {
         None
     }

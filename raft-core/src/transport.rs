@@ -44,9 +44,9 @@ pub enum TransportEvent {
         peer: NodeId,
     },
     /// The peer's process has probably ended: it has closed a connection, and its address refuses new
-    /// connections. This event is optional, and lets the nodes replace a dead leader sooner. If the leader is
-    /// in fact alive, a false report on a single node causes only a failed pre-vote. False reports on a
-    /// majority of nodes can replace a working leader, but lose no data.
+    /// connections. A transport does not have to report this event, but the event lets the nodes replace a
+    /// dead leader sooner. If the leader is in fact alive, a false report on a single node causes only a
+    /// failed pre-vote. False reports on a majority of nodes can replace a working leader, but lose no data.
     Gone {
         /// The peer whose process has probably ended.
         peer: NodeId,

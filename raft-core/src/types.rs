@@ -197,8 +197,8 @@ pub struct HardState {
     pub voted_for: Option<NodeId>,
 }
 
-/// The id of a [`Write`](crate::storage::Write). Each process counts its writes from 1. When a write is
-/// durable, all earlier ones are durable as well.
+/// The id of a [`Write`](crate::storage::Write). The ids start at 1 each time the node starts. When a write
+/// is durable, all earlier ones are durable as well.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 

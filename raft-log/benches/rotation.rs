@@ -25,7 +25,7 @@ fn appends(folder: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
     let dir = tempfile::tempdir_in(folder).expect("a folder to write to");
     let (path, options) = (dir.path().join("log"), LogOptions::default());
     let (sender, events) = channel();
-    // The log closes after the receiver is dropped, so ignore events that cannot be sent.
+    // Ignore send errors: they only mean that the benchmark has dropped the receiver.
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
     create(&path, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a fresh folder");
     let (log, _) = open(&path, StdFs, &options, EntryId::ZERO, sink).expect("just created");

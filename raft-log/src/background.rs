@@ -69,7 +69,7 @@ struct Shared<F: Fs> {
 /// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
 /// for the next snapshot. If the free space falls below the reserve, the log removes the segment that it has
 /// created in advance, and reports a full disk. When the current segment is full, the log creates the next
-/// segment even if that takes reserved space.
+/// segment even if the segment needs reserved space.
 #[derive(Clone)]
 pub struct Reserve(Arc<dyn Fn(u64) + Send + Sync>);
 
@@ -400,8 +400,8 @@ impl<F: Fs> Background<F> {
     pub(crate) fn check(&self) -> Result<(), IoFailure> {
         let orders = &mut *lock(&self.0.orders);
         let Some(failure) = orders.failure.take() else { return Ok(()) };
-        // Cancel the pending removals. The segment that failed may still exist, so removing a later one would
-        // leave a gap in the log.
+        // Cancel the pending removals. The segment whose removal failed may still exist, so removing a later
+        // segment would leave a gap in the log.
         orders.unneeded.clear();
         Err(failure)
     }
@@ -436,8 +436,8 @@ impl<F: Fs> Background<F> {
     }
 }
 
-/// Locks `mutex`, even if another thread has panicked while it held the lock. At worst, such a panic has
-/// dropped the handle of the spare file. The log then opens or creates the file again.
+/// Locks `mutex`, even if another thread has panicked while it held the lock. This is safe: at worst, the
+/// panic has closed the spare file, and the log opens or creates that file again.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,14 +5,14 @@
 //!  0 magic "RLB1"          4 header CRC-32 u32 (over the place and bytes 8..72)
 //!  8 sequence u64          counts the batches of a log from 1, across segments
 //! 16 durable u64           the watermark: the last batch that was durable when this one was encoded
-//! 24 base term u64        32 base index u64      the entry before the first one of the batch; for a fill or
-//!                                                a mark, the last entry of the log, because a segment may
-//!                                                start with such a batch
+//! 24 base term u64        32 base index u64      the entry before the first one of the batch. A fill or a
+//!                                                mark stores the last entry of the log, because recovery
+//!                                                may start at such a batch and needs that entry
 //! 40 table bytes u64      48 payload bytes u64
 //! 56 table CRC-32 u32     60 header CRC-32 of the previous batch u32 (0 for the first batch)
 //! 64 kind u8              65 flags u8 (bit 0: sealed)
-//! 66 terms u16            68 entries u32         the distance from the last entry of an earlier term to the
-//!                                                base; both are 0 if it is unknown or too far away
+//! 66 terms u16            68 entries u32         how far the base is after the last entry of an earlier
+//!                                                term; both are 0 if the distance is unknown or too large
 //! 72 table section        for each block its header and table, as raft_core::block lays them out
 //!    payload section      for each block its payload; covered by the checksums in the tables
 //!    zeros to a whole page
@@ -42,7 +42,7 @@ use raft_core::{EntryId, EntryKind, LogIndex, NodeId, Term};
 
 use crate::page::page_multiple;
 
-/// Bytes before the table section.
+/// Length of a batch header in bytes. The table section follows the header.
 pub(crate) const HEADER: usize = 72;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"RLB1");
@@ -160,14 +160,14 @@ pub enum BatchFault {
         /// Payload bytes, according to the header.
         expected: u64,
     },
-    /// The index or term of the batch does not match the log that the earlier batches form.
+    /// An index or term in the batch contradicts the entries of the earlier batches.
     #[error("batch follows entry {found} (expected {expected})")]
     Base {
         /// The entry that does not match the log: the entry that the batch claims to follow, or one of the
         /// batch's own entries.
         found: EntryId,
-        /// The entry that the log has at the index of `found`, or the last entry of the log if the batch must
-        /// follow that entry or the log lacks that index.
+        /// The last entry of the log, if `found` must equal or follow that entry. Otherwise the log's entry
+        /// at the index of `found`, or the last entry if the log has none there.
         expected: EntryId,
     },
 }
@@ -301,8 +301,8 @@ pub(crate) struct BatchHeader {
     pub(crate) sequence: u64,
     pub(crate) durable: u64,
     pub(crate) base: EntryId,
-    /// Locates the last entry whose term is lower than `base.term`, as the [`distance`] in terms and in
-    /// entries from that entry to `base`. `(0, 0)` if unknown.
+    /// Identifies the last entry whose term is lower than `base.term`. The value is the [`distance`] from
+    /// that entry to `base`: the difference in term, and the difference in index. `(0, 0)` if unknown.
     before_term: (u16, u32),
     pub(crate) table_bytes: u64,
     pub(crate) payload_bytes: u64,

@@ -46,7 +46,7 @@ impl<F: Fs> Durable<F> {
         Found::At(segment.clone(), position)
     }
 
-    /// The bytes of the batch that contains the entry at `index`, and of all later batches.
+    /// The total size in bytes of the batch that contains the entry at `index` and of all later batches.
     pub(crate) fn bytes_from(&self, index: LogIndex) -> u64 {
         let state = self.state();
         let Some(first) = state.index.find(index) else { return 0 };

@@ -121,8 +121,8 @@ pub enum OpenError {
         /// The folder.
         dir: PathBuf,
     },
-    /// The disk has no space for a segment. Creating a log always needs a new segment. `open` needs a new
-    /// segment only if the last segment is full and the log must be reset to start after a snapshot.
+    /// The disk has no space for a segment. Creating a log always needs a new segment. `open` needs one only
+    /// if it must restart the log after a snapshot and the last segment is full.
     #[error("{}: found no room for a segment (expected {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
         /// The folder.
@@ -130,7 +130,7 @@ pub enum OpenError {
         /// Length of the segment.
         needed: u64,
     },
-    /// The folder already has a log, whose node id can never change. Open that log instead of creating one.
+    /// The folder already has a log. Open that log instead of creating one.
     #[error("{}: found a log (expected none); open it, or choose another folder", dir.display())]
     AlreadyInitialised {
         /// The folder.
@@ -153,8 +153,8 @@ pub enum OpenError {
         /// Number of segment files in it.
         segments: usize,
     },
-    /// Both copies of one version of the metadata are unreadable. A crash can interrupt the write of only one
-    /// copy, so the cause is corruption. The copies may have contained the newest term and vote.
+    /// Both copies of one version of the metadata are unreadable. The cause is corruption, because a crash
+    /// can interrupt the write of at most one copy. The copies may have contained the newest term and vote.
     #[error(
         "{}: both copies in slots {} and {} are damaged (first copy: {first}; second copy: {second}), so the newest term \
          and vote may be lost; {ADVICE}",
@@ -271,8 +271,8 @@ pub enum OpenError {
     /// Entries between the newest intact snapshot and the log are lost. The log removed these entries because
     /// a newer snapshot covered them, but that snapshot is now missing or damaged.
     ///
-    /// If the cluster has other members, call [`open`](crate::open) again with `base` as the floor. The log
-    /// keeps its entries, and the node gets a snapshot from the leader.
+    /// If the cluster has other members, call [`open`](crate::open) again, and pass `base` as its `floor`
+    /// argument. The log keeps its entries, and the node gets a snapshot from the leader.
     #[error(
         "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor} (expected {base} or \
          later), so the entries between them are lost; restore the newer snapshot that covered them, or open the log \

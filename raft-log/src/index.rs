@@ -48,8 +48,8 @@ impl Change {
 ///
 /// Invariant (original place): a fill (a batch that repairs entries) does not change the positions. The
 /// position of an entry is the batch that first contained the entry, even after a fill has replaced the
-/// entry. So the positions stay sorted, and the log keeps a segment until all entries originally written to
-/// it are compacted.
+/// entry. So the positions stay sorted. The log keeps a segment until all entries originally written to that
+/// segment are compacted.
 #[derive(Debug)]
 pub(crate) struct Index {
     base: LogIndex,
@@ -98,8 +98,8 @@ impl Index {
     }
 
     /// Finds the newest batch that contains entry `index`. In the returned position, `last` is the last entry
-    /// to read from this batch. It can be before the end of the batch, if a repair (one of `fills`) has
-    /// replaced the entries that follow. Returns `None` if the entry is not in the log.
+    /// to read from this batch. `last` is before the end of the batch if a repair (one of `fills`) has
+    /// replaced the next entry. Returns `None` if the entry is not in the log.
     pub(crate) fn find(&self, index: LogIndex) -> Option<Position> {
         let at = self.positions.partition_point(|position| position.last < index);
         let original = self.positions.get(at).filter(|position| position.first <= index)?;

@@ -132,8 +132,8 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
         }
         match Segment::open(&folder, node_id, sequence, false) {
             Ok((segment, owner)) => {
-                // A segment serves reads only up to the offset passed to `publish`, and forbids writes before
-                // it. An inspection never writes, so it can make the whole file readable.
+                // `publish` makes the bytes before the given offset readable, and forbids writes to them. An
+                // inspection never writes, so it can make the whole file readable.
                 segment.publish(segment.capacity);
                 node_id = Some(owner);
                 segments.push(Arc::new(segment));
@@ -186,8 +186,8 @@ impl<F: Fs> Inspection<F> {
             self.add(recovery);
             offset = skip_damage(&mut segments, self.node_id, refusal.as_ref())?;
             let is_new = |refusal: &OpenError| match refusal {
-                // `inspect` has already reported any gap before a later segment. If the last segment seems to
-                // be missing, check again: another process may have just created it.
+                // `inspect` has already reported the segments that are missing between two others. If the
+                // last segment seems to be missing, check again: another process may have just created it.
                 OpenError::MissingSegment { path } => is_end && folder.open(path).is_err(),
                 _ => true,
             };
@@ -248,8 +248,8 @@ impl<F: Fs> Part<F> {
 
 /// Finds the place at which reading can continue after recovery has failed with `refusal`: the next intact
 /// batch header after the damage, or the next segment. Drops all earlier segments from `segments`, and
-/// returns the offset at which to continue in the first remaining one. Unless `refusal` is
-/// `OpenError::Damaged`, empties `segments`.
+/// returns the offset at which to continue in the first remaining one. Reading can continue only after
+/// `OpenError::Damaged`. In every other case, this function empties `segments`.
 fn skip_damage<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
     node_id: NodeId,

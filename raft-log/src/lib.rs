@@ -41,7 +41,7 @@
 //! * A full disk does not stop the log. The log needs new disk space only for the next segment, and it
 //!   creates this segment in advance. If there is no space for this segment, the log reports
 //!   [`LogEvent::Full`](raft_core::storage::LogEvent::Full) and continues to write to the segments that it
-//!   has. When these segments are full, writes wait until the disk has space again.
+//!   has. When the existing segments are full, writes wait until the disk has space again.
 //! * File systems like Btrfs and ZFS need new space even to overwrite a file. A write to a sparse file can
 //!   need new space on any file system. If the disk has no space for such a write, the log repeats the whole
 //!   write until it succeeds.

@@ -34,8 +34,9 @@ pub struct SegmentedLog<F: Fs> {
 impl<F: Fs> SegmentedLog<F> {
     pub(crate) fn new(writer: Writer<F>, node_id: NodeId, sink: Sink<LogEvent>) -> Self {
         let reader = LogReader::new(node_id, writer.durable.clone(), writer.stats.clone());
-        // If `open` has reset the log to a snapshot, the segments from before the reset are obsolete. With
-        // this initial value, the first compaction removes them.
+        // If `open` has reset the log to a snapshot, the segments from before the reset are obsolete.
+        // `compact_through` starts at the base of the log, so that the first compaction removes those
+        // segments.
         let compact_through = writer.span.base().index;
         let (writes, reads) = (VecDeque::new(), VecDeque::new());
         Self { writer, reader, writes, reads, compact_through, poisoned: false, sink }
@@ -62,8 +63,8 @@ impl<F: Fs> SegmentedLog<F> {
         !self.poisoned && self.writer.is_waiting()
     }
 
-    /// Writes a *mark*: an empty batch that records that all earlier batches are durable. With the mark,
-    /// recovery cannot mistake damage to these batches for an incomplete write.
+    /// Writes a *mark*: an empty batch that records that all earlier batches are durable. Once the mark is
+    /// durable, recovery cannot mistake damage to these batches for an incomplete write.
     ///
     /// Call this when the log is idle or about to close. A mark costs one page and one sync, or nothing if
     /// the newest batch is already a mark.
@@ -92,8 +93,8 @@ impl<F: Fs> SegmentedLog<F> {
     /// this again after a pause even if it returns `false`.
     ///
     /// [`LogThread`](crate::LogThread) calls this on a separate thread. Without these calls, the log never
-    /// removes compacted segments. It also creates each new segment on demand, which delays the write that
-    /// needs the segment.
+    /// removes compacted segments. The log must also create each new segment on demand, which delays the
+    /// write that needs the segment.
     pub fn prepare(&mut self) -> bool {
         self.writer.tail.background().step()
     }

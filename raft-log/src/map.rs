@@ -7,9 +7,9 @@
 //! of a removed segment is used again only if no view of it is left.
 //!
 //! Two risks remain. Another program may ignore the lock and change or truncate the file. Also, the kernel
-//! may evict a mapped page and then fail to read it back from the disk. In this case, SIGBUS ends the
-//! process. If a page cannot be read during [`Map::view`], that method returns an error, and there is no
-//! SIGBUS.
+//! may evict a mapped page and then fail to read it back from the disk. After such a failed read, SIGBUS ends
+//! the process. But if a page is already unreadable when [`Map::view`] is called, that method returns an
+//! error instead.
 #![allow(unsafe_code, reason = "a mapped file can only be read through a raw pointer")]
 
 use std::io;

@@ -11,9 +11,9 @@
 //! intact copy in each pair. A generation that was reported durable survives damage to one of its copies.
 //!
 //! Invariant (two copies): a generation is reported durable only when both of its copies are synced. If both
-//! copies of a pair are unreadable, the cause is damage and not a crash. The pair may have contained the
-//! newest vote, so `open` fails. If the node fell back to an older term and vote, it could vote twice in one
-//! term. `[Raft §5.2]`
+//! copies of a pair are unreadable, the cause is damage and not a crash. In that case `open` fails, because
+//! the pair may have contained the newest vote. If the node fell back to an older term and vote, it could
+//! vote twice in one term. `[Raft §5.2]`
 
 #[cfg(test)]
 mod tests;

@@ -139,8 +139,8 @@ pub fn open<F: Fs>(
         runs: writer.span.runs().to_vec(),
         configurations,
         damaged,
-        // Elections can compare logs by the last entry, as usual: recovery succeeds only if it knows the
-        // index and term of every entry, even a damaged one.
+        // Recovery succeeds only if it knows the index and term of every entry, even a damaged one. So the
+        // node can decide its votes by its last entry, as usual.
         floor: VoteFloor::LastEntry,
     };
     writer.stats.bytes_recovered.add(writer.durable.bytes_from(floor.index.next()));
@@ -271,8 +271,8 @@ impl<F: Fs> Changes<'_, F> {
 }
 
 /// Zeroes the first page of each batch that recovery discarded as an incomplete write. A discarded header may
-/// be the only evidence that an earlier, damaged batch was durable. So the caller must first write a mark, an
-/// empty batch that records all earlier batches as durable.
+/// be the only evidence that an earlier, damaged batch was durable. To preserve that evidence, the caller
+/// must first write a mark: an empty batch that records all earlier batches as durable.
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
     for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {

@@ -29,8 +29,8 @@ pub struct LogOptions {
     /// smaller segments, compaction frees disk space sooner and the log opens faster, because `open` reads
     /// the whole last segment. With larger segments, there are fewer files.
     pub segment_bytes: u64,
-    /// The size of a group commit, in bytes of entries. Default 4 MiB. A group commit takes queued writes
-    /// until they reach this size. The log never splits a write between groups, so the group can be larger.
+    /// The size of a group commit, in bytes of entries. Default 4 MiB. The log adds queued writes to a group
+    /// until the group reaches this size. A group can exceed this size, because the log never splits a write.
     /// While the log writes a group, it needs a buffer of about the group's size.
     pub group_bytes: usize,
     /// How much of the log is verified at opening. Default [`Verify::Tail`].
@@ -41,8 +41,8 @@ pub struct LogOptions {
     /// the log closes.
     ///
     /// If the node crashes before the mark is written, recovery cannot distinguish damage to the newest
-    /// batches from an incomplete write. If `idle_mark` is shorter than the pauses between writes, each write
-    /// costs a second sync.
+    /// batches from an incomplete write. If `idle_mark` is shorter than the pauses between writes, a mark
+    /// follows every write, which doubles the number of syncs.
     pub idle_mark: Duration,
 }
 

@@ -18,8 +18,8 @@
 //! [`Recovery::bridge`]. If that header does not determine the terms of these entries, recovery refuses the
 //! log.
 //!
-//! Recovery checks all payloads in the last segment that has batches. It checks older payloads only with
-//! `Verify::All`, or if their block contains a configuration.
+//! Recovery checks all payloads in the last segment that has batches. In older segments, it checks only the
+//! blocks that contain a configuration, unless the option `Verify::All` is set.
 //!
 //! Two kinds of damage look exactly like a torn tail:
 //!
@@ -90,7 +90,7 @@ struct ConfigurationEntry {
     offset: u64,
 }
 
-/// What recovery needs from the payloads of a batch.
+/// The configuration entries and the damaged entries that recovery found in the payloads of a batch.
 #[derive(Default)]
 struct Payloads {
     configurations: Vec<(LogIndex, Bytes)>,
@@ -318,10 +318,10 @@ impl<F: Fs> Recovery<F> {
     /// * If the log recovered so far contains the base, no entry is missing. Two logs that share an entry are
     ///   identical up to that entry. `[Raft §5.3, Log Matching]` Recovery drops any entries after the base,
     ///   because a damaged batch must have truncated them.
-    /// * If the base is after the end of the log, the entries up to the base are missing. Their terms are
-    ///   known if they all have the term of the base. Recovery can prove this in two cases. Either the last
-    ///   recovered entry already has that term, or `next` records that the term starts directly after the
-    ///   last recovered entry. In any other case, a damaged batch may have replaced the last recovered entry.
+    /// * If the base is after the end of the log, the entries up to the base are missing. Recovery continues
+    ///   only if it can prove that all missing entries have the term of the base. Either the last recovered
+    ///   entry must already have that term, or `next` must record that the term starts directly after that
+    ///   entry. Without this proof, a damaged batch may have replaced the last recovered entry.
     /// * In all remaining cases, recovery fails, because it cannot determine which entries the damaged
     ///   batches truncated.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {

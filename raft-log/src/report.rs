@@ -47,9 +47,9 @@ pub struct RecoveryReport {
 /// Damage to the newest batches looks like an incomplete write if no [mark](crate::SegmentedLog::mark)
 /// follows them. A mark is an empty batch that records the earlier batches as durable. Recovery can mistake
 /// damage for an incomplete write only after a crash within
-/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. A leader that has the lost entries
-/// sends them again. The entries are lost permanently if the node is alone, or helps to elect a leader that
-/// lacks them.
+/// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. If that happens, the node loses the
+/// damaged entries, and a leader that has them sends them again. The entries are lost permanently if this
+/// node is the only member, or if it helps to elect a leader that lacks them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The segment file.

@@ -23,9 +23,9 @@ use crate::segment::Segment;
 /// The log writes a new spare file in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The zeros that one write adds to the spare file. The buffer is small, because Linux can cache the data of
-/// one write as a single multi-page unit. Syncing one changed page later takes longer if the page belongs to
-/// a large unit.
+/// The zeros that one write adds to the spare file. Linux can cache the data of one write as a single
+/// multi-page unit. A later sync of one changed page is slower if that page belongs to a large unit. So this
+/// buffer is small.
 static ZEROS: [u8; 64 << 10] = [0; _];
 
 /// The file that becomes the next segment.

@@ -21,7 +21,8 @@ pub struct LogStats {
     pub entries: Counter,
     /// Bytes written to segments in batches, padding included.
     pub bytes_written: Counter,
-    /// Bytes that the entries after the snapshot occupied when the log was opened, padding included.
+    /// Size in bytes of the entries after the newest snapshot, measured when the log was opened. Includes
+    /// padding.
     pub bytes_recovered: Counter,
     /// Marks (batches that only record earlier batches as durable) that the log has written: at most one for
     /// each idle period, and one at closing.

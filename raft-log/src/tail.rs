@@ -7,8 +7,8 @@
 //! Invariant (sealed): the last batch of a full segment is its *seal*, an empty batch with the flag `sealed`.
 //! The log writes the seal only after the next segment's file and all earlier batches of this segment are
 //! durable. So invalid bytes before a seal are always corruption, never an incomplete write. If the last
-//! segment in the folder has a seal, the segment after it was lost. Only the last segment can end in an
-//! incomplete write (a torn tail).
+//! segment in the folder has a seal, a later segment existed and was lost. Only the last segment can end in
+//! an incomplete write (a torn tail).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -123,8 +123,8 @@ impl<F: Fs> Tail<F> {
 
     /// Encodes a mark into the buffer. A mark is an empty batch that records that all earlier batches are
     /// durable. Does nothing if the segment has no page left for the mark. Skipping the mark is safe, because
-    /// only two kinds of batch can use the page reserved for it. An earlier mark already covers all entries,
-    /// and an empty reset leaves no entries to cover.
+    /// the reserved page then holds either an earlier mark or an empty reset. The earlier mark already
+    /// records all entries as durable. After the reset, the log has no entries.
     pub(crate) fn frame_mark(&mut self) {
         if self.end() + 2 * PAGE as u64 <= self.segment.capacity {
             self.encode(&self.mark(false));

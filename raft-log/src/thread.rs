@@ -171,8 +171,8 @@ fn wait<F: Fs>(log: &mut SegmentedLog<F>, queue: &Receiver<Command>) -> bool {
             }
             Err(RecvTimeoutError::Disconnected) => return false,
             Err(RecvTimeoutError::Timeout) => {
-                // Return instead of blocking on the channel: if the disk is full, the caller must retry this
-                // write like any other.
+                // Return after the mark instead of blocking on the channel. If the disk is full, the mark is
+                // not written yet, and the caller's loop must retry it.
                 log.mark();
                 return true;
             }

@@ -49,8 +49,8 @@ pub(crate) struct Group {
     drafts: VecDeque<Draft>,
     /// The group's size, to compare with `group_bytes`: the bytes of all entries, plus one page per batch.
     bytes: usize,
-    /// The writes in the group, each with a batch count. A write is complete once `written` has reached its
-    /// count and those batches are synced.
+    /// The writes in the group. Each has the value that `written` reaches when the write's last batch is
+    /// encoded. A write is complete once that batch is synced.
     writes: VecDeque<(WriteId, u64)>,
     /// Total number of batches taken from `drafts` and encoded since the log was opened.
     written: u64,

@@ -60,9 +60,9 @@ impl Accepted {
     }
 }
 
-/// Whether the remote end (the *caller*) is authorized to use this node. If a TLS certificate is required,
-/// access is decided during the handshake. So check access only after the first bytes have been read from the
-/// stream.
+/// Whether the remote end (the *caller*) is authorized to use this node. If access requires a TLS
+/// certificate, the TLS handshake decides it. The handshake runs during the first read, so check access only
+/// after reading from the stream.
 #[derive(Clone, Debug, Default)]
 pub struct Access(Option<Arc<AtomicBool>>);
 

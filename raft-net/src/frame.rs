@@ -12,7 +12,8 @@
 //! that share its memory.
 //!
 //! Invariant (bounded-frame): the reader never waits for more bytes than [`FrameLimits`] allow, and never
-//! reserves memory for more. It waits for a tail only after the CRC has confirmed the tail's length.
+//! reserves memory for more. The reader waits for a tail only after it has verified the CRC, which covers the
+//! tail's length.
 
 mod decoder;
 #[cfg(test)]

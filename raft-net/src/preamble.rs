@@ -3,8 +3,8 @@
 //! The side that opens the connection sends these bytes first. In the peer protocol, the other side replies
 //! with the same bytes. In the client protocol, the other side replies with frames, without a preamble.
 //!
-//! With these bytes, a server can distinguish peers, clients and HTTP requests. Each side can also report
-//! that a connection has reached the wrong port.
+//! The preamble lets a server distinguish peers, clients and HTTP requests. Each side can also report that a
+//! connection has reached the wrong port.
 
 use std::fmt;
 

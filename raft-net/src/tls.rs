@@ -71,7 +71,7 @@ pub enum Callers {
     /// All callers may connect, but [`Access`] is granted only to those with a certificate that the CA has
     /// signed.
     Certified,
-    /// All callers. [`Access`] is granted with or without a certificate.
+    /// All callers may connect, and [`Access`] is granted with or without a certificate.
     All,
 }
 

@@ -72,9 +72,9 @@ pub enum OpenError {
     /// The file system reported an error. Fix its cause.
     #[error(transparent)]
     Fs(#[from] FsError),
-    /// The disk cannot read the newest snapshot, or a newer program wrote it. The snapshot may be intact, so
-    /// the store does not use an older one instead. Repair the disk, or start the newer program. To use the
-    /// older snapshot, move the file of the newest snapshot out of the folder.
+    /// The newest snapshot cannot be read from the disk, or a newer version of this program wrote it. The
+    /// snapshot may be intact, so the store does not fall back to an older one. Repair the disk, or start the
+    /// newer program. To use the older snapshot, move the file of the newest snapshot out of the folder.
     #[error("{0}; to use an older snapshot instead, move this file out of the folder")]
     File(#[source] FileError),
 }
@@ -195,8 +195,8 @@ pub enum TransferError {
         /// Last entry of the snapshot.
         last: EntryId,
     },
-    /// The disk is full, and the transfer had stalled, so the store has closed its file. The store has a newer
-    /// snapshot.
+    /// The store closed the file of this transfer to free space on a full disk. The store does so only if the
+    /// transfer has stalled and a newer snapshot exists.
     #[error(
         "snapshot transfer of entry {last}: the disk is full, so this older snapshot was removed; the next \
          transfer sends the newest one"

@@ -129,8 +129,8 @@ pub enum Flaw {
 }
 
 impl Flaw {
-    /// Whether the file is damaged. A file does not count as damaged if the disk cannot read it now, or if
-    /// only a newer program can read it.
+    /// Whether the file is damaged. A read error of the disk does not count as damage, and neither does a
+    /// format that needs a newer program.
     pub(crate) const fn is_damage(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Unsupported { .. } | Self::Configuration { .. })
     }

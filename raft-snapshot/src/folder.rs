@@ -28,8 +28,8 @@ pub(crate) struct Folder<F: Fs> {
 impl<F: Fs> Folder<F> {
     /// Locks the folder, and creates it if it does not exist. Also syncs the folder and its parent folder.
     ///
-    /// The syncs are needed because a killed process may have created or renamed files without syncing the
-    /// folder.
+    /// The syncs are needed because an earlier process that was killed may have created or renamed files
+    /// without syncing the folder.
     pub(crate) fn open(fs: F, path: &Path) -> Result<Self, OpenError> {
         fs.create_dir_all(path).map_err(failed("create the folder", path))?;
         if let Some(above) = folder_above(path) {

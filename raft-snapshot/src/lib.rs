@@ -21,8 +21,8 @@
 //!
 //! preamble  magic "RAFTSNAP" | format version u32 = 1 | features u32 = 0 | page bytes u32 | header bytes u32
 //!           | last index u64 | last term u64 | state version u32 | CRC-32 of the 44 bytes before u32
-//!           48 bytes; the first 16 and the checksum are the same in every version
-//! header    configuration index u64 | configuration (none: no bytes)
+//!           48 bytes; the first 16 bytes and the checksum have the same layout in every version
+//! header    configuration index u64 | configuration (empty if the snapshot has none)
 //!           `header bytes` includes the preamble
 //! body      the bytes that the view of the state machine wrote
 //! trailer   body bytes u64 | pages u64 | BLAKE3 of all bytes before the trailer [32]
@@ -49,8 +49,8 @@
 //! * **A crash or an error never loses a published snapshot.** The store keeps two snapshots, in case the
 //!   newer one is damaged. If the disk has no room for the next snapshot, the store first removes the older one.
 //! * **Sources and readers stay valid** when their snapshot is removed, because they keep the file open. A
-//!   *source* reads chunks for sending, and a *reader* reads the state for restoring. The exception is a full
-//!   disk: then the store closes the sources of older snapshots whose transfers have stalled.
+//!   *source* reads chunks for sending, and a *reader* reads the state for restoring. There is one exception:
+//!   on a full disk, the store closes the source of an older snapshot if its transfer has stalled.
 //! * **Transfers resume**, even after a restart. A later transfer with the same digest continues the partial
 //!   file, and requests only the chunks that are missing or damaged.
 //!

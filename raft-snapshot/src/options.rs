@@ -9,8 +9,8 @@ pub const MAX_CHUNK_BYTES: u32 = 16 << 20;
 /// Options of the store. They cannot change while the store is open.
 ///
 /// `page_bytes` and `state_version` must be equal on all members, because they change the bytes of the files.
-/// With different values, nodes write different files for the same state, and a transfer cannot resume with
-/// another leader. The store can read files with any page size.
+/// With different values, nodes write different files for the same state. A new leader then cannot resume a
+/// transfer that the old leader started. The store can read files with any page size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Bytes of each page of a new file, checksum included. 64 bytes to 1 MiB.

@@ -48,8 +48,8 @@ pub struct OpenReport {
 /// A published snapshot that is damaged now.
 #[derive(Debug)]
 pub struct Damaged {
-    /// The last entry of the snapshot, according to its file name. The log may already be compacted through
-    /// this entry, which would leave a gap between an older snapshot and the log.
+    /// The last entry of the snapshot, according to its file name. The log may already have removed the
+    /// entries up to this one. In that case, entries are missing between an older snapshot and the log.
     pub last: EntryId,
     /// The file, and what is wrong with it.
     pub reason: FileError,

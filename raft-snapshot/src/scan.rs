@@ -105,8 +105,8 @@ impl<F: File> Verified<F> {
         Self::read_with(file, options, |_, _| Ok(()))
     }
 
-    /// Like [`read`](Self::read), but calls `after_page` with the file and the length of each page's body. An
-    /// error of `after_page` ends the scan.
+    /// Like [`read`](Self::read), but calls `after_page` after each page of the body, with the file and the
+    /// number of body bytes in that page. If `after_page` returns an error, the scan ends.
     pub(crate) fn read_with(
         file: F,
         &Options { chunk_bytes, state_version, .. }: &Options,

@@ -21,8 +21,8 @@ use crate::scan::Verified;
 use crate::sink::FileSink;
 use crate::source::Sources;
 
-/// After reading this many bytes of a new file back, the store removes the file from the page cache. So a
-/// large file does not push the data of other files out of the cache.
+/// While the store verifies a new file, it drops the file from the page cache each time it has read this many
+/// bytes. This keeps a large file from pushing the data of other files out of the cache.
 const CACHED_BYTES: usize = 32 << 20;
 
 /// The state of one store. Only the worker publishes snapshots.
@@ -75,7 +75,7 @@ impl<F: Fs> Shared<F> {
             cached += length;
             if cached >= CACHED_BYTES {
                 cached = 0;
-                // After an error, the pages only stay in the cache.
+                // A failure is harmless: the pages just stay in the cache.
                 _ = file.drop_cache();
             }
             if closing.load(Ordering::Relaxed) { Err(io::Error::other(Closing)) } else { Ok(()) }
@@ -101,8 +101,9 @@ impl<F: Fs> Shared<F> {
         Some((info, Box::new(self.sources.open(path, snapshot))))
     }
 
-    /// Frees space on a full disk: removes the spare snapshots, and ends their stalled transfers, which keep
-    /// the files open. Returns whether there was such a snapshot or transfer.
+    /// Frees space on a full disk: removes damaged snapshots and all snapshots except the newest. Also ends
+    /// the stalled transfers of older snapshots, because a transfer keeps its file open. Returns whether it
+    /// removed a snapshot or ended a transfer.
     pub(crate) fn make_room(&self) -> Result<bool, FsError> {
         let has_freed = self.sources.close_stalled(self.last()) | self.remove_spare_snapshots()?;
         // Journaling file systems reuse the space of a removed file only after the removal is durable.

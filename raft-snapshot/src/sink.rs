@@ -4,8 +4,9 @@
 //! same digest resumes writing to this file, even after a restart. The sink verifies the pages of the file to
 //! find the chunks that have already arrived.
 //!
-//! If an operation on the file fails, the sink removes the file. The removal frees space on a full disk. It
-//! also discards cached pages that look valid but, after a failed sync, are not on the disk.
+//! If an operation on the file fails, the sink removes the file. The removal frees space on a full disk. The
+//! removal also discards the file's cached pages. After a failed sync, these pages can look valid although
+//! they are not on the disk.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -185,8 +186,8 @@ impl<F: Fs> ChunkSink for FileSink<F> {
     }
 }
 
-/// Finds the chunks that a partial file already has. The file has a chunk if all pages that the chunk
-/// overlaps are valid.
+/// Finds the chunks that a partial file already has. A chunk counts as present if all pages that it overlaps
+/// are valid.
 ///
 /// A chunk of zeros is always requested again, because unwritten parts of the file are zeros. The checksum
 /// alone is not enough: with a probability of 1 in 2³², a page of zeros has a valid checksum. If the sink

@@ -14,7 +14,7 @@ use crate::layout::read_range;
 use crate::lock::lock;
 use crate::scan::Verified;
 
-/// The part of a source that the store can reach.
+/// The state that a `FileSource` shares with the store, so that the store can close the source's file.
 struct Slot<F> {
     /// The open file, or `None` after the store has closed it.
     snapshot: Option<Arc<Verified<F>>>,
@@ -30,9 +30,10 @@ pub(crate) struct FileSource<F> {
     slot: Arc<Mutex<Slot<F>>>,
 }
 
-/// The sources of a store. An unlinked file occupies disk space while a source has it open, and a transfer
-/// has no time limit. So on a full disk, the store closes the stalled sources of older snapshots. A transfer
-/// that makes progress continues, because a restart after each new snapshot could prevent it from ever ending.
+/// Tracks every `FileSource` of a store. An unlinked file occupies disk space while a source has it open, and
+/// a transfer has no time limit. So on a full disk, the store closes the stalled sources of older snapshots.
+/// The store does not interrupt a transfer that makes progress. If each new snapshot restarted the transfer,
+/// the transfer might never finish.
 pub(crate) struct Sources<F>(Mutex<Vec<Weak<Mutex<Slot<F>>>>>);
 
 impl<F: File> Sources<F> {
@@ -59,7 +60,8 @@ impl<F: File> Sources<F> {
             let is_stalled = !mem::take(&mut slot.was_used);
             slot.snapshot.take_if(|snapshot| is_stalled && snapshot.info.meta.last < newest)
         };
-        // Closing a large unlinked file can take long, so `count` drops each file after the unlock.
+        // Closing a large unlinked file can be slow. So `take` only moves the file out of its slot, and
+        // `count` drops the file after the slot is unlocked.
         slots.iter().filter_map(take).count() > 0
     }
 }

@@ -119,7 +119,8 @@ impl<F: Fs> Worker<F> {
                 written = self.write(&part, meta, &*view);
             }
         }
-        // The view keeps old data of the state machine in memory, and reading the file back takes long.
+        // Drop the view before the slow verification, because the view keeps old data of the state machine in
+        // memory.
         drop(view);
         let expected = written?;
         let snapshot: Verified<_> = self.shared.read_back::<JobError>(&part, &self.closing)?;
@@ -169,9 +170,10 @@ impl<F: Fs> Worker<F> {
         Ok(info)
     }
 
-    /// Removes old snapshots. Normally keeps the newest two. Keeps only the newest if the free disk space is
-    /// less than twice its size. On such a disk, a second snapshot could leave so little space that the
-    /// server refuses writes permanently. Also removes partial files that no transfer can continue.
+    /// Removes old snapshots. Normally keeps the newest two. Keeps only the newest snapshot if the free disk
+    /// space is less than twice that snapshot's size. On such a disk, a second snapshot could leave so little
+    /// space that the server refuses writes permanently. Also removes partial files that no transfer can
+    /// continue.
     fn retire(&mut self) {
         let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);

@@ -46,7 +46,7 @@ pub(crate) struct FileWriter<'a, F> {
     failed: bool,
 }
 
-/// The state machine's view has ignored a write error.
+/// The error for a snapshot whose `SnapshotView` has ignored an earlier write error.
 #[derive(Debug, thiserror::Error)]
 #[error("an earlier write failed, but the view ignored the error")]
 struct Ignored;
@@ -133,7 +133,7 @@ impl<'a, F: File> FileWriter<'a, F> {
         self.file.drop_cache()?;
         self.failed = false;
         let end = Instant::now() + self.piece.1.elapsed().min(LONGEST_PAUSE);
-        // A store that closes unparks this thread.
+        // When the store closes, it unparks this thread, which ends the pause early.
         while !self.closing.load(Ordering::Relaxed)
             && let Some(rest) = end.checked_duration_since(Instant::now())
         {

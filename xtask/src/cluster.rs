@@ -144,8 +144,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Describes, without starting it, a cluster of `count` nodes (n1, n2, …) in `dir`, with client ports
-    /// starting at `base_port`.
+    /// Describes a cluster of `count` nodes (n1, n2, …) in `dir`, with client ports starting at `base_port`.
+    /// Does not start the nodes.
     pub(crate) fn plan(dir: &Path, count: u16, base_port: u16, bin_dir: &Path) -> Self {
         let nodes = (0..count).map(|number| Node::plan(dir, number + 1, base_port + number)).collect();
         Self { served: false, bin_dir: bin_dir.to_owned(), nodes }

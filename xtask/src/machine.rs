@@ -39,7 +39,7 @@ impl fmt::Display for Machine {
     }
 }
 
-/// The value of the first line `name : value`.
+/// Returns the value from the first line of the form `name : value`.
 fn field(text: &str, name: &str) -> Option<String> {
     text.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;

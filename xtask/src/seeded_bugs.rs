@@ -39,7 +39,7 @@ pub(crate) struct Edit {
     pub(crate) line: usize,
     /// Path relative to the crate's `src`.
     pub(crate) file: String,
-    /// The code before the edited place, if `old` alone does not identify the place.
+    /// The code just before `old`. It is needed only if `old` alone does not match exactly one place.
     pub(crate) before: String,
     pub(crate) old: String,
     pub(crate) new: String,

@@ -1,7 +1,7 @@
 //! The repository's rules. Each rule is a function that takes the source tree and returns the violations.
 //!
 //! To add a rule, write the function in the matching file and list it in [`RULES`]. Then add a violation of
-//! this rule to `tests/it/tidy.rs`. A test there fails if it has no example violation for a rule.
+//! this rule to `tests/it/tidy.rs`. A test in that file fails if a rule has no example violation.
 
 mod circles;
 mod crates;

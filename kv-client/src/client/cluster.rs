@@ -165,7 +165,7 @@ impl Cluster {
         }
     }
 
-    /// Stops sending requests to `node`, and starts a search for another node.
+    /// If `node` currently gets the client's requests, stops using it and starts a search for another node.
     pub(super) fn leave(&self, node: &Arc<Node>) {
         let mut view = self.view();
         if view.serving.as_ref().is_some_and(|it| Arc::ptr_eq(it, node)) {
@@ -185,8 +185,8 @@ impl Cluster {
         if view.serving.is_some() { None } else { view.search.cause().cloned() }
     }
 
-    /// Returns the node for the leader named in a redirect, and adds the node to the list if needed. Looks
-    /// for the id first, because the client may be connected to the leader under another address.
+    /// Returns the node for the leader named in a redirect, and adds the node to the list if needed. Matches
+    /// by node id before address, because the client may be connected to the leader under another address.
     pub(super) fn named(&self, leader: &Leader) -> Arc<Node> {
         let mut view = self.view();
         let by_id = view.nodes.iter().find(|node| node.has_id(leader.id));

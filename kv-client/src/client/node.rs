@@ -82,8 +82,9 @@ impl Node {
     pub(super) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> Dialed {
         let mut dialing = match &mut *self.link() {
             Link::Open(open) if open.is_open() => return Ok(Arc::clone(open)),
-            // Another caller is already connecting, so this caller waits for that result. If the channel is
-            // closed, the connecting task has died with its tokio runtime, and the next arm starts a new one.
+            // Another caller is already connecting, so this caller waits for that result. A closed channel
+            // means that the tokio runtime of the connecting task was shut down. In that case, the next match
+            // arm starts a new task.
             Link::Dialing(dialing) if dialing.has_changed().is_ok() => dialing.clone(),
             idle => {
                 let (sender, receiver) = watch::channel(None);

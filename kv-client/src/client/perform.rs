@@ -44,7 +44,8 @@ impl Client {
         let mut attempt_timeout = self.cluster.options().attempt_timeout;
         loop {
             let now = Instant::now();
-            // Most calls find an open connection. The search is boxed, so that their futures stay small.
+            // Most calls find an open connection and need no search. The future of `search` is boxed, so that
+            // it does not enlarge the future of every call.
             let Attempt { node, is_known, connected, limit, began } =
                 match self.cluster.serving(&mut trial.round).filter(|_| now < trial.limit.ends_at) {
                     Some((node, connection)) => {
@@ -88,7 +89,8 @@ impl Client {
             if let Some(error) = error {
                 return Err(error);
             }
-            // A retry restarts a read from scratch, so a slow read needs a longer timeout to ever finish.
+            // A retry restarts a read from scratch. The timeout doubles after a slow attempt, because a slow
+            // read would otherwise time out on every attempt.
             if !is_write && began.elapsed() >= attempt_timeout / 2 {
                 attempt_timeout = attempt_timeout.saturating_mul(2);
             }
@@ -119,11 +121,12 @@ impl Client {
         }
     }
 
-    /// Whether one attempt may use the whole time limit of the call, instead of `attempt_timeout`. True for a
-    /// write that cannot be retried, because giving up early would only leave its result unknown. Always
-    /// false with `endpoints_only`, where followers forward writes. A follower without a leader holds the
-    /// write until the attempt times out, and then answers "not applied". A short attempt leaves time to try
-    /// another node.
+    /// Whether one attempt may use the whole time limit of the call, instead of `attempt_timeout`. Returns
+    /// true for a write that cannot be retried, because giving up early would leave its result unknown.
+    ///
+    /// The exception is `endpoints_only`, where followers forward writes. A follower without a leader holds
+    /// the write until the attempt times out, and then answers "not applied". So the attempt must be short,
+    /// to leave time for another node.
     fn stays(&self, trial: &Trial) -> bool {
         trial.once && !self.cluster.options().endpoints_only
     }

@@ -85,7 +85,7 @@ impl Search {
         self.failures.iter().max_by_key(|failure| match &failure.problem {
             // A follower's redirect ranks lowest, because it does not say what is wrong with the leader.
             Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => 0,
-            // The refusal of a node that answers is more useful than a failed connection.
+            // A refusal ranks highest, because it tells the user more than a failed connection does.
             Problem::Refused(_) => 2,
             _ => 1,
         })
@@ -119,8 +119,9 @@ impl Round {
     fn next(&mut self, nodes: &[Arc<Node>], first: usize) -> Option<Arc<Node>> {
         let asked = self.asked.take()?;
         let was_asked = |node: &Arc<Node>| asked.iter().any(|asked| Arc::ptr_eq(asked, node));
-        // A redirect names a leader that the caller has already tried in this round. That node may have won
-        // an election since then. The round ends early, so that the next round tries that node first.
+        // A redirect may name a node that the caller has already tried in this round, because the node has
+        // won an election since then. In that case, the round ends early, so that the next round tries that
+        // node first.
         if self.hinted.as_ref().is_some_and(|node| was_asked(node) && node.open_connection().is_some()) {
             return None;
         }

@@ -1,9 +1,9 @@
 //! The client's state of a session. With a session, the store applies each write exactly once.
 //! `[Ongaro §6.3]`
 //!
-//! Invariant (window): A new write's sequence number is less than the lowest one in flight plus the window
-//! size. The server refuses writes outside of this sliding window. The client delays a new write until it
-//! fits, so the server never has to refuse one, even if replies arrive out of order.
+//! Invariant (window): The sequence numbers in use fit into a sliding window of fixed size, which starts at
+//! the oldest write in flight. The server refuses writes outside of this window. The client delays a new
+//! write until it fits, so the server never has to refuse one, even if replies arrive out of order.
 
 #[cfg(test)]
 mod tests;

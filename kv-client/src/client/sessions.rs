@@ -84,7 +84,8 @@ impl Client {
             return self.apply(&mut trial, None, &bytes).await;
         }
         loop {
-            // Most writes can begin at once. The wait is boxed, so that their futures stay small.
+            // Most writes can begin without waiting. The future of `begin_write` is boxed, so that it does
+            // not enlarge the future of every write.
             let write = match self.sessions.open()?.and_then(Session::try_begin) {
                 Some(write) => write,
                 None => Box::pin(self.begin_write(&trial)).await?,
@@ -123,8 +124,8 @@ impl Client {
         if let Some(session) = self.sessions.open()? {
             return Ok(session);
         }
-        // Any failure to open the session is reported as "not applied", even if its own outcome is unknown,
-        // because the caller's write has not been sent yet.
+        // The caller's write has not been sent yet. So the error is always "not applied", even if the outcome
+        // of the `OpenSession` command is unknown.
         let opened = self.open_session(Trial::within(write.limit)).await.map_err(|error| match error {
             Error::NotApplied(cause) | Error::Unknown(cause) => write.fail(cause),
             other => other,

@@ -32,8 +32,8 @@ pub(super) struct Trial {
     pub(super) is_read_only: bool,
     /// Whether an attempt may have been applied.
     pub(super) maybe_applied: bool,
-    /// Whether this call has already failed once on the node that serves the client's other requests. The
-    /// first of these failures is retried at once, and later ones after a backoff.
+    /// Whether this call has already failed on the node that the client currently uses, usually the leader.
+    /// The client retries at once after the first failure there, and backs off after later failures.
     pub(super) failed_before: bool,
     /// Whether the call has logged in again, because its first login was no longer valid.
     pub(super) has_logged_in: bool,

@@ -5,8 +5,8 @@
 //! the same request to another node.
 //!
 //! Watches do not share connections with other requests, because a node accepts only a limited
-//! number of waiting requests on each connection. Each further connection for watches goes to the next
-//! endpoint, so that many watches spread over the cluster.
+//! number of waiting requests on each connection. When a connection for watches is full, the client opens
+//! another one to the next endpoint. This spreads a large number of watches over the cluster.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -32,9 +32,9 @@ const POLL: Duration = Duration::from_secs(10);
 /// The longest pause before a watch retries, after it has tried every node without success.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of requests on one [`Line`] (a connection that watches share). Each watch has one
-/// request, which counts until it is answered, even if the watch is dropped. The value is below a connection's
-/// limit of 1024, so that the client can still request the list of members.
+/// The maximum number of requests on one [`Line`] (the connections that a group of watches shares). Each
+/// watch has one request in flight. A connection allows 1024 requests, so this limit leaves room to request
+/// the list of members.
 const PLACES: usize = 1000;
 
 /// The connections of all watches.
@@ -46,8 +46,8 @@ pub(super) struct Lines(Mutex<Vec<Weak<Line>>>);
 #[derive(Debug)]
 struct Line {
     cluster: Arc<Cluster>,
-    /// The least number that no other `Line` had when this one was created. It selects the endpoint that the
-    /// watches ask first.
+    /// The number of this `Line`, which selects the endpoint that its watches ask first. A new `Line` gets
+    /// the lowest unused number.
     number: usize,
     /// The deadlines of the requests that dropped watches have left in flight, oldest first. A request cannot
     /// be cancelled, so it counts towards `PLACES` until its deadline.
@@ -73,8 +73,8 @@ impl Lines {
 }
 
 impl Line {
-    /// Whether this `Line` can take one more watch. The reference count already includes the new watch,
-    /// through `self`.
+    /// Whether this `Line` can take one more watch. The caller's reference `self` stands for the new watch,
+    /// so the reference count already includes that watch.
     fn has_room(self: &Arc<Self>) -> bool {
         let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
         while abandoned.pop_front_if(|limit| limit.is_over()).is_some() {}
@@ -89,7 +89,7 @@ pub(crate) struct Watcher {
     /// The node list of the client that created this watch. The watch learns about new members from this
     /// list.
     known: Weak<Cluster>,
-    /// Modulo the number of nodes, the index of the node to ask next. Each failed request increases it.
+    /// The index of the node to ask next, modulo the number of nodes. Each failed request increments it.
     turn: usize,
     /// The request in flight. It is stored here so that it survives a cancelled call of `ask`.
     asking: Option<Asking>,

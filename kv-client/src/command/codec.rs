@@ -142,7 +142,8 @@ impl<'a> Command<'a> {
         }
         let command = match reader.u8(Field::Kind)? {
             // `OPERATION` is the short form for a single operation, which must not be a nested
-            // transaction. Starting at the depth `MAX_DEPTH` makes the parser refuse any nesting.
+            // transaction. The parser starts at the depth `MAX_DEPTH`, so a nested transaction exceeds the
+            // limit and is refused.
             OPERATION => Self::Transaction(Transaction::of(Operation::parse(&mut reader, MAX_DEPTH)?)),
             TRANSACTION => Self::Transaction(Transaction::parse(&mut reader, 1)?),
             COMPACT => Self::Compact { revision: reader.u64(Field::Revision)? },

@@ -1,11 +1,11 @@
 //! The envelope that the server adds before a command. The envelope contains the session tag, the
 //! user and the cluster time.
 //! ```text
-//! version u8 = 1 | flags u8 = 0 | session u64 | sequence u64 | unacknowledged before it u16 | user u64
+//! version u8 = 1 | flags u8 = 0 | session u64 | sequence u64 | distance u16 | user u64
 //! | cluster time u64 (µs)
 //! ```
-//! All numbers are little-endian. Without a session, the three numbers of the tag are 0. No flags
-//! are defined yet.
+//! All numbers are little-endian. `distance` is `sequence` minus the tag's `lowest_unacknowledged`. Without a
+//! session, `session`, `sequence` and `distance` are 0. No flags are defined yet.
 
 use serde::{Deserialize, Serialize};
 

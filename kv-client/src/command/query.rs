@@ -43,9 +43,9 @@ pub struct RangeQuery {
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
     /// The page starts after this key, in the requested order. With an empty `after`, the page starts with
-    /// the first key of the range. When sorting by anything other than the key, `after` must be an existing
-    /// key, or the page is empty. In that case, read all pages at the same `revision`, so that the key cannot
-    /// disappear between pages.
+    /// the first key of the range. If `order` sorts by a property other than the key, the page is empty
+    /// unless the key `after` exists. With such an order, read all pages at the same `revision`, so that the
+    /// key cannot disappear between pages.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
     /// The query reads the state at this revision. The value 0 means the newest revision.

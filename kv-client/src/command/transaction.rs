@@ -297,8 +297,8 @@ impl<'a> Changes<'a> {
         self.deleted.extend(other.deleted);
     }
 
-    /// Returns a key that both `self` and `more` write, or that one side writes and the other side
-    /// deletes. The cost depends mainly on the size of `more`.
+    /// Returns a key that would change twice: either `self` and `more` both write it, or one of them writes
+    /// it and the other deletes it. The cost depends mainly on the size of `more`.
     fn conflict(&self, more: &Self) -> Option<&'a [u8]> {
         let is_changed =
             |key: &&[u8]| self.written.contains(key) || self.deleted.iter().any(|keys| keys.contains(key));

@@ -29,8 +29,8 @@ const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 /// [`SIGN_OF_LIFE`].
 const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
-/// The timeout that the driver sends to the node is 10% shorter than the caller's, so that the answer can
-/// arrive before the caller stops waiting. This constant caps the reduction.
+/// The maximum amount by which the driver shortens a timeout. The driver gives the node a timeout that is 10%
+/// shorter than the caller's, so that the answer can arrive before the caller stops waiting.
 const MOST_MARGIN: Duration = Duration::from_millis(100);
 
 /// The bytes that were read and not decoded yet.
@@ -238,7 +238,8 @@ impl Driver {
 
     /// Fails if the node has been silent for too long. A slow node sends empty keepalive frames while it
     /// works on a request. A node that hangs or is partitioned sends nothing, even if its kernel still
-    /// acknowledges TCP segments. The check stays active even if all unanswered requests have timed out.
+    /// acknowledges TCP segments. The driver keeps expecting bytes from the node even after all unanswered
+    /// requests have timed out.
     fn check_for_life(&mut self, now: Instant) -> Result<(), Problem> {
         if self.silent_until.is_none_or(|until| now < until) {
             return Ok(());

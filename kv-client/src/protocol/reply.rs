@@ -141,7 +141,7 @@ pub enum Refusal {
     /// The node has reached its maximum number of waiting requests.
     #[error("the node is busy; try again later")]
     Busy,
-    /// The node has not served the read, or the write was not applied and never will be.
+    /// The request had no effect. A write with this refusal was not applied and never will be.
     #[error("{0}")]
     NotApplied(Reason),
     /// The write may be applied, now or later. A client with a session can repeat the write to get

@@ -508,7 +508,8 @@ fn a_signal_closes_every_session_of_a_benchmark() {
         "600",
     ]);
     let child = kvctl.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // Waits until all four sessions have sent a write, which proves that they have finished opening.
+    // Waits until the nodes have received a write from each of the four sessions, which proves that all four
+    // are open.
     let sessions = || bed.fake.tags().iter().map(|tag| tag.session).collect::<BTreeSet<_>>().len();
     let mut count = 0;
     while sessions() < 4 {

@@ -18,8 +18,8 @@ use crate::clients::Shared;
 use crate::sandbox;
 
 pub(crate) const NODES: usize = 5;
-/// The initial members are the nodes 0 to 2. All other nodes are spare nodes, which faults can add to
-/// the cluster.
+/// The initial members are the nodes 0 to 2. All other nodes are spare nodes, which the test can add to the
+/// cluster later.
 const FIRST_MEMBERS: usize = 3;
 /// Flags of `kvd` for frequent snapshots and small log files, so that even a short run creates many of both.
 const FLAGS: &str =

@@ -19,8 +19,8 @@ pub(crate) struct Fault {
 /// A group of faults that are injected with the same external programs.
 struct Group {
     title: &'static str,
-    /// The programs that the faults need, with their Debian packages. Faults that need programs
-    /// also need root.
+    /// The programs that the faults need, with their Debian packages. If this list is not empty, the faults
+    /// also need root privileges.
     tools: &'static [(&'static str, &'static str)],
     faults: &'static [Fault],
 }

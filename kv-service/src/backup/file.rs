@@ -24,7 +24,7 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    /// Measures the length of a state. This method encodes the whole state, and discards the bytes.
+    /// Measures the encoded length of `state`, by encoding all of it and discarding the bytes.
     ///
     /// # Errors
     /// Fails only because of a bug, since the measurement performs no I/O.
@@ -81,7 +81,7 @@ impl Backup {
         let mut store = Store::new();
         let mut state = Hashing { inner: (&mut file).take(hashed), hash: Sha256::new() };
         let restored = store.restore(&mut state);
-        // If `restore` failed, it stopped reading early. Reads the rest, because the hash covers all bytes.
+        // A failed `restore` can leave bytes unread. The hash covers all bytes, so the rest is read here.
         io::copy(&mut state, &mut io::sink()).map_err(failed)?;
         let found = state.hash.finalize();
         let mut expected = [0; HASH_BYTES as usize];

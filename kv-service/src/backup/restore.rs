@@ -28,10 +28,10 @@ use crate::store::Stats;
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
 
-/// The minimum number of revisions and log entries that a restore skips when it continues the
-/// backup's numbering. The lost cluster may have used revisions and log indexes after those in the
-/// backup. The new cluster must not use these numbers again. Otherwise, a watch would miss changes,
-/// and two clients could get the same session id, which is a log index.
+/// A restore advances the backup's revision and log index by at least this number. The lost cluster
+/// may have used revisions and log indexes after those in the backup. The new cluster must not use
+/// these numbers again. Otherwise, a watch would miss changes, and two clients could get the same
+/// session id, which is a log index.
 const SKIPPED: u64 = 1_000_000_000;
 
 /// The Raft term in which the restored cluster starts.
@@ -89,9 +89,9 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 /// Writes the term, the id of the new cluster, and the snapshot.
 fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    // An earlier restore of the same backup may already have used the revisions and log indexes
-    // after `SKIPPED`. To avoid reusing them, the new revision is at least the Unix time in
-    // microseconds, which grows faster than the revision of any cluster.
+    // With a fixed skip, two restores of the same backup would use the same revisions and log
+    // indexes. So the new revision is also at least the Unix time in microseconds. No cluster
+    // creates revisions that fast, so a later restore starts after all revisions of an earlier one.
     let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
     store.skip(SKIPPED.max(now.saturating_sub(store.stats().revision)));
     let stats = store.stats();
@@ -102,7 +102,7 @@ fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupE
         None => Ok(()),
     };
     let open = || folder.open(&LogOptions::default(), &sinks, Peers::Unknown);
-    // The hard state is written first, so that the snapshot's term is never after the current term.
+    // The hard state is written first, so that the snapshot's term never exceeds the stored current term.
     let opened = open()?;
     let member = Member {
         id: opened.node_id,

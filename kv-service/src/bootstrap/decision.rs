@@ -1,5 +1,4 @@
-//! Decides whether a new node creates a cluster. The decision depends only on the data that is
-//! passed to it.
+//! Decides whether a new node creates a cluster. The decision is a pure function of its inputs.
 //!
 //! Invariant (one-founder): of all nodes with the same `--join` list, only one writes a first
 //! configuration. That node is the founder: the node whose listed address is the first in sorted
@@ -11,7 +10,7 @@
 //! founder waits until all listed nodes report the same list.
 //!
 //! A node with `--join-existing` removes itself from its list, so it creates no cluster. A founder that lists
-//! this node creates no cluster either, because the two lists differ.
+//! such a node creates no cluster either, because its list differs from that node's list.
 
 use std::collections::BTreeMap;
 use std::fmt;

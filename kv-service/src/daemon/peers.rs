@@ -17,9 +17,10 @@ use crate::advice::LEFT_BEHIND;
 /// the start for long.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Fails if the data folder and the nodes in `--join` belong to different clusters. The check passes if at
-/// least one of these nodes belongs to the folder's cluster. It ignores nodes without a cluster, and nodes of
-/// the `ancestors`: the clusters to which this node belonged before `kvd recover`.
+/// Fails if the data folder and the nodes in `--join` belong to different clusters. The check
+/// passes if at least one of these nodes belongs to the folder's cluster. The check ignores nodes
+/// that have no cluster or whose cluster is in `ancestors`. `ancestors` lists the clusters to which
+/// this node belonged before `kvd recover`.
 pub(super) async fn refuse_other_cluster(
     dir: &Path,
     local: &Local,

@@ -2,8 +2,9 @@
 //! cluster. The command also adds an empty file to the data folder. The file's name contains the id of the
 //! old cluster.
 //!
-//! A peer can still belong to such an old cluster, because the recovery changes only one node. So
-//! the peer's different cluster id does not mean that this node has the wrong data folder.
+//! At startup, a peer with a different cluster id normally means that this node has the wrong data
+//! folder. The ids of earlier clusters are exempt from this check. A recovery changes only one
+//! node, so its peers can still belong to the old cluster.
 
 use std::io;
 

@@ -41,8 +41,8 @@ const LOGINS: [&str; 3] =
     ["/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate", "/v3beta/auth/authenticate"];
 
 /// Refuses requests from web pages, except for GET. Otherwise, any website could change the store
-/// through the browser of an operator (cross-site request forgery). The page `/ui` needs only GET,
-/// and browsers do not let other websites read the answers.
+/// through the browser of an operator (cross-site request forgery). GET is allowed because the page
+/// `/ui` needs it. GET is also safe, because browsers do not let other websites read the answers.
 pub(super) fn check_origin(request: &Request<Incoming>) -> Result<(), Status> {
     match request.method() != Method::GET && request.headers().contains_key(ORIGIN) {
         true => Err(Status::new(Code::PermissionDenied, "the node refuses calls from pages in browsers")),

@@ -27,8 +27,9 @@ const PRIORITY_BYTES: usize = 5;
 /// The position of `:authority` in the static table of headers. `[RFC 7541 Appendix A]`
 const AUTHORITY: usize = 1;
 
-/// The replacement for `:authority`: the text "n" as an HPACK string, with its length byte. A longer text
-/// could make the node's HPACK table evict a header that the client still refers to. `[RFC 7541 §4.4]`
+/// The replacement for `:authority`: the text "n" as an HPACK string, with its length byte. The text is as
+/// short as possible, because a text longer than the original takes more space in the node's HPACK table. The
+/// table could then evict a header that the client still refers to. `[RFC 7541 §4.4]`
 const REPLACEMENT: &[u8] = b"\x01n";
 
 /// The maximum length of a frame with headers, in bytes. The HTTP library refuses longer frames.
@@ -72,8 +73,8 @@ impl FirstCall {
         let length = self.ready().min(most);
         self.next = self.next.map(|next| next - length);
         if length == self.bytes.len() {
-            // Takes the whole buffer. After `split_to`, the empty remainder would keep the
-            // allocation alive until the connection ends.
+            // `split_to` is avoided here, because the empty buffer that it leaves in `self.bytes`
+            // would keep the allocation alive until the connection ends.
             return mem::take(&mut self.bytes);
         }
         self.bytes.split_to(length)

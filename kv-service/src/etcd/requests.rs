@@ -1,8 +1,9 @@
 //! Reads the requests of a call from the body of an HTTP request.
 //!
 //! The node reserves memory for a long request as its bytes arrive, and refuses the request if no memory is
-//! free. Waiting for memory could deadlock. The waiting request's unread bytes would fill the connection's
-//! HTTP/2 window, and the requests that hold the memory could never finish arriving.
+//! free. The node does not wait for memory, because waiting could deadlock. The unread bytes of a waiting
+//! request would fill the HTTP/2 flow-control window of the connection. Other requests on that connection
+//! could then never arrive in full, and would never release their memory.
 //!
 //! A short request (at most `SHORT_BYTES`) is received in full first, and then waits for memory. In
 //! a JSON stream, short requests reserve no memory at all.

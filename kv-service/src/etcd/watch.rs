@@ -30,7 +30,8 @@ use super::requests::Requests;
 use super::status::Status;
 use super::{Api, errors, kv};
 
-/// The approximate memory of an open stream or of a watch without its keys, in bytes.
+/// The approximate memory that one open stream or one watch uses, in bytes. The watched keys are
+/// counted separately.
 const WATCH_BYTES: usize = 4 << 10;
 
 /// The pause before the node repeats a failed read of the current revision, or checks again whether
@@ -49,7 +50,7 @@ const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: perm
 /// they receive this text.
 const LOGGED_OUT: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 
-/// The watch id in a response that refers to no watch or to all watches.
+/// The watch id for a response that is not about one particular watch.
 const NO_WATCH: i64 = -1;
 
 /// The open watches of a stream.
@@ -61,7 +62,8 @@ struct Watches {
     open: HashMap<i64, (AbortHandle, Arc<Place>)>,
     tasks: JoinSet<Result<i64, Status>>,
     next_id: i64,
-    /// Whether the client waits for a progress report: the revision up to which all changes were sent.
+    /// Whether the client waits for a progress report, which states the revision up to which all
+    /// changes were sent.
     wants_progress: bool,
     /// The lock for sending a response. A watch holds this lock until it has sent all fragments of
     /// a revision. Clients of etcd lose changes if another response arrives between the fragments.
@@ -216,9 +218,9 @@ impl Watches {
         if !self.open.is_empty() {
             let waiting = self.open.values().map(|(_, place)| place.waiter());
             let Some(next) = self.api.service.unchanged_before(waiting) else { return };
-            // `next` comes from the task that notifies watches, which can lag behind them. If a
-            // watch has already sent revision `next` or later, the report is postponed, so that the
-            // client never sees the revision decrease.
+            // The report contains the revision `next - 1`. `next` comes from the task that wakes
+            // watches, and a watch may already have sent revision `next` or a later one. In that
+            // case, the report is postponed, so that the client never sees the revision decrease.
             if self.open.values().any(|(_, place)| place.sent() >= next) {
                 return;
             }

@@ -1,18 +1,19 @@
-//! The rules for lease expiry. Only the leader measures the time, in memory, so most renewals need
-//! no log entry.
+//! The rules for lease expiry. The leader tracks the expiry times in its memory, so most renewals
+//! need no log entry.
 //!
 //! Invariant (no early end): a lease never ends before its time to live has passed since its last
 //! acknowledged renewal.
 //!
-//! * A new leader gives each lease its full time to live, from the start of its own term. The exception is a
-//!   lease whose deadline is in the store. The previous leader answered each renewal only after a quorum had
-//!   confirmed its leadership. The new term began after that confirmation, so no lease ends too early.
+//! * A new leader gives each lease its full time to live, from the start of its own term. This is safe
+//!   because the previous leader answered a renewal only after a quorum had confirmed its leadership. So
+//!   those renewals all arrived before the new leader was elected. If the store contains a deadline for a
+//!   lease (see the next rule), the new leader uses that deadline instead.
 //! * When half of the time to live has passed without a renewal, the leader records the lease's deadline in
-//!   the store. Without this record, each new leader would extend a lease whose client no longer exists. The
-//!   leader answers the next renewal only after it has removed the deadline from the store.
+//!   the store. Without this record, each new leader would extend a lease whose client no longer exists. If
+//!   the client does renew the lease later, the leader removes the deadline from the store before it answers.
 //! * While the leader proposes a deadline or the end of a lease, renewals of this lease wait.
-//! * A log entry that records a deadline or ends a lease has an effect only in the term in which it
-//!   was proposed.
+//! * A log entry that records a deadline or ends a lease names the term in which the leader made
+//!   that decision. The store ignores the entry if it was appended in a different term.
 //! * Deadlines are cluster times, which do not advance without a leader or while all nodes are
 //!   suspended.
 
@@ -74,8 +75,8 @@ pub(crate) enum Renewal {
 }
 
 impl Times {
-    /// Resets a lease to its full time to live. `now` is the cluster time. The store must contain
-    /// all entries that were committed when the renewal arrived.
+    /// Resets a lease to its full time to live. `now` is the cluster time. The store must have
+    /// applied all entries that were committed when the renewal arrived.
     ///
     /// The result is valid only if the node leads in `term` both before it reads the store and
     /// after this call.

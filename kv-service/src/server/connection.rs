@@ -52,8 +52,8 @@ pub(crate) struct Connection {
     /// The times of the last successful read and write.
     read_at: Instant,
     written_at: Instant,
-    /// When the client began to wait without receiving anything. After [`SIGN_OF_LIFE`], the node
-    /// sends it an empty frame as a keep-alive.
+    /// The time since which the client has waited for an answer without receiving any bytes. When
+    /// this wait reaches [`SIGN_OF_LIFE`], the node sends an empty frame as a keep-alive.
     silent_since: Option<Instant>,
     /// Whether the previous iteration of the loop was ready to read from the client.
     reading: bool,
@@ -193,7 +193,7 @@ impl Connection {
     fn prepare_to_read(&mut self) {
         self.inbox.reserve(READ_BYTES);
         if !self.reading {
-            // The node resumes reading. The pause was not the client's fault, so its timeouts restart.
+            // The node resumes reading. The client did not cause the pause, so the read timeouts restart.
             self.read_at = Instant::now();
             self.admission.begin_again();
         }

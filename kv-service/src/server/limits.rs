@@ -20,9 +20,9 @@ pub(crate) const READ_BYTES: usize = 64 << 10;
 /// The limits for the client's hello message.
 pub(crate) const HELLO_LIMITS: FrameLimits = FrameLimits { head_bytes: 4 << 10, tail_bytes: 0 };
 
-/// The limits for request frames. The limit for the tail, which holds the command, is twice the
-/// protocol's limit. This lets the node read an oversized command and answer it with an error. If
-/// the tail is even longer, the node closes the connection.
+/// The limits for request frames. The tail of a frame holds the command, and may be twice as long
+/// as the protocol allows. This lets the node read an oversized command and answer it with an
+/// error. If the tail is even longer, the node closes the connection.
 pub(crate) const REQUEST_LIMITS: FrameLimits =
     FrameLimits { head_bytes: FRAME_LIMITS.head_bytes, tail_bytes: 2 * FRAME_LIMITS.tail_bytes };
 

@@ -146,7 +146,8 @@ impl State {
         if data.len() > KEPT_RESULT_BYTES && self.is_full() {
             data = Bytes::new();
             match &mut result {
-                // The write was applied, so `Busy` would be wrong. Only its results are dropped.
+                // `Busy` would tell the client that its write was not applied. So the answer keeps
+                // the outcome, and omits only the results.
                 Ok(Answer::Applied(Outcome::Ran { dropped, .. })) => *dropped = true,
                 other => *other = Err(Refusal::Busy),
             }

@@ -118,7 +118,7 @@ impl Service {
     async fn check_quorum(&self, wishes: &[MemberChange]) -> Result<(), Refusal> {
         let status = self.parts.node.status().await.ok_or(Refusal::NotApplied(Reason::Stopping))?;
         let configuration = self.observed.borrow().configuration.clone();
-        // An invalid change passes this check, because the consensus module refuses it later.
+        // An invalid change is not refused here, because the consensus module refuses it later.
         let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(wishes)) else {
             return Ok(());
         };

@@ -21,8 +21,8 @@ use crate::store::{Changed, Position, Store};
 const LEAST_PAUSE: Duration = Duration::from_millis(20);
 const MOST_PAUSE: Duration = Duration::from_secs(1);
 
-/// The longest time for which a watch request waits for a change. The limit also ends the requests of
-/// clients that are no longer connected.
+/// The longest time for which a watch request waits for a change. This limit also ensures that the
+/// request of a disconnected client does not wait indefinitely.
 const LONGEST_POLL: Duration = Duration::from_secs(10);
 
 /// The result of reading the next changes.
@@ -52,8 +52,8 @@ impl Service {
             let _until_answered = share;
             let now = Instant::now();
             let longest = deadline.saturating_duration_since(now).min(LONGEST_POLL);
-            // The wait is random. Otherwise, watches that start together would always need their answers
-            // together, and would delay all other requests each time.
+            // The waiting time is random. Otherwise, watches that start together would keep timing
+            // out together, and each burst of answers would delay all other requests.
             let until = now + rand::random_range(longest / 2..=longest * 9 / 10);
             let mut stopping = service.parts.stopping.clone();
             let answered = tokio::select! {
@@ -93,7 +93,8 @@ impl Service {
         let (mut pause, mut is_behind, mut is_woken) = (LEAST_PAUSE, false, false);
         loop {
             let registration = match query.single() {
-                // A woken watch almost always finds a change. If not, it registers and reads once more.
+                // A watch that was just woken almost always finds a change, so it does not register
+                // for another wake-up. If it finds none, it registers in the next iteration.
                 _ if mem::take(&mut is_woken) => None,
                 Some(key) => Some(self.parts.shared.watches.register_key(key).await),
                 None => Some(self.parts.shared.watches.register_range(&query.start, &query.end).await),
@@ -118,7 +119,7 @@ impl Service {
             let is_complete = starts || (continues && query.after.is_empty());
             if let Some(mut registration) = registration.filter(|_| !is_complete && !is_behind) {
                 reply.waits(registration.id());
-                // The first revision that may contain a change of the watched keys.
+                // `revision` is the first revision that may contain a change of the watched keys.
                 let revision = match timeout_at(until, registration.woken()).await {
                     Ok(Some(revision)) => revision,
                     Ok(None) => return Some(self.refused(Refusal::NoLeader)),
@@ -136,8 +137,9 @@ impl Service {
         }
     }
 
-    /// Reads the next changes, and sends them as the answer. The node's task does both in one step,
-    /// so the answer is added to the client's unsent bytes before another watch checks their limit.
+    /// Reads the next changes, and sends them as the answer. The node's task does both in one step.
+    /// So the answer already counts towards the client's limit of unsent bytes when the next watch
+    /// checks that limit.
     async fn look_for_changes(
         self: &Arc<Self>,
         query: WatchQuery,

@@ -138,13 +138,13 @@ impl Service {
     /// # Errors
     /// The credentials are wrong, or this node could not check whether a recent change has made them valid.
     pub(crate) async fn log_in(&self, credentials: &Credentials) -> Result<UserId, Refusal> {
-        // If the node cannot catch up, it uses its local, possibly stale users, so that an operator
-        // can still log in.
+        // If the node cannot catch up with the leader, it uses its own list of users, which may be
+        // stale. So an operator can log in even while the cluster has no leader.
         let access = self.sure_access().await.unwrap_or_else(|_unsure| self.access());
         if let Some(user) = self.identify(&access, credentials).await? {
             return Ok(user);
         }
-        // The user may have been added by an entry that is not applied here yet. Catches up, and retries.
+        // This node may not have applied the entry that adds the user. So it catches up and checks again.
         if access.is_enabled() {
             self.catch_up().await?;
         }

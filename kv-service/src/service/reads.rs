@@ -116,8 +116,8 @@ impl Service {
         if revision < min_revision {
             let refusal = Refusal::RevisionNotReached { wanted: min_revision, found: revision };
             return match read.consistency {
-                // A linearizable or lease read already sees all acknowledged writes. The requested
-                // revision must therefore be in the future, so the read fails instead of waiting.
+                // A linearizable or lease read already sees all acknowledged writes. So this node is not
+                // lagging: the requested revision does not exist yet. The read fails without waiting.
                 Consistency::Linearizable | Consistency::Lease => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable if !read.waits => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable => {

@@ -1,9 +1,9 @@
 //! Notifies the waiting watches when one of their keys changes.
 //!
-//! A watch reads its changes from the history of the store. When a watch has read all existing changes, it
-//! waits until this module notifies it. One task, the notifier (`Watches::keep`), matches each new change
-//! against the registered watches. So a change needs processing time only for the watches that match it. A
-//! slow watch needs no queue, because its changes stay in the history.
+//! A watch reads its changes from the history of the store. When a watch has read all existing
+//! changes, it waits until this module notifies it. One task, the notifier (`Watches::keep`),
+//! matches each new change against the registered watches. So a change wakes only the watches that
+//! match it. A slow watch needs no queue, because its changes stay in the history.
 //!
 //! Invariant (no missed change): a watch waits only if it has registered before its last read of the
 //! store. So for each change, either the watch sees it in that read, or the notifier matches it against the
@@ -25,14 +25,15 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::store::{Position, Store};
 use ranges::Ranges;
 
-/// The notifier task (`Watches::keep`) goes idle after no watch has been waiting for this long.
+/// The notifier task (`Watches::keep`) goes idle after this much time without any waiting watch.
 const IDLE: Duration = Duration::from_secs(5);
 
 /// The maximum time between two checks whether the node has a leader.
 const CHECK: Duration = Duration::from_millis(500);
 
-/// A node that has a leader can still be unable to apply entries, for example because its disk hangs. Such a
-/// node cancels its watches too, but waits longer than a node without a leader, by this factor.
+/// A node cancels its watches after some time without a leader. It also cancels them if it has a
+/// leader but cannot apply entries, for example because its disk hangs. The timeout for the second
+/// case is longer by at least this factor.
 const STUCK: u32 = 3;
 
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
@@ -117,8 +118,9 @@ impl Watches {
         }
     }
 
-    /// Returns the first revision whose changes have not all been matched against the watches `ids`. Returns
-    /// `None` if one of these watches is no longer waiting, for example because one of its keys has changed.
+    /// Returns the first revision that the notifier task has not finished processing. The watches
+    /// `ids` have no new changes before this revision. Returns `None` if one of these watches is no
+    /// longer waiting, for example because one of its keys has changed.
     pub(super) fn unchanged_before(&self, mut ids: impl Iterator<Item = u64>) -> Option<u64> {
         let state = self.state();
         ids.all(|id| state.waiting.contains_key(&id)).then_some(state.next.revision)
@@ -142,8 +144,8 @@ impl Watches {
         }
     }
 
-    /// Matches changes against the watches until no watch has been waiting for [`IDLE`]. Returns
-    /// `None` if the node has stopped.
+    /// Matches changes against the watches until the time [`IDLE`] has passed without any waiting
+    /// watch. Returns `None` if the node has stopped.
     async fn run(&self, node: &NodeHandle<Store>, patience: Duration) -> Option<()> {
         let observed = node.observe();
         let [mut busy_at, mut led_at, mut current_at] = [Instant::now(); 3];

@@ -81,7 +81,7 @@ impl Witness {
         }
     }
 
-    /// Returns the number of a new process.
+    /// Assigns a unique number to a newly started simulated process.
     pub(super) const fn next_process(&mut self) -> u64 {
         self.processes += 1;
         self.processes
@@ -249,8 +249,8 @@ impl Owner {
     }
 }
 
-/// The earliest time at which a lease may expire: when `ttl` has passed since `from` on the fastest
-/// possible clock.
+/// The earliest time at which a lease may expire. At that time, the fastest possible clock has
+/// advanced by `ttl` since `from`.
 fn promised(drift: Option<u32>, from: Time, ttl: Duration) -> Time {
     drift.map_or(Time::ZERO, |drift| from + ttl * 1000 / (1000 + drift))
 }

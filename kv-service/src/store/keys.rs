@@ -79,7 +79,8 @@ impl Keys {
         }
     }
 
-    /// Returns the current versions of all keys, in ascending order. The iterator does not read them.
+    /// Returns the current versions of all keys, in ascending order. The iterator does not access
+    /// the memory of the versions, so the caller can prefetch it.
     pub(super) fn current(&self) -> impl Iterator<Item = &Version> {
         self.live.range((Bound::Unbounded, Bound::Unbounded))
     }
@@ -182,8 +183,8 @@ impl Keys {
         self.live.count(bounds(range, &[])) + self.gone.count(bounds(range, &[]))
     }
 
-    /// Returns the last revision that has changed a key of a range, or 0. Deletions that were compacted
-    /// may not count. Visits all keys of the range.
+    /// Returns the last revision that has changed a key in `range`, or 0 if there is none. The
+    /// result may ignore deletions at compacted revisions. Visits all keys of the range.
     pub(super) fn last_change(&self, range: KeyRange<'_>) -> u64 {
         let bounds = bounds(range, &[]);
         self.live.range(bounds).chain(self.gone.range(bounds)).map(Version::revision).max().unwrap_or(0)
@@ -221,8 +222,8 @@ impl Keys {
         })
     }
 
-    /// Stores the version that `create` returns for the current version of `key`. Returns the
-    /// previous version.
+    /// Calls `create` with the current version of `key`, and stores the result as the new version.
+    /// Returns the previous version.
     pub(super) fn set<'d>(
         &mut self,
         draft: &'d mut Draft,
@@ -247,8 +248,9 @@ impl Keys {
         self.changes.add(draft, Some(old), tombstone, changed_at)
     }
 
-    /// Adds the version that a key had at the oldest readable revision. Returns `None` if the version is
-    /// newer, or if the key already has a version or a tombstone. The caller must then discard all keys.
+    /// Adds the version that a key had at the oldest readable revision. Returns `None` if the
+    /// version is newer than that revision, or if the key already has a version or a tombstone.
+    /// After such a failure, `self` is inconsistent, and the caller must discard it.
     pub(super) fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
         let (old, new) = self.live.set(pair.key, |_| Version::new(pair));
         self.replaced(pair.key, old.as_ref(), Some(&new));
@@ -266,16 +268,16 @@ impl Keys {
         self.changes.compact(revision);
     }
 
-    /// Removes the whole history. The store continues after `revision`, which is not lower than the
-    /// current one.
+    /// Removes the whole history. `revision` becomes the current revision, and must not be lower
+    /// than the previous one.
     pub(super) fn skip_to(&mut self, revision: u64) {
         self.gone = Tree::default();
         self.changes = Changes::new(revision);
     }
 
     /// Removes some of the compacted changes from memory. `before` is the revision before the last
-    /// batch of applied entries. Each call removes more changes than that batch has added, so that
-    /// the memory for compacted revisions does not grow.
+    /// batch of applied entries. Each call can remove more changes than that batch has added, so
+    /// that the memory for compacted revisions does not grow.
     pub(super) fn release(&mut self, before: u64) {
         let most = RELEASED_AT_ONCE + 2 * self.changes.count_after(before);
         self.changes.release(most, |Change { new, .. }| {

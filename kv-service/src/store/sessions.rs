@@ -9,9 +9,9 @@
 //! request with a stored reply is not applied again. A reply is removed only when `lowest` is
 //! greater than its sequence number.
 //!
-//! Invariant (bounded): the sequence numbers of all stored replies are in the range `lowest..lowest
-//! + SESSION_WINDOW`. The range has this length because [`SessionTag::check`] checks each tag, and
-//! because `lowest` never decreases.
+//! Invariant (bounded): the sequence numbers of all stored replies are in the range
+//! `lowest..lowest + SESSION_WINDOW`. This holds because [`SessionTag::check`] refuses a sequence
+//! number that is too far above the tag's own `lowest`, and the session's `lowest` never decreases.
 //!
 //! There are at most [`MAX_SESSIONS`] sessions, and idle sessions end after some time. If the maximum number
 //! of sessions is reached, a new session replaces the session that has been idle the longest. So sessions

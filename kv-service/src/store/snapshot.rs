@@ -6,8 +6,9 @@
 //!        | sessions, ascending, each followed by its replies, ascending | end
 //! ```
 //! If a changed key existed at the oldest readable revision, that version comes directly before the
-//! key's first change. So the writer visits the keys and the history once each, and searches neither. The
-//! reader accepts that version at any earlier position too, because the result is the same state.
+//! key's first change. With this order, the writer needs only one pass over the keys and one over
+//! the history, without any lookups. The reader also accepts that version earlier in the stream,
+//! because the result is the same state.
 //!
 //! The end record contains the counts of the other records, and the state hash. A restore compares
 //! both with the data that it has read. So a restore either results in exactly the saved state, or

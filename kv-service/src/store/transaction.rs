@@ -5,9 +5,9 @@
 //! 2. The second step, the check, finds operations that cannot succeed.
 //! 3. The third step makes the changes and encodes the results.
 //!
-//! Invariant (all or nothing): only the third step changes the state, and this step cannot fail. A
-//! transaction changes each key at most once, so one operation cannot invalidate the second step's
-//! check of another.
+//! Invariant (all or nothing): only the third step changes the state, and this step cannot fail.
+//! The second step checks all operations against the state before the transaction. These checks
+//! stay valid in the third step, because a transaction changes each key at most once.
 
 use kv_client::command::{
     Comparison, Delete, Keys as Selection, MAX_COPIED_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation,

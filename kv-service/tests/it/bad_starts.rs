@@ -63,9 +63,9 @@ fn a_wrong_command_line_is_a_usage_error() {
 #[tokio::test]
 async fn a_port_in_use_prevents_the_start_and_creates_no_folder() {
     let cluster = Cluster::plan(1, &[]);
-    // A child process of another test can inherit `holder`, and keep its port in use briefly after the drop.
-    // kvd binds the client port first, so a client port that is still in use would hide the `--peer` error.
-    // The `--client` case therefore runs last.
+    // The `--client` case must run last. A child process of another test can inherit the socket `holder`, and
+    // keep its port in use briefly after the drop. kvd binds the client port first, so in a later `--peer`
+    // case it could report the client port instead of the peer port.
     for (flag, address) in [("--peer", &cluster.nodes[0].peer), ("--client", &cluster.nodes[0].client)] {
         let holder = TcpListener::bind(address).unwrap();
         says(&refused(&cluster.nodes[0]), &[address, flag, "in use"]);

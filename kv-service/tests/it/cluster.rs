@@ -366,8 +366,8 @@ pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> 
     }
 }
 
-/// Returns free ports on a loopback address that only this process uses. While a node is stopped,
-/// its ports stay free, because outgoing connections of other tests use other addresses.
+/// Returns free ports on a loopback address that only this process uses. Other tests use other addresses, so
+/// their connections cannot take the ports of a node while it is stopped.
 fn free_addresses(count: usize) -> Vec<String> {
     static TAKEN: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();

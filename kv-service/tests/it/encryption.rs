@@ -111,8 +111,8 @@ async fn only_programs_with_a_certificate_can_use_a_cluster() {
         let answer = Grpc::connect(&anonymous, address).await.unwrap().call::<(), ()>(path, &()).await;
         assert!(matches!(answer, Err(GrpcError::Status { code: 16, .. })), "{path}: {answer:?}");
     }
-    // With kvd's own client protocol (unlike HTTP and gRPC), the node refuses the connection instead of
-    // individual requests.
+    // Over HTTP and gRPC, the node refuses each request of a client without a certificate. Over kvd's own
+    // protocol, it refuses the whole connection.
     assert!(!put(&own.client(None, address), "key").await);
     assert!(!put(&own.client(Some("alice"), peer), "key").await);
     assert!(!put(&other.client(Some("alice"), address), "key").await);
@@ -168,7 +168,7 @@ async fn new_certificates_are_used_without_a_restart() {
     copy(&new.0, &old.0);
     let after = new.client(Some("alice"), &cluster.nodes[0].client);
     eventually("a write with a new certificate", async || put(&after, "key").await.then_some(())).await;
-    // Existing connections continue, but new ones need a new certificate.
+    // Existing connections continue, but new connections need a certificate from the new authority.
     assert!(put(&before, "key").await);
     eventually("a refusal", async || {
         let late = saved.client(Some("alice"), &cluster.nodes[0].client);

@@ -19,7 +19,7 @@ fn the_example_of_an_embedded_node_works() {
 
 /// Runs an example program. Returns the output of the program.
 fn ran(name: &str) -> String {
-    // Cargo builds examples before it runs tests, unless a test target was selected.
+    // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
     let kvd = Path::new(env!("CARGO_BIN_EXE_kvd"));
     let example = kvd.parent().expect("a program is in a folder").join("examples").join(name);
     assert!(example.is_file(), "build it first: cargo test -p kv-service --no-run");

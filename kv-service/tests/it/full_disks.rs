@@ -161,8 +161,8 @@ async fn single_small_writes_cause_a_snapshot_by_the_room_that_they_take() {
     .await;
 }
 
-/// No process writes enough pages for a snapshot. The pages of earlier processes must count, both before and
-/// after the first snapshot.
+/// Between two restarts, the node writes too few log pages to trigger a snapshot. So it must also count the
+/// pages that it wrote before a restart, for both the first and the second snapshot.
 #[tokio::test]
 async fn the_room_of_small_writes_adds_up_over_restarts() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-bytes", "1MiB", "--snapshot-every", "16"]);
@@ -174,7 +174,8 @@ async fn the_room_of_small_writes_adds_up_over_restarts() {
         assert!(cluster.nodes[0].terminate().await.success());
         cluster.nodes[0].start();
     }
-    // A snapshot is due after 512 pages, so a snapshot after entry 600 is at least the second one.
+    // Each put fills at least one page, and the first snapshot is due after 512 pages. So a snapshot that
+    // ends after entry 600 is not the first one.
     eventually("a second snapshot", async || {
         (cluster.nodes[0].status().await?.log.snapshot_index > 600).then_some(())
     })

@@ -19,7 +19,8 @@ use crate::http::{PAGES, calls, exchange, request};
 use crate::{raw, users};
 use inputs::Inputs;
 
-/// The time to wait for an answer. Watches, locks and incomplete requests could otherwise wait forever.
+/// The time to wait for an answer. Without this limit, a watch, a lock or an incomplete request could block
+/// the test indefinitely.
 const MOMENT: Duration = Duration::from_millis(20);
 
 /// The number of connections that send inputs at the same time.

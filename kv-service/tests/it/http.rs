@@ -1,4 +1,4 @@
-//! Builds HTTP requests from any bytes, and lists the calls of the etcd API.
+//! Builds HTTP requests from arbitrary bytes, and lists the calls of the etcd API.
 
 use std::time::Duration;
 

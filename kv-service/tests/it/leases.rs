@@ -53,7 +53,7 @@ async fn the_keys_of_a_lease_disappear_at_one_revision_when_it_is_not_renewed() 
     assert!(client.get("free").await.unwrap().value.is_some());
 }
 
-/// The environment variable `KV_PAUSE_SECONDS` changes the length of the suspension.
+/// The environment variable `KV_PAUSE_SECONDS` sets how long the test suspends all nodes.
 #[tokio::test]
 async fn no_lease_ends_early_when_leaders_are_killed_or_all_nodes_are_suspended() {
     let mut cluster = Cluster::start(3);

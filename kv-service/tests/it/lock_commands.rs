@@ -1,4 +1,4 @@
-//! Tests that the command that `kvctl lock` starts runs only while `kvctl` holds the lock.
+//! Tests `kvctl lock`. The command that it starts must run only while `kvctl` holds the lock.
 
 use std::process::Stdio;
 

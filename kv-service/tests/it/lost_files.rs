@@ -1,5 +1,5 @@
 //! Tests data folders with damaged or missing files. If other files contain the same data, the node
-//! must start. It must also start if other members can send the data. Otherwise, the node must refuse to start.
+//! must start. It must also start if other members can send the data. Otherwise, it must refuse to start.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,8 +10,8 @@ use kv_client::protocol::Consistency;
 use crate::bad_starts::{refused, says};
 use crate::cluster::{Cluster, Node, eventually};
 
-/// With these flags, the node creates new log files more often than snapshots. So the snapshots
-/// determine which log files the node removes.
+/// With these flags, the node creates new log files more often than snapshots. So each snapshot covers whole
+/// log files, which the node can then remove.
 const FLAGS: [&str; 6] = ["--snapshot-bytes", "1MiB", "--snapshot-every", "128", "--log-retain", "1"];
 const VALUE: &[u8] = &[b'v'; 16 << 10];
 
@@ -94,7 +94,7 @@ async fn a_damaged_log_and_a_damaged_snapshot_are_named_together() {
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     let snapshot = damage(snapshots(node).last().unwrap(), 1000);
-    // The damaged byte is in the header of the segment, and no other file contains the same data.
+    // The damaged byte is in the segment header, which the node cannot rebuild from other files.
     let segment = damage(&files(&node.dir.join("log"), "seg")[0], 20);
     says(&refused(node), &[&snapshot, &segment]);
 }
@@ -138,7 +138,8 @@ async fn damaged_entries_are_repaired_while_the_cluster_serves() {
 }
 
 /// A follower crashes directly after a write, and that write is damaged. No later batch shows that the write
-/// was complete, so the follower removes it. The same leader must send the entry again.
+/// was complete, so the follower removes it when it restarts. The leader, which has not changed, must send
+/// the entry again.
 #[tokio::test]
 async fn the_leader_resends_an_acknowledged_write_that_a_member_has_removed_as_incomplete() {
     const PAGE: usize = 4096;
@@ -158,8 +159,9 @@ async fn the_leader_resends_an_acknowledged_write_that_a_member_has_removed_as_i
     cluster.nodes[damaged].has_applied("last", VALUE).await;
 }
 
-/// A follower loses all its snapshots, and with them its state and its list of members. While the leader is
-/// down, the follower must not answer reads from its empty state, but its vote must elect the third node.
+/// A follower loses all its snapshots, and with them its state and its list of members. While the other nodes
+/// are down, the follower must not answer reads from its empty state. When one of them returns, the follower
+/// must vote for it, and then receive a snapshot from it.
 #[tokio::test]
 async fn the_leader_replaces_the_damaged_snapshots_of_a_member() {
     let mut cluster = Cluster::start_with(3, &FLAGS);
@@ -177,7 +179,8 @@ async fn the_leader_replaces_the_damaged_snapshots_of_a_member() {
     cluster.nodes.iter_mut().for_each(Node::kill);
     let names: Vec<_> = snapshots(&cluster.nodes[damaged]).iter().map(|path| damage(path, 1000)).collect();
 
-    // The second start finds only renamed files.
+    // The first start renames the damaged snapshots. The second start finds no snapshot, and must report the
+    // same problem.
     for _ in 0..2 {
         let node = &mut cluster.nodes[damaged];
         if node.is_running() {

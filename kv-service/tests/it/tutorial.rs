@@ -30,7 +30,7 @@ fn install(root: &Path) -> Vec<PathBuf> {
     vec![root.join("usr/bin")]
 }
 
-/// The `PATH` with these folders first.
+/// Returns the value of `PATH` with the folders `own` at its start.
 fn path(own: Vec<PathBuf>) -> OsString {
     let others = env::var_os("PATH").unwrap_or_default();
     let others: Vec<_> = env::split_paths(&others).collect();
@@ -53,7 +53,8 @@ async fn the_commands_of_the_tutorial_work() {
     let ran = shell.stdin(Stdio::null()).output().await.unwrap();
     let [output, errors] = [ran.stdout, ran.stderr].map(|text| String::from_utf8(text).unwrap());
     assert!(ran.status.success(), "{}\n{output}\n{errors}", ran.status);
-    // The test matches substrings, because kvctl prints no line break after a value on a pipe.
+    // When its output is a pipe, kvctl prints no line break after a value. So the test searches for
+    // substrings instead of whole lines.
     let mut rest = &*output;
     for expected in blocks("output").into_iter().flat_map(str::lines) {
         let found = rest.split_once(expected);

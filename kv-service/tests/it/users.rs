@@ -109,7 +109,7 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
     refused(ann.watch("secret").next().await, AccessError::Denied);
     assert_eq!(ann.access().await.unwrap().users, [("ann".to_owned(), vec!["app".to_owned()])]);
 
-    // A new password ends the old logins, and the client cannot log in with the old password.
+    // A password change logs the user out. The client knows only the old password, so it cannot log in again.
     let mut command = kvctl();
     command.args(["-e", &cluster.nodes[1].client, "user", "passwd", "ann"]).args(&root);
     let mut changed = command.stdin(Stdio::piped()).spawn().unwrap();

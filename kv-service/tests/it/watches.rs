@@ -43,7 +43,7 @@ async fn a_watch_returns_past_and_new_changes_of_its_keys_only() {
         let update = next(&mut watch).await;
         assert_eq!((keys(&update), update.revision), (vec!["-a/1".to_owned(), "a/2".to_owned()], first + 2));
         assert_eq!(update.changes[0].previous.as_ref().unwrap().bytes, "old");
-        // After the last change, the watch waits. It returns no changes of other keys.
+        // The watch has now returned all changes of its keys. It must not return changes of other keys.
         let newest = client.get("b").await.unwrap().revision;
         while watch.seen() < newest
             && let Ok(update) = timeout(Duration::from_millis(200), watch.next()).await

@@ -25,7 +25,7 @@ const SHORT: usize = 40;
 /// The number of short random runs that `shorten` tries, to find one that violates the same rule.
 const SEARCH_ATTEMPTS: u64 = 100_000;
 
-/// The error if a run could not be repeated.
+/// The reason why a run could not be repeated.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NotRepeated {
     #[error(

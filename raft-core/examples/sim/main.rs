@@ -115,8 +115,8 @@ fn work(args: &Args, batch: &Batch, end: u64) {
         }
         let plan = args.plan(seed);
         let result = run_seed(seed, &plan).map_err(|violation| {
-            // Repeats the failed run with recording on, because the printed replay command needs the run's
-            // trace hash.
+            // Run the failed seed again and record it. Recording yields the trace hash, which the printed
+            // replay command needs.
             (violation, record_seed(seed, &plan).recording.trace_hash())
         });
         let mut results = batch.results.lock().expect("no thread panics while it holds it");

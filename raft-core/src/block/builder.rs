@@ -51,9 +51,9 @@ impl BlockBuilder {
         self.table.put_u32_le(u32::from(kind as u8));
     }
 
-    /// Moves the collected entries into a new builder, and returns that builder. `self` keeps the unused rest
-    /// of the buffers, so many small blocks share one memory allocation. The memory is freed when the last of
-    /// these blocks is dropped.
+    /// Moves the collected entries into a new builder, and returns that builder. `self` keeps the spare
+    /// capacity of the buffers, so many small blocks can share one memory allocation. The memory is freed
+    /// when the last of these blocks is dropped.
     #[must_use]
     pub fn split(&mut self) -> Self {
         let holds_other_kinds = std::mem::take(&mut self.holds_other_kinds);

@@ -2,15 +2,15 @@
 //!
 //! A proposal waits until an entry is committed at its index. If the committed entry is the proposal's own,
 //! the command was applied. If another entry is committed at this index, the command will never be applied.
-//! Nor will the command be applied if an entry of a later term is committed at a lower index, because terms
-//! never decrease along a log.
+//! The proposal also fails if an entry of a later term is committed at a lower index. Terms never decrease
+//! along a log, so the proposal's entry cannot follow that entry.
 //!
 //! The next leader may commit the proposals of a former leader, so the former leader keeps waiting for their
 //! outcomes. The wait has a time limit, because the node may be partitioned, or its disk may hang. See
 //! [`Raft::outcomes_lapse_at`](crate::Raft::outcomes_lapse_at).
 //!
-//! The queue needs no size limit of its own. `Raft` limits a leader's uncommitted entries, and proposals of
-//! earlier terms fail and leave the queue once entries of a later term are applied.
+//! The queue of proposals needs no size limit of its own, because `Raft` limits a leader's uncommitted
+//! entries. Proposals of earlier terms leave the queue once the node applies an entry of a later term.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Staggers snapshot writes, so that the members of a cluster do not all load their disks at once.
+//! Staggers snapshot writes, so that the disks of a cluster's members are not all busy at once.
 //!
 //! All members *freeze* their states (take an immutable copy for the snapshot) at the same index. If they
 //! also wrote their snapshots at the same time, every commit would wait for a busy disk. So each member
@@ -28,9 +28,9 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// Schedules the write of a snapshot. This node, `id`, waits for one estimated write duration per member
-    /// with a lower id. If snapshots are frequent, the delay is shortened, so that the last member still
-    /// finishes before the next snapshot is due. The members' writes then overlap.
+    /// Schedules the write of a snapshot. This node (`id`) waits one turn for each member with a lower id. If
+    /// snapshots are frequent, the delay is shortened, so that the last member still finishes before the next
+    /// snapshot is due. The members' writes then overlap.
     pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) {
         let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
         let before = members.iter().filter(|member| member.id < id).count() as u32;

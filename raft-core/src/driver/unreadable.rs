@@ -1,5 +1,5 @@
-//! Detects read errors in the newest snapshot while it is sent to a peer. The driver cannot learn of them
-//! from the transport, which reports a failed transfer without its cause.
+//! Detects read errors in the newest snapshot while it is sent to a peer. The driver must detect them itself,
+//! because the transport reports a failed transfer without its cause.
 
 use std::io;
 use std::sync::Arc;

@@ -11,11 +11,10 @@
 //! ```
 //! All numbers are little-endian. Texts are UTF-8. The members are in ascending order of their ids.
 //!
-//! Invariant (configuration): each id occurs once. Names are not empty, and unique among the members that are
-//! not being removed. A member that replaces a leaving member may have the same name. There is at least one
-//! voter. A joint configuration has at least one voter of the old configuration and one of the new
-//! configuration. There are at most [`Configuration::MAX_MEMBERS`] members. [`Configuration::new`] checks all
-//! of this.
+//! Invariant (configuration): each id occurs once. Names are not empty. Names are unique, except that a new
+//! member may reuse the name of a member that is being removed. There is at least one voter. A joint
+//! configuration has at least one voter of the old configuration and one of the new configuration. There are
+//! at most [`Configuration::MAX_MEMBERS`] members. [`Configuration::new`] checks all of this.
 
 mod change;
 mod codec;

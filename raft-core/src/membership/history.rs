@@ -33,10 +33,9 @@ impl Configurations {
     }
 
     /// Returns a configuration that contains all nodes that the leader must reach. Until the newest
-    /// configuration is committed, these include the members that it removes. Those members must learn that
-    /// their removal is committed, and they remain members if the removal is truncated from the log. The
-    /// result is the newest or the previous configuration, because one of the two always contains all members
-    /// of the other.
+    /// configuration is committed, these include the members that it removes. The leader must tell those
+    /// members when their removal is committed. They also remain members if the removal is truncated from the
+    /// log. The result is the newest or the previous configuration, whichever contains all members of both.
     pub(crate) fn to_reach(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
@@ -63,8 +62,8 @@ impl Configurations {
         self.0.push((index, Some(configuration)));
     }
 
-    /// Adds the configuration of the entry at `index`, unless it is already stored. The repair of a damaged
-    /// entry can add a configuration that is older than those already stored.
+    /// Adds the configuration of the entry at `index`, unless it is already stored. `index` can be before the
+    /// indexes that are already stored, if the node has repaired a damaged configuration entry.
     pub(crate) fn insert(&mut self, index: LogIndex, configuration: Arc<Configuration>) {
         let at = self.0.partition_point(|(set_at, _)| *set_at < index);
         if self.0.get(at).is_none_or(|(set_at, _)| *set_at != index) {

@@ -1,7 +1,7 @@
 //! Calculates majorities of voters.
 //!
-//! A joint configuration needs a majority of the old voters and a majority of the new voters. `[Raft §6]` In
-//! any other configuration, the set of old voters is empty, and an empty set needs no majority.
+//! A joint configuration needs a majority of the old voters and a majority of the new voters. `[Raft §6]` Any
+//! other configuration has no old voters, so it needs only one majority.
 
 use smallvec::SmallVec;
 

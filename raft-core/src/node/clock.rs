@@ -6,8 +6,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::time::Time;
 
-/// The clock `CLOCK_BOOTTIME`. This clock continues while the machine sleeps, so that leases expire during
-/// that time.
+/// The clock `CLOCK_BOOTTIME`. This clock keeps running while the machine is suspended, so a lease expires on
+/// time even across a suspension.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock(());
 

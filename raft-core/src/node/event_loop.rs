@@ -49,8 +49,8 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     proposals: HashMap<Ticket, ProposalDone<M>>,
     reads: HashMap<Ticket, ReadDone<M>>,
     transfers: HashMap<Ticket, oneshot::Sender<Result<NodeId, TransferError>>>,
-    /// Serializable reads. They wait until the end of the turn, or until a background thread has returned the
-    /// state machine.
+    /// Serializable reads. They wait until the end of the current loop iteration. If a background thread is
+    /// using the state machine, they wait until that thread has finished.
     waiting_for_state: Vec<ReadDone<M>>,
     observed: watch::Sender<Observation>,
     applied: watch::Sender<LogIndex>,
@@ -73,7 +73,7 @@ where
     ) -> (Self, NodeHandle<M>) {
         let (observed, observations) = watch::channel(observe(&driver));
         let (applied, applies) = watch::channel(driver.applied().index);
-        // At most one job of the state machine runs at a time, so the channel needs room for only one result.
+        // At most one background job uses the state machine at a time, so this channel needs only one slot.
         let (restored_sender, restored) = mpsc::channel(1);
         let metrics = Arc::<Metrics>::default();
         let event_loop = Self {
@@ -122,8 +122,9 @@ where
             if has_paused && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
-            // The runtime reads sockets only while this task is suspended. If the task did not have to wait
-            // above, as in a long log replay, it yields here so that heartbeats are not delayed.
+            // The runtime serves the sockets only while this task is suspended. A busy task, for example
+            // during a long log replay, never suspends above. It yields here instead, so that heartbeats are
+            // not delayed.
             if !has_paused {
                 yield_now().await;
             }
@@ -147,8 +148,8 @@ where
             is_due = until_deadline.is_zero();
             // The wait is at most an hour, because the driver's deadline can be too distant for the timer.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
-            // Resetting the timer can cost a system call, so a running timer is only ever moved earlier. If
-            // the deadline has moved later, the timer fires early, which costs one idle iteration.
+            // Resetting the timer can cost a system call, so a running timer is reset only for an earlier
+            // deadline. If the deadline is later, the timer fires early, which costs one idle iteration.
             if !is_due && (deadline < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(deadline);
             }
@@ -351,7 +352,7 @@ where
     /// Answers all waiting callers with an error.
     async fn refuse_all(&mut self) {
         self.requests.close();
-        // The loop also receives the requests of callers that were waiting for a free slot in the queue.
+        // `recv` also waits for callers that have reserved a slot in the queue but not yet sent a request.
         while let Some(request) = self.requests.recv().await {
             refuse(request);
         }

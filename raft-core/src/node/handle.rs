@@ -119,7 +119,7 @@ pub(super) type ReadDone<M> = Box<dyn FnOnce(Result<(&M, EntryId), ReadError>) +
 
 /// A request from a handle to the task of the node.
 pub(super) enum Request<M: StateMachine> {
-    /// A proposal, with the time at which the caller has submitted it.
+    /// A proposal, with the time at which the caller submitted it.
     Propose(Time, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
@@ -364,8 +364,8 @@ impl<M: StateMachine> NodeHandle<M> {
         drop(self.requests.send(Request::TriggerSnapshot).await);
     }
 
-    /// Tells the node whether the disk is low on free space, for example too low for the next snapshot. A
-    /// leader that is low on space transfers leadership to a voter with enough space, if there is one.
+    /// Tells the node whether the disk is low on free space, for example if the next snapshot would not fit.
+    /// A leader that is low on space transfers leadership to a voter with enough space, if there is one.
     pub async fn set_low_on_room(&self, is_low: bool) {
         // If the send fails, the node has stopped, and the request has no effect.
         drop(self.requests.send(Request::SetLowOnRoom(is_low)).await);

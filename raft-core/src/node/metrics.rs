@@ -21,7 +21,8 @@ const QUIET: Duration = Duration::from_secs(5);
 pub struct Metrics {
     /// How often the node has followed a new leader, or become the leader itself.
     pub leader_changes: Counter,
-    /// How often the node, as the leader, has found that a peer lacks acknowledged entries.
+    /// How often the node, as the leader, has found that a peer has lost entries that the peer had
+    /// acknowledged.
     pub peer_losses: Counter,
     /// The scheduling delay: how late the node's task ran after its timer expired. The delays are long if the
     /// process gets too little CPU time.

@@ -10,8 +10,7 @@ use std::task::{Context, Poll};
 pub struct Submitted(Option<Pin<Box<dyn Future<Output = ()> + Send>>>);
 
 impl Submitted {
-    /// A future that is ready at once, because the request is already in the node's queue or need not be
-    /// sent.
+    /// A future that is ready at once, for a request that is already queued or does not go to the node.
     pub const fn done() -> Self {
         Self(None)
     }

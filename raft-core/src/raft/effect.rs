@@ -83,11 +83,13 @@ pub enum Effect {
         /// The error of the log store, which describes the damage and its location.
         reason: StoreError,
     },
-    /// Report to the operator that a peer lacks entries that it has acknowledged. Its disk has lost or damaged
-    /// durable writes, or its folder is an old copy. The leader sends the entries again. Until then, the
-    /// cluster has fewer copies of these entries than their commit assumed.
+    /// Report to the operator that a peer lacks entries that it has acknowledged. The peer's disk has lost or
+    /// damaged durable writes, or the peer was started from an old copy of its data folder. The leader sends
+    /// the entries again. Until they arrive, committed entries may exist on less than a majority of the
+    /// voters.
     ///
-    /// If the transport reorders or duplicates messages, a late refusal can cause a false report.
+    /// If the transport reorders or duplicates messages, a delayed rejection of an AppendEntries can cause a
+    /// false report.
     PeerLostEntries {
         /// The peer.
         peer: NodeId,

@@ -150,9 +150,9 @@ impl Raft {
         matches!(self.role, Role::PreCandidate(_)) && (last_entry, rival) > own
     }
 
-    /// Repeats this node's own vote request to `rival`, whose pre-vote request this node has just refused.
-    /// The rival may have refused this node earlier, while it was still in contact with the leader. The rival
-    /// is now campaigning, so it has lost that contact and may grant the request.
+    /// Sends this node's vote request to `rival` again, after this node has refused the rival's pre-vote. The
+    /// rival may have refused the first request because it was still hearing from the leader. The rival's own
+    /// campaign shows that it no longer hears from the leader, so it may now grant the request.
     fn ask_rival(&mut self, rival: NodeId, request: RequestVote) {
         if let Some(campaign) = self.role.campaign()
             && campaign.can_win_against(request)
@@ -163,8 +163,8 @@ impl Raft {
 
     /// Whether this node assumes that a leader is alive, and so refuses votes except in a leadership
     /// transfer. True if this node is the leader, or has heard from a leader within the election timeout.
-    /// Also true before `bound_until`, because a leader's lease may rely on this node not voting before that
-    /// time.
+    /// Also true before `bound_until`, because until then a leader's lease may depend on this node refusing
+    /// to vote.
     fn hears_from_leader(&self) -> bool {
         let Server { now, bound_until, leader_contact, options, .. } = &self.server;
         matches!(self.role, Role::Leader(_))
@@ -174,8 +174,8 @@ impl Raft {
 
     /// Handles the report that the process of `peer` seems to have ended. If `peer` is the leader, this node
     /// asks for pre-votes without waiting for the election timeout. Another voter can grant the pre-vote once
-    /// its own transport also reports that the leader is gone. If the leader's lease may still rely on this
-    /// node not voting, the node delays its campaign until `bound_until`.
+    /// its own transport also reports that the leader is gone. If the leader may still hold a lease, the node
+    /// delays its campaign until `bound_until`, when that lease has expired.
     pub(super) fn on_gone(&mut self, peer: NodeId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
         if !follows {
@@ -197,8 +197,8 @@ impl Raft {
         let RequestVoteResponse { term, granted, pre } = response;
         let current_term = self.server.hard_state.current_term;
         if pre && granted {
-            // A granted pre-vote repeats the term of the request. An answer to an older request has an
-            // earlier term, and does not count.
+            // A response that grants a pre-vote carries the term of the request. An answer to an older
+            // request has an earlier term, and does not count.
             if term == current_term.next() {
                 self.count_vote(from, true, true);
             }

@@ -2,8 +2,8 @@
 //!
 //! If two nodes have the same options and the same fingerprint, they react in the same way to the same
 //! inputs. Only the exact times of their reactions can differ. The fingerprint contains no clock readings,
-//! only facts derived from them, for example whether a lease has expired. The number of different
-//! fingerprints is therefore finite, so an exhaustive test can examine every state of a small cluster.
+//! only facts derived from them, for example whether a lease has expired. States that differ only in exact
+//! times therefore share a fingerprint, so an exhaustive test can examine every state of a small cluster.
 
 mod values;
 

@@ -4,8 +4,9 @@
 //! Invariant (commit-what-matches): a follower commits only entries that are known to match the current
 //! leader's log, even if the leader reports a higher commit index. The follower's other entries may come from
 //! an earlier leader, and may still be replaced.
-//! Invariant (truncate-on-conflict): a follower removes entries only where a received entry has the same
-//! index and another term. A delayed message that contains only old entries removes nothing.
+//! Invariant (truncate-on-conflict): a follower truncates its log only at an entry that conflicts with a
+//! received entry (same index, different term). A delayed message whose entries are already in the log
+//! removes nothing.
 
 use super::role::Role;
 use super::{Raft, Server};
@@ -43,7 +44,7 @@ pub(super) struct Echo {
 }
 
 impl Echo {
-    /// The zero values, for an answer that must neither confirm reads nor extend a lease.
+    /// An empty echo. A response that carries it confirms no reads and does not extend the leader's lease.
     pub(super) const NONE: Self = Self { read_seq: 0, sent_at: Time::ZERO };
 }
 
@@ -69,9 +70,10 @@ impl Raft {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, term) {
             follower.commit_as_told(server, leader_commit);
-            // In two cases, a heartbeat also triggers an `AppendEntriesResponse`. First, `matched` may be too
-            // low, for example 0 after a restart. Reporting it makes the leader find out again how far the
-            // logs match. Second, the log may be damaged, and the previous report of that may have been lost.
+            // In two cases, a heartbeat also triggers an `AppendEntriesResponse`. First, `matched` is before
+            // the leader's commit index, for example 0 after a restart. The response makes the leader check
+            // again how far the logs match. Second, the log is damaged. The response reports the damage
+            // again, in case the previous report was lost.
             if follower.matched < leader_commit || server.first_hole().is_some() {
                 follower.answer_soon();
             }
@@ -134,13 +136,14 @@ impl Follower {
         }
     }
 
-    /// Schedules an `AppendEntriesResponse` for the next `Raft::drain`, even if no request is unanswered.
+    /// Schedules an `AppendEntriesResponse` for the next `Raft::drain`, even if no request awaits a response.
     pub(super) fn answer_soon(&mut self) {
         self.unanswered.get_or_insert(Echo::NONE);
     }
 
     fn on_append_entries(&mut self, server: &mut Server, from: NodeId, request: AppendEntries, echo: Echo) {
-        // Enforces invariant `no-append-without-snapshot`: the answer asks for a snapshot instead.
+        // Enforces invariant `no-append-without-snapshot`: a node that has lost its snapshot ignores the
+        // entries. Its response asks the leader for a snapshot.
         if server.lost_snapshot().is_some() {
             self.unanswered = Some(echo);
             return;
@@ -200,8 +203,9 @@ impl Follower {
         // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and undamaged.
         let match_index = self.matched.min(server.intact_through());
         // The leader's request is fully answered only when all matched entries, and all repairs of damaged
-        // entries, are durable. Until then, the follower responds only if its match index has advanced. Other
-        // responses would just repeat a report of damage that is already being repaired.
+        // entries, are durable. Until then, the follower responds only if its match index has advanced. Any
+        // other response would tell the leader nothing new, or would report damage that is already being
+        // repaired.
         let is_complete = server.writes.durable_last() >= self.matched && !server.damage.is_filling();
         if is_complete || match_index > self.acknowledged {
             self.acknowledged = match_index;
@@ -257,11 +261,12 @@ impl Server {
     /// Tells the leader of an earlier term that a later term has begun.
     ///
     /// Invariant (told-when-durable): a node reports its term to a leader or a pre-candidate only when the
-    /// term is durable. Otherwise the higher term of a candidate whose disk hangs would depose a working
-    /// leader. That candidate cannot store its vote, so it could not become the next leader.
+    /// term is durable. Otherwise a candidate whose disk hangs could depose a working leader with its higher
+    /// term. That candidate cannot store its vote and so cannot win, which would leave the cluster without a
+    /// leader.
     /// Invariant (echo-in-term): an answer echoes `read_seq` and `sent_at` only to the leader of the current
-    /// term. `read_seq` starts again at 1 in each term. So a re-elected leader could mistake an echo from its
-    /// earlier term for a confirmation of new reads.
+    /// term. `read_seq` starts again at 1 in each term. Without this rule, a re-elected leader could mistake
+    /// an echo from its earlier term for a confirmation of new reads.
     fn refuse_earlier_term(&mut self, from: NodeId) {
         // Enforces invariant `told-when-durable`: the answer reveals the current term, so this term must be
         // durable.
@@ -293,9 +298,9 @@ impl Server {
     ///
     /// Invariant (promise-kept): a node makes the promise only if it can keep it even when the node or the
     /// leader crashes. There are two conditions. First, the node's term must be durable. Otherwise the node
-    /// could return to an earlier term after a crash, and obey a delayed `TimeoutNow` of that term. Second,
-    /// leases must be enabled on the node. Otherwise the node campaigns as soon as the leader's process seems
-    /// to have ended.
+    /// could return to an earlier term after a crash, and campaign because of a delayed `TimeoutNow` of that
+    /// term. Second, leases must be enabled on the node. Otherwise the node campaigns as soon as the leader's
+    /// process seems to have ended.
     fn promise(&self, echo: Echo) -> Echo {
         // Enforces invariant `promise-kept`: the node echoes `sent_at` only if its term is durable and leases
         // are enabled.

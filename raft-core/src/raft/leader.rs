@@ -38,9 +38,9 @@ pub(super) struct Leader {
     /// Whether lease reads are disabled for the rest of this term. The leader disables them when it sends
     /// `TimeoutNow`, because voters may then elect the successor before the lease ends.
     pub(super) lease_is_off: bool,
-    /// The send time of the latest heartbeat, if the leader is about to lose its quorum. It is set when no
-    /// quorum has responded for nearly an election timeout. The leader steps down at the next heartbeat
-    /// unless a quorum has responded by then.
+    /// When the leader sent its final round of heartbeats before stepping down. Set only when no quorum has
+    /// responded for nearly an election timeout. The leader steps down at the next heartbeat unless a quorum
+    /// has responded by then.
     pub(super) asks_since: Option<Time>,
     /// When to send the commit index to followers that do not know it yet.
     pub(super) announce_at: Option<Time>,
@@ -76,8 +76,8 @@ impl Leader {
         leader
     }
 
-    /// Ends the leadership of this node, and refuses the reads that still wait. Its undecided proposals get the
-    /// outcome "unknown" after at most one election timeout, see `Raft::outcomes_lapse_at`.
+    /// Ends the leadership of this node, and refuses the reads that still wait. Proposals that still have no
+    /// outcome after one election timeout fail with `Unknown`, see `Raft::outcomes_lapse_at`.
     pub(super) fn resign(self, server: &mut Server) {
         server.outcomes_lapse_at = Some(server.now + server.options.election_timeout);
         server.forget_peer_fetches();

@@ -136,8 +136,8 @@ pub struct AppendEntriesResponse {
     pub term: Term,
     /// Whether the logs of the follower and the leader match, and through which entry.
     pub outcome: AppendOutcome,
-    /// The first entry that the follower has lost: it is damaged, or may be missing at the end of the log.
-    /// The leader sends the follower this entry and the ones after it again.
+    /// The first entry that is damaged in the follower's log, or may be missing from the end of that log. The
+    /// leader sends the follower this entry and the ones after it again.
     pub hole: Option<LogIndex>,
     /// The `read_seq` of the newest request that this response answers, or 0 if the response is unsolicited.
     pub read_seq: u64,
@@ -159,9 +159,10 @@ pub enum AppendOutcome {
     Conflict {
         /// The index of `prev_entry` in the refused request.
         prev_index: LogIndex,
-        /// Where the logs may match: the follower's last entry whose index and term are both at most those of
-        /// `prev_entry`. The leader searches its own log in the same way, starting from `hint`, to find the
-        /// next `prev_entry`. So one round trip skips all conflicting entries of a term. `[Raft §5.3]`
+        /// The last entry at which the logs may match. It is the follower's last entry that has neither a
+        /// later index nor a later term than `prev_entry`. The leader searches its own log in the same way,
+        /// starting from `hint`, to find the next `prev_entry`. So one round trip skips all conflicting
+        /// entries of a term. `[Raft §5.3]`
         hint: EntryId,
     },
     /// The follower has lost the snapshot that precedes its log. It accepts no entries until it has received
@@ -173,7 +174,8 @@ pub enum AppendOutcome {
 }
 
 /// An AppendEntries without entries and without `prev_entry`. A heartbeat shows that the leader is alive, and
-/// carries the commit index. The answers of a quorum confirm the leadership for waiting reads.
+/// carries the commit index. When a quorum answers, the leader knows that it still leads, and can serve
+/// waiting reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Heartbeat {
@@ -200,13 +202,14 @@ pub struct HeartbeatResponse {
     /// The `sent_at` of the heartbeat, or 0. By echoing the time, the follower promises to vote for no other
     /// candidate for one election timeout. The leader's lease relies on this promise.
     pub sent_at: Time,
-    /// The send time of the heartbeat that this response answers. Unlike `sent_at`, it is set even if the
-    /// follower makes no promise. The leader calculates the round-trip time from this value.
+    /// The send time of the heartbeat that this response answers. Unlike `sent_at`, this field implies no
+    /// promise about votes, so the follower sets it even if leases are disabled. The leader calculates the
+    /// round-trip time from this value.
     pub answers: Time,
     /// The send time on the follower's clock, from which the leader calculates [`TimeoutNow::lapses_at`].
     pub clock: Time,
-    /// Whether the follower would campaign if it received [`TimeoutNow`]. It would only if it is a voter, its
-    /// log has lost no entries, and its disk keeps up with the writes.
+    /// Whether the follower would campaign if it received [`TimeoutNow`]. True only if the follower is a
+    /// voter, its log has lost no entries, and its disk keeps up with the writes.
     pub can_lead: bool,
     /// Whether the follower's disk is full or nearly full.
     pub disk_is_full: bool,

@@ -74,8 +74,8 @@ impl Leader {
 
     fn holds_lease(&self, server: &Server) -> bool {
         let Some(lease) = server.options.lease else { return false };
-        // Enforces invariant `lease`: the lease starts at `answered_at`. Despite its name, this is when the
-        // leader sent the answered message, not when the answer arrived.
+        // Enforces invariant `lease`: the lease starts at `answered_at`. Despite its name, that field holds
+        // the time at which the leader sent a message, not the time at which the peer answered.
         let since = self.reached(server, server.now, |progress| progress.answered_at);
         !self.lease_is_off && server.now < since + lease.lasts(server.options.election_timeout)
     }

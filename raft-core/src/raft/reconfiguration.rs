@@ -2,9 +2,9 @@
 //! appended. `[Raft §6]`
 //!
 //! Invariant (one-change): a leader appends a configuration only when the previous configuration and an entry
-//! of the leader's term are committed. Without the second condition, two successive leaders could commit with
-//! majorities that share no node. The dissertation omits this condition (`[Ongaro §4.1]`). Ongaro published
-//! the correction on the raft-dev mailing list in 2015.
+//! of the leader's term are committed. If leaders did not wait for an entry of their own term, two successive
+//! leaders could commit with majorities that share no node. The dissertation omits this wait
+//! (`[Ongaro §4.1]`). Ongaro published the correction on the raft-dev mailing list in 2015.
 //! Invariant (joint-is-left): a cluster never stays in joint consensus. When a joint configuration is
 //! committed, the leader appends the final configuration of the change. If the leader fails first, the next
 //! leader appends the final configuration.

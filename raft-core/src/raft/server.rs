@@ -65,8 +65,9 @@ pub(super) struct Server {
     /// When this node last received a message from a leader. Reset to `None` when the node starts, campaigns,
     /// or learns that the leader's process has ended.
     pub(super) leader_contact: Option<Time>,
-    /// Until this time, the node refuses all votes, except in a leadership transfer. A leader's lease may
-    /// rely on no other leader being elected before this time. `[Ongaro §6.4.1]`
+    /// Until this time, the node refuses all vote requests, except in a leadership transfer. A leader may
+    /// hold a lease until then, and lease reads are safe only while no other leader is elected.
+    /// `[Ongaro §6.4.1]`
     pub(super) bound_until: Time,
     /// The time at which this node, having lost leadership, fails its pending proposals with `Unknown`.
     /// `None` if the node leads, or has not led since it started.

@@ -31,8 +31,8 @@ impl Raft {
     /// depend only on `seed` and `id`.
     ///
     /// `snapshot` is the newest published snapshot. The recovered log must contain the last entry of the
-    /// snapshot, or start after it. If entries are missing between the two, the node waits for a snapshot from
-    /// the leader.
+    /// snapshot, or start after it. If entries are missing between the two, the node waits for a snapshot
+    /// from the leader.
     ///
     /// # Errors
     /// [`StartError`]: the options are invalid, the stores contradict each other, or data is lost that no
@@ -49,7 +49,8 @@ impl Raft {
         let terms = LogTerms::new(recovered.base, &recovered.runs, recovered.last.index);
         check_recovered(recovered.hard_state.current_term, &terms, recovered.floor, snapshot.last)?;
         let first_lost = recovered.starts_after(snapshot.last).then(|| snapshot.last.index.next());
-        // The lost entries may contain a newer configuration, so the one in the snapshot does not count.
+        // If entries are missing between the snapshot and the log, they may have changed the configuration.
+        // The node then ignores the snapshot's configuration, which may be outdated.
         let known = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
         let configurations = configurations(known, recovered.configurations);
         let hard_state = unless_half_founded(recovered.hard_state, terms.last(), recovered.floor);
@@ -68,7 +69,7 @@ impl Raft {
             hard_state,
             writes: Writes::new(hard_state, terms.last().index),
             damage: Damage::new(first_lost.into_iter().chain(recovered.damaged), recovered.floor),
-            // A log removes only committed entries.
+            // The entries through `base` are committed, because compaction removes only committed entries.
             commit_index: snapshot.last.index.max(terms.base().index),
             terms,
             cache: Cache::default(),
@@ -140,8 +141,8 @@ impl Raft {
 
 impl Server {
     /// Whether a former leader may still hold a lease, although this node is now the only voter. That is
-    /// possible if the former leader has removed itself from the voters. It is impossible under the first
-    /// configuration (index 1), because this node has then always been the only voter.
+    /// possible if the former leader has removed itself from the voters. If the cluster still has its first
+    /// configuration (index 1), no other node has ever been a voter, so no such leader exists.
     fn may_have_followed(&self) -> bool {
         self.now < self.bound_until && self.configurations.latest_index() > LogIndex(1)
     }
@@ -159,9 +160,9 @@ fn configurations(snapshot: &SnapshotMeta, in_log: Vec<(LogIndex, Configuration)
 }
 
 /// Returns the hard state to start with. A crash during `initialize` can leave the cluster id on the disk
-/// without the first configuration entry. The node then starts as a new node without a cluster. No peer knows
-/// the discarded id, because a node reveals the id only after the configuration is durable too. If the log is
-/// empty because it has lost its entries, the node keeps its hard state.
+/// without the first configuration entry. The node then starts as a new node without a cluster. Discarding
+/// the cluster id is safe, because a node tells its peers the id only after the first configuration is
+/// durable. A node whose log is empty because of disk damage keeps its hard state.
 fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -> HardState {
     let never_written = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
     let is_half = never_written && hard_state.current_term == Term(1) && hard_state.voted_for.is_none();

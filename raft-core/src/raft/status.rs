@@ -89,9 +89,9 @@ impl Raft {
     /// The time at which a former leader reports the outcomes of its waiting proposals as unknown. `None` if
     /// the node leads, or has not led since it started.
     ///
-    /// A leader that steps down for lack of a quorum reports them as unknown at once, because a partition can
-    /// last for hours. A leader that steps down for another reason waits for one election timeout, because it
-    /// usually learns the outcomes from the next leader.
+    /// A leader that steps down for lack of a quorum reports the outcomes as unknown at once, because a
+    /// partition can last for hours. A leader that steps down for another reason waits for one election
+    /// timeout, because it usually learns the outcomes from the next leader.
     #[must_use]
     pub const fn outcomes_lapse_at(&self) -> Option<Time> {
         self.server.outcomes_lapse_at

@@ -58,7 +58,6 @@ pub fn draw(title: &str, setup: &Setup, recording: &Recording, violation: Option
     )
 }
 
-/// Role and state of each node.
 fn states(cluster: &Cluster) -> Vec<(String, String)> {
     let state = |place| {
         let node = cluster.node(place);

@@ -69,7 +69,8 @@ pub struct Setup {
     pub options: Options,
     /// The conditions under which nodes take snapshots.
     pub policy: SnapshotPolicy,
-    /// Seeds the election timeouts of each node's first start, and the simulated disks under `stores`.
+    /// The random seed for each node's election timeouts until its first restart. If `stores` is set, the
+    /// simulated disks also use this seed.
     pub seed: u64,
     /// Opens real stores for each node. If this is `None`, the nodes use [`SimLog`] and
     /// [`SimSnapshots`](super::sim_snapshots::SimSnapshots).
@@ -114,7 +115,7 @@ pub struct Tally {
     pub acknowledged: u64,
     /// The number of successful linearizable reads.
     pub reads: u64,
-    /// The number of configurations that operators have set successfully.
+    /// The number of operator requests that have successfully set a configuration.
     pub configurations: u64,
     /// The number of snapshots that a follower has received completely.
     pub installs: u64,
@@ -133,7 +134,6 @@ pub(super) struct Output {
     pub(super) ended: Vec<(Ticket, Answer)>,
 }
 
-/// The nodes, the network and the checker of a simulated cluster.
 pub(super) struct Cluster {
     setup: Setup,
     /// The first configuration of the cluster.
@@ -214,8 +214,8 @@ impl Cluster {
         leaders.any(|raft| raft.configuration().is_none_or(|members| !members.quorum().contains(raft.id())))
     }
 
-    /// The learners that become voters when they have caught up. The list includes the learners of all
-    /// configurations that are committed or can still be committed.
+    /// The learners that become voters when they have caught up. The list covers the newest committed
+    /// configuration, and every later one that can still be committed.
     pub(super) fn promotable(&self) -> Vec<usize> {
         promotable(self.checker.in_play().flat_map(|members| members.members()))
     }
@@ -234,8 +234,8 @@ impl Cluster {
     }
 
     /// Whether the nodes for which `is_in` is `true` can elect a leader among themselves. The candidate must
-    /// be a voter in one of the newest two configurations in its log. Its log must also be at least as
-    /// up-to-date as the logs of a quorum of its newest configuration.
+    /// be a voter in one of the newest two configurations in its log. The candidate also needs a quorum of
+    /// its newest configuration. A node grants its vote unless its own log is more up-to-date.
     ///
     /// If no configuration is committed yet, the function returns `true`.
     pub(super) fn could_elect(&self, is_in: impl Fn(usize) -> bool) -> bool {
@@ -299,7 +299,6 @@ pub(super) fn founder(voters: usize, learners: usize) -> Configuration {
     Configuration::new(1, members.collect()).expect("distinct ids and names, and at least one voter")
 }
 
-/// Creates the `Member` record for the node with index `place`.
 pub(super) fn member(place: usize, role: MemberRole) -> Member {
     Member {
         id: node_id(place),

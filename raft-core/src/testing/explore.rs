@@ -84,8 +84,8 @@ pub fn explore(bounds: &Bounds, mut watch: impl FnMut(&Report)) -> Result<Report
 struct Search {
     model: Model,
     /// The fingerprints of all states found. If two different states have the same fingerprint by chance, the
-    /// search misses one of them. Among n states, n² / 2⁶³ such collisions are expected: one in 900 runs
-    /// with 100 million states.
+    /// search misses one of them. Among n states, n² / 2⁶³ such collisions are expected. With 100 million
+    /// states, about one search in 900 has a collision.
     seen: Seen,
     /// For each state except the initial one: the predecessor state and the action that first led to it.
     trail: Vec<Edge>,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Once armed, the fuse allows a given number of effects and prevents all later ones. The stores and the
-/// transport of the node share one fuse.
+/// A countdown to a power failure. Once armed, the fuse allows a given number of effects and prevents all
+/// later ones. The stores and the transport of the node share one fuse.
 #[derive(Clone, Debug)]
 pub(super) struct Fuse(Arc<AtomicU32>);
 

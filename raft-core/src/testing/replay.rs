@@ -17,7 +17,6 @@ use super::rules::guarded;
 use super::world::{Recording, Step};
 use crate::raft::message::Message;
 
-/// A cluster that performs recorded steps.
 pub(super) struct Player {
     pub(super) cluster: Cluster,
     /// The sent messages, keyed by the node indexes of sender and receiver.

@@ -89,9 +89,10 @@ pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T
 /// Checks a read that `node` serves at entry `index`. Entry `floor` was committed on some node before the
 /// read began.
 ///
-/// Linearizability only requires a read to see the entries that were acknowledged before it began. In Raft,
-/// the read also sees all entries that were committed by then. A deposed leader cannot confirm a read, and a
-/// new leader serves reads only after it has committed an entry of its own term.
+/// Linearizability only requires a read to see the entries that were acknowledged before it began. This check
+/// is stricter: the read must see all entries that were committed by then. Raft guarantees this, because a
+/// deposed leader cannot confirm a read, and a new leader serves reads only after it has committed an entry
+/// of its own term.
 pub(super) fn check_read(node: NodeId, index: LogIndex, floor: LogIndex) -> Result<(), Violation> {
     let what =
         || format!("{} serves a read at {index}, but {floor} was committed before it began", name(node));

@@ -1,11 +1,11 @@
 //! Reduces a failing run to a few steps that still break the same rule.
 //!
-//! The shrinker first tries to remove all steps of a node, and all steps of a kind. Then the shrinker tries
-//! to remove ever smaller parts of the list (delta debugging), until every remaining step is necessary. The
-//! shrinker also removes steps that a replay skips, and steps after the violation.
+//! The shrinker first tries to remove all steps of one node, or all steps with the same kind of action. Then
+//! the shrinker tries to remove ever smaller parts of the list (delta debugging), until every remaining step
+//! is necessary. The shrinker also removes steps that a replay skips, and steps after the violation.
 //!
-//! If the run is still long, [`search`] tries very short random runs instead. A hundred steps are enough to
-//! break many rules.
+//! If the run is still long, [`search`] tries very short random runs instead. Many violations need no more
+//! than a hundred steps.
 
 use std::mem::{Discriminant, discriminant};
 
@@ -28,7 +28,6 @@ pub struct Shrunk {
 }
 
 struct Shrinker {
-    /// The shortest failing run so far.
     best: Shrunk,
     /// The number of steps that the shrinker can still replay.
     budget: u64,
@@ -98,7 +97,7 @@ pub fn length(shrunk: Option<&Shrunk>) -> usize {
     shrunk.map_or(usize::MAX, |shrunk| shrunk.recording.steps.len())
 }
 
-/// The maximum number of steps that the shrinker replays to reduce a short failing run.
+/// The maximum number of steps that the shrinker replays to reduce one run that `search` has found.
 const SEARCH_BUDGET: u64 = 400_000;
 
 const STREAM: u64 = 4;

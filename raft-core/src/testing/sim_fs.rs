@@ -9,16 +9,17 @@
 //! * A power failure can undo a creation, rename or removal until the parent folder is synced. A renamed
 //!   file then has either its old name or its new one. A new file or folder can be missing, even if its
 //!   contents were synced.
-//! * A failed sync makes nothing durable. The next sync succeeds, but does not make this data durable either.
+//! * A failed sync makes nothing durable. The next sync succeeds, but skips the data that the failed sync
+//!   should have written.
 //!
 //! A test first runs a program to count its [`operations`](SimFs::operations). Then it runs the program again
 //! for each operation, with [`crash_at`](SimFs::crash_at), and checks the recovery after each of the
 //! [`power_losses`](SimFs::power_losses). With [`suppress_sync`](SimFs::suppress_sync), a test shows that
 //! each sync in the code is necessary.
 //!
-//! The simulation does not cover sparse files, `..` in paths, and moved or removed folders. After two writes
-//! to the same sector, a real disk can keep only the first one, but the simulation never does this. A move to
-//! another folder is durable when both folders are synced.
+//! The simulation does not cover sparse files, `..` in paths, and moved or removed folders. After two
+//! unsynced writes to the same sector, a real disk may keep the first write and lose the second. The
+//! simulation does not model that case. A move to another folder is durable when both folders are synced.
 
 mod disk;
 mod faults;
@@ -175,8 +176,8 @@ impl SimFs {
         disk.names.settle();
     }
 
-    /// The call sites of `sync_data` and `sync_dir` so far. The list covers all disks that derive from the
-    /// same call of [`new`](Self::new).
+    /// The call sites of `sync_data` and `sync_dir` so far. The list covers the original disk from
+    /// [`new`](Self::new), and all copies that simulated crashes have made of it.
     #[must_use]
     pub fn sync_sites(&self) -> Vec<SyncSite> {
         lock(&self.sites).keys().copied().collect()

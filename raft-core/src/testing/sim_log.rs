@@ -174,7 +174,7 @@ impl SimLog {
         image
     }
 
-    /// Crashes the store so that it keeps the same writes as a real store did, and returns the surviving log.
+    /// Crashes this store and returns the surviving log. The same writes survive as in a real store's crash.
     /// `found` is what the real store has recovered, and `floor` is the last entry of the newest snapshot. If
     /// the contract of [`LogStore`] does not allow `found`, only the durable writes survive.
     ///

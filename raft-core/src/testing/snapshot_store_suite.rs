@@ -16,8 +16,8 @@ use crate::storage::{SnapshotEvent, SnapshotStore, StoreError};
 /// Runs the store under test on a storage medium, such as a simulated disk. The suite creates a new harness
 /// with an empty medium for each check.
 ///
-/// The snapshots of the suite have about 10 KiB, and must consist of several chunks. The store therefore
-/// needs chunks of at most 2 KiB.
+/// The suite's snapshots are about 10 KiB in size, and each must span several chunks. Configure the store
+/// with a chunk size of at most 2 KiB.
 pub trait SnapshotHarness {
     /// The snapshot store under test.
     type Store: SnapshotStore;

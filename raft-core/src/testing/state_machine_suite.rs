@@ -13,7 +13,6 @@ use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Term};
 
-/// The number of entries in the log of the suite.
 const ENTRIES: u64 = 240;
 
 sentences! {
@@ -174,7 +173,8 @@ fn expect(is_kept: bool, sentence: MachineSentence, check: &str, found: &str) ->
     if is_kept { Ok(()) } else { Err(failure(sentence, check, found)) }
 }
 
-/// Compares the final states of two runs, and all replies of `end` with the last replies of `whole`.
+/// Compares the final states and the replies of two runs. `whole` has applied the whole log. `end` may have
+/// applied only the last entries, so only the replies to those entries are compared.
 fn compare<M>(sentence: MachineSentence, check: &str, whole: &Run<M>, end: &Run<M>) -> Checked
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,

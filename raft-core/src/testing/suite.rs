@@ -47,8 +47,8 @@ impl Leaves {
 const MAX_POINTS: u64 = 10_000;
 
 /// Calls `crash` for every crash point (after 0, 1, 2, … operations) and every kind of data loss in
-/// [`Leaves::all`]. Stops at the first point where the store always finishes its work before the crash.
-/// `crash` returns whether the store has finished, or `None` if the harness does not support crashes.
+/// [`Leaves::all`]. Stops at the first crash point that is so late that the store finishes its work in every
+/// case. `crash` returns whether the store has finished, or `None` if the harness does not support crashes.
 ///
 /// Returns whether the harness supports crashes.
 pub(super) fn crash_everywhere<F>(

@@ -130,7 +130,6 @@ impl<H: TransportHarness> Session<H> {
         self.harness.transport(from).send(id(to), message)
     }
 
-    /// Sends a message that the transport must accept.
     fn must_send(&mut self, from: u64, to: u64, message: Message) -> Checked {
         self.send(from, to, message).map_err(|error| {
             let found = format!("node {from} cannot send to node {to} over an idle connection: {error}");
@@ -187,7 +186,6 @@ fn append(number: u64, bytes: usize) -> Message {
     })
 }
 
-/// The messages among `events`, with their senders.
 fn messages(events: &[TransportEvent]) -> Vec<(u64, Message)> {
     let messages = events.iter().filter_map(|event| match event {
         TransportEvent::Message { from, message } => Some((from.get(), message.clone())),

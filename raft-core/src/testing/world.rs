@@ -98,7 +98,6 @@ pub(super) struct World {
 }
 
 impl World {
-    /// Prepares the run that `seed` and `plan` determine.
     pub(super) fn new(seed: u64, plan: Plan) -> Result<Self, Violation> {
         let cluster = Cluster::new(plan.setup.clone())?;
         let count = cluster.node_count();
@@ -235,7 +234,7 @@ impl World {
         if is_cut || self.cluster.node(peer).is_up() { Ok(()) } else { self.act(node, Action::Gone(peer)) }
     }
 
-    /// Initializes the cluster on the first node. Reschedules itself, because a crash can undo this.
+    /// Initializes the cluster on the first node. Repeats, because a crash can undo the initialization.
     fn initialize(&mut self) -> Result<(), Violation> {
         if self.plan.setup.founded {
             return Ok(());

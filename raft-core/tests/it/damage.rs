@@ -153,7 +153,7 @@ fn the_leader_sends_a_lost_tail_again() {
 }
 
 /// A node keeps its term and its cluster id even if it detects that all its log entries are lost. A node
-/// forgets both values only if a crash interrupted the creation of its cluster.
+/// discards its term and cluster id only if a crash interrupted the creation of its cluster.
 #[test]
 fn a_node_that_has_lost_all_entries_keeps_its_term_and_cluster() {
     let mut net = Network::of(3);
@@ -179,8 +179,8 @@ fn a_snapshot_replaces_a_damaged_entry_that_the_leader_has_removed() {
 }
 
 /// A follower installs a snapshot while conflicting entries are still on its disk, because their truncation
-/// is pending. Compaction must not record a conflicting entry as the log's base (the last compacted entry),
-/// even if the power fails.
+/// is pending. The compaction after the snapshot must not make a conflicting entry the log's base (the last
+/// compacted entry), even if the power fails.
 #[test]
 fn a_snapshot_does_not_move_the_start_of_the_log_to_an_entry_that_will_be_truncated() {
     for power_fails in [false, true] {
@@ -337,8 +337,8 @@ fn a_leader_does_not_count_itself_for_entries_after_a_damaged_one() {
     assert_eq!(node.commit(), 21, "both followers have the entries");
 }
 
-/// If an applied entry is damaged, a received snapshot that covers the entry repairs the log. If the state
-/// machine is already ahead of the snapshot, it does not load the snapshot.
+/// If an applied entry is damaged, a received snapshot that covers the entry repairs the log. The node does
+/// not load the snapshot if it has already applied entries after the snapshot.
 #[test]
 fn a_snapshot_that_repairs_the_log_does_not_reset_the_state() {
     let mut node = leader_with_a_small_cache();
@@ -392,8 +392,8 @@ fn a_damaged_entry_is_written_only_once() {
     assert_eq!(net.node(2).disk.log, whole);
 }
 
-/// If the messages of one batch first repair an entry and then remove it, the write to the log must not
-/// contain the repaired entry.
+/// One message repairs an entry, and the next message of the same batch truncates it. The resulting log write
+/// must not contain the repaired entry.
 #[test]
 fn a_truncated_entry_is_not_repaired() {
     let mut node = damaged_at(&[1, 1, 1, 1], 3).following_2_in(2);
@@ -484,8 +484,8 @@ fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
 }
 
 /// An uncommitted entry in the middle of the leader's log is damaged, so the only running follower cannot
-/// catch up. That follower cannot win without the leader's vote, so the leader keeps its leadership and
-/// serves reads.
+/// catch up. That follower could win an election only with the leader's vote, which the leader would refuse.
+/// The leader therefore keeps its leadership and serves reads.
 #[test]
 fn a_leader_whose_uncommitted_entries_are_damaged_stays_while_its_vote_is_needed() {
     let small = Options { cache_bytes: 0, max_message_bytes: 1, ..options() };
@@ -561,7 +561,7 @@ fn a_successor_may_have_old_entries_after_the_damaged_one() {
     assert!(writes_within(&mut net, 10));
 }
 
-/// Whether a new entry is committed within this number of heartbeats.
+/// Proposes a command before each of `heartbeats` heartbeats. Returns whether the commit index advances.
 fn writes_within(net: &mut Network, heartbeats: usize) -> bool {
     let before = net.commits().into_iter().max();
     for _ in 0..heartbeats {

@@ -33,7 +33,7 @@ fn a_proposal_returns_the_reply_of_the_state_machine() {
     }
 }
 
-/// Commands that arrive together become one block of the log, in the order of their arrival.
+/// Commands that arrive together become one block (a batch of consecutive log entries), in arrival order.
 #[test]
 fn commands_of_one_turn_are_one_block() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -132,8 +132,8 @@ fn an_overwritten_proposal_ends_as_not_applied() {
     assert_eq!(cluster.node(1).commands(), ["kept"]);
 }
 
-/// A proposal fails with the outcome "not applied" as soon as an entry of a later term is committed at an
-/// earlier index. Terms never decrease within a log, so the proposal can no longer be committed.
+/// A proposal fails as "not applied" once an entry of a later term is committed at an index before the
+/// proposal's. Terms never decrease within a log, so the proposal can never follow that entry.
 #[test]
 fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
     let mut cluster = Cluster::of(3);
@@ -373,8 +373,8 @@ fn invalid_options_are_refused() {
 
 // The following tests check messages that the transport cannot deliver.
 
-/// If the queues of the transport are full, the leader sends the entries that did not fit again with the next
-/// heartbeats.
+/// If the transport rejects entries because its queues are full, the leader resends these entries after the
+/// next heartbeats.
 #[test]
 fn entries_that_could_not_be_queued_are_sent_again() {
     let mut cluster = Cluster::of(3);

@@ -143,8 +143,8 @@ fn a_snapshot_that_fails_is_reported_and_tried_again() {
     assert!(cluster.node(1).driver.raft().snapshot().last.index > LogIndex(8));
 }
 
-/// The driver estimates the size of the next snapshot from the newest stored one and the bytes applied since.
-/// A failed snapshot stores nothing, so it does not lower the estimate.
+/// The driver estimates the size of the next snapshot: the size of the newest stored one, plus the bytes
+/// applied since. A failed snapshot stores nothing, so it does not reset the count of applied bytes.
 #[test]
 fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
     let mut cluster = Cluster::alone(Settings::default());
@@ -209,8 +209,9 @@ fn a_restart_without_a_snapshot_applies_everything_again() {
     }
 }
 
-/// The nodes stagger their snapshots by the time that a snapshot takes to write. Here the first snapshots
-/// take three heartbeat intervals, so the nodes start their second snapshots three intervals apart.
+/// The nodes start their snapshots one after the other, spaced by the time needed to write one snapshot. Here
+/// the first snapshots take three heartbeat intervals, so the nodes start their second snapshots three
+/// intervals apart.
 #[test]
 fn the_members_write_their_snapshots_one_after_the_other() {
     let mut cluster = Cluster::with_settings(3, snapshots_every(1000, 1));

@@ -97,9 +97,9 @@ fn a_new_node_stores_its_cluster_and_its_vote_before_it_votes() {
     assert_eq!(node.sent(), [(3, vote(2, false))]);
 }
 
-/// Regression test for etcd's asynchronous storage writes. Invariant (vote-requests-are-durable): a candidate
-/// sends vote requests only after its own vote is durable. Otherwise the candidate could win, crash, and vote
-/// for another candidate in the same term. That term would then have two leaders.
+/// Regression test for a hazard of etcd's asynchronous storage writes. Invariant (vote-requests-are-durable):
+/// a candidate sends vote requests only after its own vote is durable. Otherwise the candidate could win,
+/// crash, and vote for another candidate in the same term. That term would then have two leaders.
 #[test]
 fn a_candidate_sends_vote_requests_only_after_its_own_vote_is_durable() {
     let mut node = Peer::with_log(&[1]);
@@ -323,7 +323,7 @@ fn an_entry_that_is_written_twice_is_durable_after_its_last_write() {
 }
 
 /// Regression test for openraft#1960: a completed write implies that all earlier writes are complete. The
-/// node ignores completions of older or unknown writes.
+/// node ignores a completion report for a write that is already complete or was never requested.
 #[test]
 fn completions_are_cumulative_and_never_go_back() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -342,9 +342,9 @@ fn completions_are_cumulative_and_never_go_back() {
     assert_eq!((node.raft.durable().1, node.sent()), (LogIndex(4), vec![]));
 }
 
-/// Regression test for openraft (io_ordering.md): a node stores a new current term before the entries of that
-/// term, or in the same write. So after a crash, the stored term is never earlier than the term of a stored
-/// entry.
+/// Regression test from openraft's document `io_ordering.md`: a node stores a new current term before the
+/// entries of that term, or in the same write. So after a crash, the stored term is never earlier than the
+/// term of a stored entry.
 #[test]
 fn a_write_never_contains_an_entry_of_a_term_that_is_not_stored() {
     let mut net = Network::of(3);

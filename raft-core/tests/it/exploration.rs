@@ -8,8 +8,8 @@ fn small() -> Bounds {
     Bounds { messages: 2, entries: 0, heartbeats: false, ..Bounds::default() }
 }
 
-/// Examines all states within `bounds`. Fails if a state violates a rule, or if there are at most `least`
-/// states.
+/// Examines all states within `bounds`. Fails if a state violates a rule, or if the search does not find more
+/// than `least` states.
 fn holds_within(bounds: &Bounds, least: u64) {
     let report = explore(bounds, |_| {}).unwrap_or_else(|found| panic!("{found}"));
     assert!(report.is_complete, "{report:?}");

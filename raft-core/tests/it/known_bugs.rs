@@ -33,8 +33,9 @@ fn term_and_vote_are_stored_together_or_not_at_all() {
     assert_eq!(before(&node), new);
 }
 
-/// Regression test for etcd's asynchronous storage writes: a node must not vote for another candidate in a
-/// term that it has led, even after a crash. The test lets the node crash at each point of its campaign.
+/// Regression test for a hazard of etcd's asynchronous storage writes: a node must not vote for another
+/// candidate in a term that it has led, even after a crash. The test lets the node crash at each point of its
+/// campaign.
 #[test]
 fn a_candidate_that_crashes_does_not_give_its_term_to_another() {
     for writes in 0..4 {
@@ -179,9 +180,9 @@ fn a_node_with_a_full_disk_campaigns_last() {
     assert_eq!(node.role(), RoleName::PreCandidate);
 }
 
-/// Regression test for openraft's dynamic membership: an operator restores an old data folder that lists node
-/// 3 as the only voter. Node 3 elects itself in an old term. The other nodes ignore that term, and node 3
-/// then follows their leader.
+/// In this scenario from openraft, an operator restores an old data folder that lists node 3 as the only
+/// voter. Node 3 elects itself in an old term. The other nodes are in a later term and keep their leader,
+/// which node 3 then follows.
 #[test]
 fn a_node_with_a_restored_old_folder_does_not_disturb_the_cluster() {
     let single = voters([3]);

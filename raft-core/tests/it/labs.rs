@@ -153,8 +153,8 @@ fn commands_of_one_moment_are_all_agreed_on() {
     lab.all_agree();
 }
 
-/// 2B Rejoin: an isolated leader accepts commands that are never committed. When this leader returns, its
-/// successor is isolated at once. In the end, all nodes agree.
+/// 2B Rejoin: an isolated leader accepts commands that are never committed. The test then reconnects this
+/// leader, and isolates the new leader at the same moment. In the end, all nodes agree.
 #[test]
 fn a_partitioned_leader_rejoins() {
     let mut lab = Lab::of(3, 9);

@@ -171,7 +171,8 @@ fn a_forwarded_read_ends_in_any_case() {
 }
 
 /// A follower uses a read index only for the reads that were waiting when it requested that index. The index
-/// must come from the current leader. The follower never reuses a request number, even after a restart.
+/// must come from the current leader. The follower matches answers to requests by a number, which it never
+/// reuses, even after a restart.
 #[test]
 fn an_answer_serves_only_the_reads_of_its_request() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);
@@ -425,8 +426,8 @@ fn the_last_voter_waits_for_the_lease_of_the_old_leader_after_a_restart() {
     assert!(!matches!(net.node(2).outcome(read), Some(Ok(_))), "{:?}", net.node(2).outcome(read));
 }
 
-/// A new node that has not yet stored any term would forget in a crash that it had a leader. So its answers
-/// extend the leader's lease only once the term is durable.
+/// A new node's answers extend the leader's lease only once the node's first term is durable. Before that,
+/// the node could crash, restart in term 0, and vote for another candidate at once.
 #[test]
 fn a_node_extends_no_lease_before_its_first_term_is_durable() {
     let mut disk = Disk::blank();

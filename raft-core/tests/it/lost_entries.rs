@@ -1,4 +1,5 @@
-//! Tests followers that have lost acknowledged entries and do not know it.
+//! Tests followers whose disk has lost entries that they had acknowledged. In most tests, the follower is
+//! unaware of the loss.
 
 use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
 
@@ -8,7 +9,7 @@ use crate::support::{
 };
 
 /// A leader of term 2 with the entries 1 to 4. Node 2 has acknowledged all of them. After a broken
-/// connection, the leader has sent node 2 a probe.
+/// connection, the leader has sent node 2 a probe: an AppendEntries that checks where the two logs match.
 fn probing(members: u64) -> Peer {
     let mut node = Peer::member_of(&voters(1..=members), &[1]).elected();
     node.proposes_all(&["a", "b"]).expect("a leader accepts proposals");
@@ -64,7 +65,8 @@ fn a_lost_copy_does_not_count_for_a_commit() {
     assert_eq!(node.commit(), 4);
 }
 
-/// A leader cannot distinguish a loss from a late copy of an old refusal. The answer to the probe corrects it.
+/// A delayed copy of an old refusal makes the leader wrongly conclude that the follower has lost entries. The
+/// follower's next acknowledgement restores the match index.
 #[test]
 fn a_late_refusal_costs_one_more_probe_and_a_false_report() {
     let mut node = probing(3);
@@ -90,7 +92,9 @@ fn a_follower_that_refuses_everything_is_probed_slowly() {
     assert_eq!(probes(&mut node), [0], "one probe in each election timeout");
 }
 
-/// The follower also answers a heartbeat, and does not know yet how far the logs match.
+/// The follower reports that it has lost the entries from index 3 on, so the leader resends only these
+/// entries. The second answer, to a heartbeat, has match index 0 because the follower has not yet compared
+/// its log with the leader's.
 #[test]
 fn a_follower_that_knows_its_loss_gets_only_the_lost_entries() {
     let mut node = probing(3);
@@ -101,7 +105,8 @@ fn a_follower_that_knows_its_loss_gets_only_the_lost_entries() {
     assert_eq!((probes(&mut node), node.progress(2).match_index), (vec![2], LogIndex(4)));
 }
 
-/// The lost write had replaced entries of term 1, so these entries are back. One of them is damaged.
+/// The follower has lost a write that replaced entries of term 1, so its log contains these old entries
+/// again. One of the old entries is damaged. The leader must still detect the lost write.
 #[test]
 fn a_damaged_entry_does_not_hide_a_loss_before_it() {
     for (hole, expected) in [(6, vec![1]), (4, vec![3, 1])] {

@@ -55,7 +55,7 @@ fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
 }
 
 /// `[Raft §5.4.1]` If two nodes request pre-votes from each other, the node with the shorter log becomes a
-/// follower again, because the node with the longer log can win.
+/// follower again. It could not get the other node's vote, so it lets the other node win.
 #[test]
 fn a_pre_candidate_withdraws_only_for_a_longer_log() {
     let mut node = Peer::with_log(&[1, 1]);

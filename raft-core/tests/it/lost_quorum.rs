@@ -1,4 +1,4 @@
-//! Tests how one survivor continues alone after its cluster has permanently lost a majority.
+//! Tests how one surviving node continues alone after its cluster has permanently lost a majority.
 
 use raft_core::lone_survivor::recover_alone;
 use raft_core::{ClusterId, RoleName};

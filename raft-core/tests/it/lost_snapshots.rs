@@ -1,4 +1,5 @@
-//! Tests nodes whose log starts after the end of their newest intact snapshot.
+//! Tests nodes that have lost a snapshot, so that there is a gap between their newest intact snapshot and the
+//! start of their log.
 
 use raft_core::message::AppendOutcome;
 use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
@@ -6,8 +7,8 @@ use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
 use crate::support::cluster::{Cluster, Settings};
 use crate::support::{ELECTION_TIMEOUT, HEARTBEAT, Peer, append_answer, entry, id, matched, offer, options};
 
-/// Node 1 leads. The last command is in entry 5, and node 3 has removed the entries through 4 from its log.
-/// Node 3 has two snapshots, through the entries 4 and 5. The other nodes have none.
+/// Creates a cluster that node 1 leads, with the last command in entry 5. Node 3 has two snapshots, which end
+/// at entries 4 and 5, and has removed the entries through 4 from its log. The other nodes have no snapshots.
 fn with_snapshots_on_3() -> Cluster {
     let options = Options { retained_entries: 0, ..options() };
     let mut cluster = Cluster::with_settings(3, Settings { options, ..Settings::default() });
@@ -54,7 +55,8 @@ fn the_leader_sends_its_snapshot_and_the_follower_keeps_its_log() {
     cluster.elect(3);
 }
 
-/// The leader's log has all entries, but the follower cannot store entries before the start of its log.
+/// The leader takes a snapshot for node 3, although the leader's log still has all entries. Resending the
+/// entries would not help, because a follower cannot store entries before the start of its log.
 #[test]
 fn a_leader_without_a_recent_snapshot_takes_one() {
     let mut cluster = with_snapshots_on_3();
@@ -63,8 +65,9 @@ fn a_leader_without_a_recent_snapshot_takes_one() {
     assert_eq!(cluster.node(3).commands(), ["a", "b", "c"]);
 }
 
-/// The leader has compacted the entries after the peer's match index, so it offers its snapshot again and
-/// again. Meanwhile, the peer has received later entries, and has lost the snapshot that covered them.
+/// The leader is offering node 3 a snapshot that ends at entry 2. Node 3 then reports that it has lost a
+/// snapshot that ended at entry 3. The offered snapshot is too old to replace the lost one, so the leader
+/// takes a new snapshot.
 #[test]
 fn a_leader_asks_for_a_new_snapshot_while_it_offers_one_that_is_too_old() {
     let mut node = Peer::with_log(&[1]).with_options(Options { retained_entries: 0, ..options() }).elected();
@@ -83,7 +86,9 @@ fn a_leader_asks_for_a_new_snapshot_while_it_offers_one_that_is_too_old() {
     assert!(node.effects().iter().any(is_request));
 }
 
-/// The restarted leader does not know which entries are committed, and needs node 3 to commit one of its own.
+/// The leader repairs node 3 even if node 3 is needed for a quorum. Here node 2 is isolated and the leader
+/// has restarted. Until the repair, the leader can commit nothing, and does not know which entries are
+/// committed.
 #[test]
 fn the_repair_needs_no_quorum_without_the_damaged_node() {
     let mut cluster = with_snapshots_on_3();
@@ -97,7 +102,8 @@ fn the_repair_needs_no_quorum_without_the_damaged_node() {
     assert_eq!(cluster.node(3).commands(), ["a", "b", "c", "d"]);
 }
 
-/// Invariant `no-append-without-snapshot`.
+/// Invariant `no-append-without-snapshot`: a node that has lost its snapshot appends no entries until it has
+/// stored a new snapshot.
 #[test]
 fn a_node_without_its_snapshot_neither_appends_nor_campaigns() {
     let mut cluster = with_snapshots_on_3();
@@ -113,7 +119,8 @@ fn a_node_without_its_snapshot_neither_appends_nor_campaigns() {
     assert_eq!((cluster.node(3).role(), cluster.node(3).sent()), (RoleName::Follower, vec![]));
 }
 
-/// Node 3 would discard the entries.
+/// While node 3 waits for the leader's snapshot, the leader sends it no entries, because node 3 would discard
+/// them.
 #[test]
 fn the_leader_does_not_resend_entries_while_it_takes_the_snapshot() {
     let mut cluster = with_snapshots_on_3();
@@ -127,7 +134,8 @@ fn the_leader_does_not_resend_entries_while_it_takes_the_snapshot() {
     assert!(cluster.node(1).driver.raft().status().peers.iter().any(|peer| peer.has_hole));
 }
 
-/// An empty state would tell a serializable read that no data exists.
+/// The driver gives no access to the state machine until the new snapshot is loaded. The state machine is
+/// empty until then, so a local read would wrongly find no data.
 #[test]
 fn the_state_is_not_readable_until_the_new_snapshot_is_loaded() {
     let mut cluster = with_snapshots_on_3();
@@ -144,7 +152,8 @@ fn the_state_is_not_readable_until_the_new_snapshot_is_loaded() {
     assert_eq!(node.commands(), ["a", "b", "c"]);
 }
 
-/// A snapshot that ends before the start of the log would leave a gap.
+/// A node refuses a snapshot that would leave a gap between the snapshot's last entry and the start of the
+/// log.
 #[test]
 fn a_snapshot_that_ends_before_the_log_is_refused() {
     let mut node = Peer::with_log(&[1, 1, 1, 1, 1]);

@@ -71,7 +71,7 @@ fn a_node_that_rolls_back_a_change_uses_the_previous_members() {
 }
 
 /// A leader without a majority cannot remove the other nodes, because the change also needs a majority of the
-/// old members. That majority elects another leader.
+/// old members. The old members that the leader cannot reach elect another leader.
 #[test]
 fn a_change_by_a_leader_without_majority_commits_nothing() {
     let mut net = cluster(5, 5);
@@ -110,8 +110,8 @@ fn a_node_without_a_cluster_changes_no_members() {
 
 /// Regression test for the bug in single-server changes that Ongaro reported in 2015. A new leader starts no
 /// change before it has committed an entry of its own term. Here the old leader adds node 5, and the new one
-/// removes node 1. Without the rule, two disjoint majorities could commit: nodes 1, 4 and 5 out of {1, 2, 3,
-/// 4, 5}, and nodes 2 and 3 out of {2, 3, 4}.
+/// removes node 1. If the new leader did not wait for that commit, two disjoint majorities could commit:
+/// nodes 1, 4 and 5 out of {1, 2, 3, 4, 5}, and nodes 2 and 3 out of {2, 3, 4}.
 #[test]
 fn a_new_leader_changes_no_members_before_its_first_commit() {
     let mut net = cluster(4, 5);

@@ -338,7 +338,7 @@ async fn a_node_starts_again_from_its_snapshot_and_log() {
 }
 
 /// `change_members` returns only when the final configuration, after the joint one, is committed. Before that
-/// commit, a crash could restore the joint configuration.
+/// commit, a crash could lose the final configuration and leave the joint one in effect.
 #[tokio::test]
 async fn a_change_of_several_members_ends_when_the_configuration_that_follows_is_committed() {
     let node = alone().await;

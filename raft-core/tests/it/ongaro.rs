@@ -423,7 +423,7 @@ fn a_read_is_not_confirmed_by_an_answer_to_an_earlier_round() {
     assert_eq!(node.outcome(second), Some(Ok(LogIndex(2))));
 }
 
-/// The heartbeat rounds that confirm reads are numbered from the start in each term. So an answer from an
+/// The numbering of the heartbeat rounds that confirm reads restarts in each term. So an answer from an
 /// earlier term must not confirm a read in the current term.
 #[test]
 fn a_read_is_not_confirmed_by_an_answer_of_an_earlier_term() {

@@ -196,9 +196,9 @@ fn a_split_vote_is_followed_by_an_election_in_a_new_term() {
     assert_eq!(net.node(1).leader(), Some(2));
 }
 
-/// Regression test for openraft commit 5e15946d: each campaign draws a new random timeout between one and two
-/// election timeouts `[Raft §5.2]`. With fixed timeouts, two candidates could split the votes again and
-/// again.
+/// Regression test for openraft commit 5e15946d: for each campaign, a node picks a new random timeout between
+/// one and two times `election_timeout` `[Raft §5.2]`. With fixed timeouts, two candidates could split the
+/// votes again and again.
 #[test]
 fn each_campaign_draws_a_new_random_election_timeout() {
     let mut drawn = BTreeSet::new();

@@ -67,7 +67,7 @@ fn conflicting_entries_are_overwritten_even_by_messages_of_one_entry() {
 }
 
 /// Regression test for CCF#5325: a follower counts towards committing an entry only after it has acknowledged
-/// the entry. The hint in a follower's refusal does not prove that the logs are equal.
+/// the entry. A refusal names an entry at which the logs may match (the hint), but does not prove a match.
 #[test]
 fn a_hint_is_not_a_match() {
     let mut node = Peer::with_log(&[1, 1, 1]).elected();
@@ -79,8 +79,9 @@ fn a_hint_is_not_a_match() {
 }
 
 /// Regression test for etcd/raft#149, openraft commit cecb5de8 and openraft#1500. Invariant (progress): late
-/// and repeated answers do not lower the match index of a follower, unless they look like the refusal of the
-/// current probe (see `lost_entries.rs`). The next entry to send is always after the match index.
+/// and repeated answers do not lower the match index of a follower. The exception is a late refusal that the
+/// leader mistakes for the answer to its current probe (see `lost_entries.rs`). The next entry to send is
+/// always after the match index.
 #[test]
 fn late_answers_do_not_lower_the_match_index() {
     let mut node = leader(options());
@@ -145,8 +146,8 @@ fn a_follower_gets_all_entries_although_messages_are_reordered() {
 }
 
 /// Like `heartbeat_resp_recovers_from_probing.txt` of etcd/raft: the leader stops probing for the last common
-/// entry when the follower's answer shows a complete log. The leader then sends new entries without waiting
-/// for answers.
+/// entry when an answer shows that the follower has all entries. The leader then sends new entries without
+/// waiting for answers.
 #[test]
 fn a_probe_of_a_complete_follower_ends_with_its_answer() {
     let mut net = Network::of(3);
@@ -202,7 +203,7 @@ fn a_leader_sends_one_probe_at_a_time() {
     assert_eq!(node.appends_to(2).len(), 1);
 }
 
-/// A message holds as many blocks as fit into its size limit, but at least one.
+/// A message holds as many blocks (batches of entries) as fit into its size limit, but at least one.
 #[test]
 fn a_message_holds_as_many_blocks_as_its_limit_allows() {
     let one = blocks(3, &[2])[0].encoded_bytes();
@@ -398,8 +399,8 @@ fn the_cache_holds_only_the_newest_entries() {
     assert_eq!(ranges, [(3, 7), (3, 10)], "one read to apply entries, one for follower 3");
 }
 
-/// A leader of term 3 with the log `[1, 2, 2, 2]` and no cache. The leader reads the entries that follower 2
-/// lacks, and the disk has not answered yet.
+/// A leader of term 3 with the log `[1, 2, 2, 2]` and no cache. The leader has started a disk read of the
+/// entries that follower 2 lacks, and the read is still pending.
 fn leader_that_reads() -> Peer {
     let mut node =
         Peer::with_log(&[1, 2, 2, 2]).with_options(Options { cache_bytes: 0, ..options() }).elected();
@@ -421,8 +422,8 @@ fn a_leader_runs_one_read_at_a_time_for_a_follower() {
     assert_eq!(node.appends_to(2).len(), 1);
 }
 
-/// Regression test for openraft#1795: if a read returns entries that are not in the leader's log, the leader
-/// sends none of them and repeats the read. The entries may have been overwritten during the read.
+/// Regression test for openraft#1795: if a disk read returns entries that are not in the leader's log, the
+/// leader sends none of them and repeats the read. The entries may have been overwritten during the read.
 #[test]
 fn a_read_that_answers_with_other_entries_is_repeated() {
     for wrong in [blocks(2, &[3, 3, 3]), blocks(3, &[2, 2]), blocks(2, &[2, 2, 2, 2, 2, 2]), Vec::new()] {
@@ -436,8 +437,9 @@ fn a_read_that_answers_with_other_entries_is_repeated() {
     }
 }
 
-/// Regression test for openraft (log_stream.md): a node loses its leadership and wins it again while a read
-/// of its log is running. The node does not send the entries of that read, because its log may have changed.
+/// Regression test from openraft's document `log_stream.md`: a node loses its leadership and wins it again
+/// while a read of its log is running. The node does not send the entries of that read, because its log may
+/// have changed.
 #[test]
 fn a_read_from_an_earlier_term_is_ignored() {
     let mut node = leader_that_reads();

@@ -204,9 +204,9 @@ fn a_transfer_without_acknowledgement_is_repeated() {
     assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
 }
 
-/// Like `snapshot_succeed_via_app_resp_behind.txt` of etcd/raft: a follower that waits for a snapshot gets
-/// the missing entries from another node. As soon as the follower acknowledges these entries, the leader
-/// sends the next entries.
+/// Like `snapshot_succeed_via_app_resp_behind.txt` of etcd/raft: a follower that waits for the leader's
+/// snapshot catches up from another node. As soon as the follower acknowledges the entries that the snapshot
+/// covers, the leader sends the next entries.
 #[test]
 fn an_acknowledgement_can_make_a_snapshot_unnecessary() {
     let mut net = net_with_an_outdated_follower();
@@ -276,7 +276,7 @@ fn a_peer_needs_one_snapshot_while_the_cluster_writes_on() {
     }
 }
 
-/// Node 1 sends its snapshot to node 3, and keeps at most 1 MiB of log for it.
+/// Node 1 sends its snapshot to node 3, and keeps up to 1 MiB of later log entries for node 3.
 fn transfer_to_node_3() -> Network {
     let options = Options { max_lag_bytes: 1 << 20, ..options() };
     let mut net = outdated_follower_under(&options, ["a", "b", "c"]);
@@ -294,8 +294,8 @@ fn a_leader_keeps_at_most_max_lag_bytes_for_a_transfer() {
     assert_eq!(net.node(1).raft.status().base, entry(2, 6));
 }
 
-/// The transport resumes a transfer after a short outage. The leader keeps the entries after the snapshot
-/// until the transfer has failed, although the follower does not answer.
+/// If a follower stops answering during a snapshot transfer, the leader keeps the entries after the snapshot
+/// until the transfer fails. The transport may still resume the transfer after a short outage.
 #[test]
 fn a_silent_peer_keeps_its_entries_until_its_transfer_fails() {
     let mut net = transfer_to_node_3();

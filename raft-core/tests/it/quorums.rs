@@ -23,8 +23,8 @@ const fn majority(voters: Set, agreeing: Set) -> bool {
     voters == 0 || (voters & agreeing).count_ones() * 2 > voters.count_ones()
 }
 
-/// All pairs of subsets of five nodes, and the quorum that needs a majority of both subsets. A subset can be
-/// empty.
+/// Returns each pair of subsets of five nodes, with a `Quorum` that needs a majority of both subsets. A
+/// subset can be empty.
 fn quorums() -> impl Iterator<Item = (Set, Set, Quorum)> {
     let sets =
         (0..1 << 5).flat_map(|incoming: Set| (0..1 << 5).map(move |outgoing: Set| (incoming, outgoing)));
@@ -229,7 +229,7 @@ fn the_model_detects_majorities_without_a_common_node() {
     assert!(!overlap(&one, &other) && !nested(&one, &other));
 }
 
-/// After a restart, a node reports the newest version that its program supports. The resulting
+/// After a restart, a node reports the newest cluster version that its software supports. The resulting
 /// `MemberChange::Upgrade` changes only version numbers. It does not undo a role change or a removal of the
 /// node.
 #[test]

@@ -50,8 +50,8 @@ fn a_log_without_the_last_entry_of_the_snapshot_is_refused() {
     assert!(matches!(start_on(after, snapshot(3, 7)), Err(StartError::SnapshotNotInLog { found: None, .. })));
 }
 
-/// Regression test for openraft (io_ordering.md): a node refuses to start if its stored term is earlier than
-/// the term of a log entry. Such a node has lost its term and its vote, so it could vote twice.
+/// Regression test from openraft's document `io_ordering.md`: a node refuses to start if its stored term is
+/// earlier than the term of a log entry. Such a node has lost its term and its vote, so it could vote twice.
 #[test]
 fn a_stored_term_before_the_last_entry_is_refused() {
     let refused = start(&[1, 1, 3, 3], 2, SnapshotMeta::NONE).expect_err("the term was lost");

@@ -34,8 +34,8 @@ fn a_leader_that_was_paused_does_not_lack_room() {
     assert_eq!((net.node(1).role(), net.node(1).raft.lacks_room()), (RoleName::Leader, false));
 }
 
-/// Installing a received snapshot resets the log. Here the reset is queued behind a write that is blocked by
-/// a full disk. So the node first removes the applied entries from the log, to free disk space.
+/// Installing a received snapshot resets the log. Here the reset must wait for an earlier write, which a full
+/// disk blocks. So the node first removes the applied entries from the log, to free disk space.
 #[test]
 fn a_received_snapshot_makes_room_for_the_writes_that_wait() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

@@ -69,7 +69,8 @@ fn a_voter_campaigns_until_its_removal_is_committed() {
     assert_eq!((node.role(), node.commit()), (RoleName::Follower, 2));
 }
 
-/// If a node's snapshot covers a damaged entry, the node can still campaign, because no node needs the entry.
+/// If a node's snapshot covers a damaged entry, the node can still campaign, because as leader it can send
+/// the snapshot instead of the entry.
 #[test]
 fn a_damaged_entry_that_a_snapshot_covers_does_not_prevent_a_campaign() {
     let mut node = Peer::with_log(&[1, 1, 1, 1]).with_options(retaining_options()).following_2_in(2);

@@ -43,7 +43,8 @@ pub(crate) fn options() -> Options {
     Options {
         election_timeout: ELECTION_TIMEOUT,
         heartbeat_interval: HEARTBEAT,
-        // With these two values, a node removes all entries that its newest snapshot covers.
+        // With `retained_entries` and `max_lag_bytes` at 0, a node removes all entries that its newest
+        // snapshot covers.
         retained_entries: 0,
         max_lag_bytes: 0,
         ..Options::default()
@@ -172,8 +173,8 @@ pub(crate) const fn matched(term: u64, match_index: u64) -> Message {
     append_answer(term, AppendOutcome::Matched { match_index: LogIndex(match_index) })
 }
 
-/// A follower's answer to AppendEntries: the follower does not have the leader's entry at `prev_index`. The
-/// logs may match through `hint`.
+/// A follower's answer to AppendEntries: the follower does not have the leader's entry at `prev_index`.
+/// `hint` is the last entry that both logs may have in common.
 pub(crate) const fn conflict(term: u64, prev_index: u64, hint: EntryId) -> Message {
     append_answer(term, AppendOutcome::Conflict { prev_index: LogIndex(prev_index), hint })
 }

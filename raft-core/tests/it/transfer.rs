@@ -150,9 +150,8 @@ fn a_single_node_stays_leader_while_its_disk_hangs() {
     assert_eq!(alone.role(), RoleName::Leader);
 }
 
-/// If all disks are nearly full, no node is a better leader. The leader transfers leadership only when its
-/// own log writes stall, because stalled writes keep it from applying the delete commands that would free
-/// space.
+/// If all disks are nearly full, the leader keeps its leadership as long as it can write to its log. When its
+/// writes stall, it transfers leadership, because it can no longer apply delete commands to free space.
 #[test]
 fn a_node_with_little_room_takes_over_only_from_a_leader_that_cannot_write() {
     let mut net = Network::of(3);
@@ -242,8 +241,8 @@ fn a_leader_whose_disk_hangs_stays_while_all_disks_hang() {
     assert_eq!((net.node(3).role(), net.node(3).log()), (RoleName::Leader, vec![1, 2, 2, 2, 3]));
 }
 
-/// A leader with a full disk tries its possible successors one after the other. Between two attempts it
-/// accepts proposals again.
+/// A leader with a full disk tries to transfer leadership to each possible successor in turn. Between two
+/// attempts it accepts proposals again.
 #[test]
 fn a_leader_with_a_full_disk_tries_its_successors_in_turn() {
     let mut node = Peer::with_log(&[1]).elected();

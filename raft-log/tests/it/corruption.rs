@@ -23,8 +23,8 @@ struct Subject {
     fs: SimFs,
     image: Image,
     state: State,
-    /// The last entry that a later batch records as durable. Recovery must never discard this entry as an
-    /// incomplete write.
+    /// The last entry whose batch is recorded as durable by a later batch. Recovery must never discard this
+    /// entry as an incomplete write.
     safe: LogIndex,
 }
 
@@ -58,12 +58,13 @@ enum Outcome {
 }
 
 impl Subject {
-    /// Opens a changed folder. If opening fails, the folder must be unchanged. If it succeeds, every entry
-    /// through `safe` must be in the log, and reads must return only what was written.
+    /// Opens the log in a folder whose files the test has changed. If opening fails, the folder must be
+    /// unchanged. If it succeeds, every entry through `safe` must be in the log, and reads must return only
+    /// what was written.
     fn open(&self, changed: &Image, options: &LogOptions, what: &str) -> (Outcome, String) {
         let fs = self.disk(changed);
-        // An inspection always verifies everything, so its verdict is comparable to that of `open` only under
-        // `Verify::All`.
+        // An inspection always verifies everything. So compare its result with that of `open` only if `open`
+        // also verifies everything (`Verify::All`).
         let is_refused = (options.verify == Verify::All).then(|| inspect_damaged(&fs, what));
         let opening = match open_log(&fs, Path::new(DIR), options, &snapshot(EntryId::ZERO)) {
             Ok(opening) => {
@@ -255,7 +256,7 @@ fn a_missing_or_copied_file_is_refused() {
         changed.remove(name);
         let (outcome, error) = subject.open(&changed, &SMALL, &format!("without {name}"));
         assert_eq!(outcome, Outcome::Refused, "without {name}");
-        // Without the oldest segment, the first entries are missing, and the error names the folder instead
+        // If the oldest segment is removed, the error reports missing entries, and names the folder instead
         // of the file.
         assert!(error.contains(name) || name.starts_with("0000000000000001"), "without {name}: {error}");
     }

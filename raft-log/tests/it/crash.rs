@@ -89,9 +89,8 @@ struct Aftermath {
     name: String,
     fs: SimFs,
     /// The metadata slots to damage, each on its own copy of the disk. After the process is killed, the test
-    /// damages all four slots, because the page cache can make an unsynced slot look durable. After a power
-    /// cut, the test damages only one slot to save time, because it checks many possible outcomes of each
-    /// power cut.
+    /// tries all four slots, because the page cache can make an unsynced slot look durable. A power cut has
+    /// many possible outcomes, so to save time the test tries only one slot per outcome.
     slots: Range<usize>,
 }
 
@@ -238,8 +237,8 @@ fn every_sync_is_necessary() {
     assert!(needed >= 11, "only {needed} syncs were reached");
 }
 
-/// Crashes a script at each of its operations. After each crash, it also crashes the recovery at each
-/// operation of the recovery.
+/// Simulates a crash at each operation of a script. For each of these crashes, also simulates a second crash
+/// at each operation of the recovery.
 fn crash_recovery_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.crash_during(operation);
@@ -296,8 +295,8 @@ fn a_batch_that_was_removed_as_a_torn_tail_never_returns() {
     use Step::{Append, Reopen, Truncate, Vote};
     let mut first = World::new(SimFs::new(14));
     first.options.segment_bytes = 10 * 4096;
-    // `Reopen` records the batches so far as durable. So recovery after the crash appends no such record (a
-    // mark), and the repeated batch lands at its original offset.
+    // `Reopen` writes a mark, which records the earlier batches as durable. So the log needs no new mark
+    // after the crash, and writes the repeated batch at its original offset.
     first.run(&[Vote, Append(2, 30), Reopen]).unwrap();
     let sync = first.fs.operations() + 1;
     first.fs.crash_at(sync);
@@ -381,8 +380,8 @@ fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
 }
 
 /// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must resume writing
-/// without being reopened. The error may be fatal only if it occurs while the log is opening, removing a
-/// file, or syncing a folder. Everything that the log reported durable must survive.
+/// without being reopened. The error may stop the log only during `open`, the removal of a file, or the sync
+/// of a folder. Everything that the log reported durable must survive.
 fn refuse_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.full_at(operation);

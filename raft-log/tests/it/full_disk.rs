@@ -148,8 +148,8 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
     assert_eq!(prepare(whole + 99, 99), ("room".into(), whole));
     assert_eq!(prepare(98, 98), (String::new(), whole));
     assert_eq!(prepare(98, 99), ("full".into(), 0));
-    // The log uses the reserved space when its segment is full, because the application must still be able to
-    // commit commands that delete data.
+    // When its segment is full, the log uses the space reserved for the snapshot. Otherwise the application
+    // could not commit the commands that delete data.
     fs.free.store(whole, Ordering::SeqCst);
     let events = (1..=3).map(|id| {
         opening.log.submit(entry(id));

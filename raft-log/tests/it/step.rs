@@ -1,6 +1,6 @@
 //! The steps of the scripts that [`World`](crate::world::World) runs.
 
-/// One step of a script. Below, `n` is the first value of a variant.
+/// One step of a script. In the comments below, `n` is the first field of the variant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
     /// Starts a new term and votes in it.
@@ -26,8 +26,8 @@ pub(crate) enum Step {
     /// Flips a bit in the payload of the entry that is `n` entries before the last entry. The batch of this
     /// entry and a later batch must be durable. Otherwise the damage looks like an incomplete write.
     Rot(u64),
-    /// Like [`Rot`](Self::Rot), but damages the batch that contains the entry: the tables if the second value
-    /// is `true`, or else the header.
+    /// Like [`Rot`](Self::Rot), but damages the tables or the header of the entry's batch. The second field
+    /// is `true` for the tables, and `false` for the header.
     RotBatch(u64, bool),
     /// Reads all entries, and repairs the damaged ones with `Write::fill`.
     Mend,

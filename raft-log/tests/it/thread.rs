@@ -37,7 +37,7 @@ fn spawn_with<F: Fs>(
 ) -> (LogThread, Recovered, Receiver<LogEvent>) {
     let (sender, events): (Sender<LogEvent>, _) = channel();
     let sender = Mutex::new(sender);
-    // The log may close after the end of the test, so ignore events that cannot be sent.
+    // Ignore send errors, because the test may drop the receiver before the log has closed.
     let sink = Arc::new(move |event| drop(sender.lock().unwrap().send(event)));
     let (log, opened) = open(dir, fs.clone(), options, floor.last, sink).unwrap();
     (LogThread::spawn(log).unwrap(), opened.recovered, events)

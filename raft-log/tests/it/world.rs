@@ -171,7 +171,7 @@ pub(crate) struct World {
     pub(crate) fs: SimFs,
     pub(crate) options: LogOptions,
     log: Option<Opening<SimFs>>,
-    /// The expected log contents after the last write known to be durable, and after each later write.
+    /// The expected contents of the log: first after the last durable write, then after each later write.
     states: Vec<State>,
     writes: Vec<Write>,
     /// Last entry of the newest published snapshot.

@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 use super::{Accepted, BoxStream, Connector, Listener};
 
 /// The kernel closes a connection between nodes if the other node accepts no data for this long. By default,
-/// the kernel would retry for about 15 minutes, at growing intervals. The connection would then stay broken
-/// long after a network partition has ended.
+/// the kernel would retry for about 15 minutes, at growing intervals. With such long intervals, the
+/// connection would stay unusable long after a network partition has ended.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Like `PEER_TIMEOUT`, for a connection between a client and a node. This timeout is longer, because either

@@ -32,7 +32,7 @@ impl FrameDecoder {
     }
 
     /// Removes the next complete frame from `buffer`. Returns `None` if more bytes are needed. Reserves
-    /// memory for the rest of a frame only after the CRC has confirmed the length.
+    /// memory for the rest of a frame only after verifying the CRC, which covers the frame's lengths.
     ///
     /// # Errors
     /// [`FrameError`]: the bytes are not a frame. Close the stream.

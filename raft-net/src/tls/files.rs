@@ -88,7 +88,7 @@ struct Current {
 struct Loaded {
     connecting: Arc<ClientConfig>,
     /// The configurations for accepting connections. The first requires a client certificate, and the second
-    /// makes it optional. `None` if this end has no certificate.
+    /// makes it optional. `None` if this process has no certificate.
     accepting: Option<[Arc<ServerConfig>; 2]>,
     /// When the local certificate expires.
     expires_at: Option<SystemTime>,
@@ -118,7 +118,7 @@ impl Tls {
     }
 
     /// # Panics
-    /// If this end has no certificate.
+    /// If this process has no certificate of its own.
     pub(super) fn for_accepting(&self, callers: Callers) -> Arc<ServerConfig> {
         let current = self.current();
         let [strict, open] = current.loaded.accepting.as_ref().expect("a listener has a certificate");

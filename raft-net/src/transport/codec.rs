@@ -7,9 +7,10 @@
 //! Block headers and tables have the layout of [`raft_core::block`], which is also the layout on disk. A
 //! decoded block shares the memory of the read buffer.
 //!
-//! The postcard format stores the number of the enum variant, and then the fields in order, without names. So
-//! do not add fields to a message. Add a variant at the end of `Header` instead, and send it only if the
-//! protocol version of the connection allows it. Golden tests detect any change of the encoded bytes.
+//! The postcard format stores the number of the enum variant, and then the fields in order, without names. A
+//! new field would therefore break older nodes, so do not add fields to a message. Add a variant at the end
+//! of `Header` instead, and send it only if the protocol version of the connection allows it. Golden tests
+//! detect any change of the encoded bytes.
 //!
 //! Invariant (checked-on-arrival): a decoded message contains valid, contiguous blocks whose payloads match
 //! their checksums. A decoded chunk matches its checksum.

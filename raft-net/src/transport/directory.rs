@@ -14,9 +14,9 @@ use crate::transport::handshake::{Hello, Lane, Local};
 #[derive(Debug)]
 pub(crate) struct Directory {
     local: Local,
-    /// The first cluster id that a connecting peer presented while this node had no cluster. Once the id is
-    /// set, this node refuses peers from other clusters. The node's own hellos (handshake messages) contain
-    /// this cluster id only after [`set_cluster`](Self::set_cluster).
+    /// The first cluster id that a connecting peer presented while this node had no cluster. Once this field
+    /// is set, this node refuses peers from other clusters. But the node does not send this id in its own
+    /// handshakes until [`set_cluster`](Self::set_cluster) is called.
     greeted: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
     /// The cluster id and the address that each currently connected peer sent in its handshake. With these

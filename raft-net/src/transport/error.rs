@@ -21,7 +21,7 @@ pub enum ConnectionError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// Connection and handshake together exceeded their time limit.
+    /// Connecting and completing the handshake took longer than the time limit.
     #[error("no handshake within {0:?}: the peer hangs, is unreachable, or speaks another protocol")]
     HandshakeTimeout(Duration),
     /// The connection made no progress for too long while data was expected or waiting to be sent.
@@ -71,8 +71,8 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether the peer closed an established connection. The operating system also closes connections when
-    /// the peer's process ends.
+    /// Whether the peer closed an established connection. This includes the case that the peer's process has
+    /// ended and its operating system closed the connection.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
         match self {

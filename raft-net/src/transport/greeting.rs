@@ -10,7 +10,7 @@ use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Dialed, Timeouts, dial};
 use crate::transport::handshake::{Hello, Lane, Local, Refused};
 
-/// The answer to a greeting, and the still open connection on which it arrived.
+/// The answer to a greeting, and the connection on which it arrived. The connection stays open.
 ///
 /// The node that has answered closes the connection when it joins a cluster or stops. So the answer stays up
 /// to date while the connection is open. Dropping this value closes the connection.
@@ -26,8 +26,8 @@ pub struct Greeting {
 /// Connects to `address`, sends the identity of `local`, and waits for the answer. `timeout` limits the whole
 /// operation, including name resolution.
 ///
-/// A node answers every greeting, even from another cluster or from itself. If the answer contains the id of
-/// `local`, the node has connected to itself.
+/// A node answers every greeting, even one that comes from another cluster or from the node itself. If the
+/// answer contains the id of `local`, the node has connected to itself.
 ///
 /// # Errors
 /// [`ConnectionError`]: no node answers at the address, or the node runs an incompatible version. Try again

@@ -92,8 +92,8 @@ pub enum Lane {
     Append,
     /// Carries one snapshot transfer.
     Snapshot,
-    /// Two nodes exchange their identities and stay connected, but send no Raft messages. Neither node has to
-    /// be in the other's configuration.
+    /// On this lane, two nodes exchange their identities and stay connected, but send no Raft messages.
+    /// Neither node has to be in the other's configuration.
     Greeting,
 }
 
@@ -141,9 +141,9 @@ pub struct HelloBody {
     pub peer_address: String,
     /// `host:port` at which clients reach the sender.
     pub client_address: String,
-    /// The peer addresses that the sender is configured to contact to find its cluster. If the list includes
-    /// the sender's own address, the list names the initial members of a new cluster. Otherwise, the list
-    /// names members of the cluster that the sender should join.
+    /// The peer addresses at which the sender looks for its cluster, as set by the operator. If the list
+    /// includes the sender's own address, the list names the initial members of a new cluster. Otherwise, the
+    /// list names members of the cluster that the sender should join.
     pub join: Vec<String>,
 }
 

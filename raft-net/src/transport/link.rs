@@ -12,13 +12,13 @@
 //! After that, the queue is open only while the connection exists. So a message to an unreachable peer is
 //! rejected at once, and does not arrive late when the peer is reachable again.
 //!
-//! When a process ends, its operating system closes its connections and refuses new ones. So after the peer
-//! has closed a connection, the link reconnects quickly. If the address refuses the new connection, the link
-//! reports that the peer's process has ended.
+//! When a process ends, its operating system closes its connections and refuses new ones. The link uses this
+//! behaviour to detect that the peer's process has ended. After the peer has closed a connection, the link
+//! reconnects quickly. If the new connection is refused, the link reports the peer as gone.
 //!
-//! When the process starts again, it connects to this node. The link then ends its pause and reconnects.
-//! Otherwise, the restarted peer would miss heartbeats and vote requests for up to the longest pause. An
-//! attempt that is already in progress continues, for at most the handshake timeout.
+//! When the peer restarts, it connects to this node. The link then cuts its backoff pause short and
+//! reconnects. Otherwise, the restarted peer would miss heartbeats and vote requests until the pause ends. If
+//! the link is already trying to connect, that attempt continues for at most the handshake timeout.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -45,9 +45,9 @@ use crate::transport::shared::Shared;
 /// them.
 const PROMPT_DIALS: u32 = 3;
 
-/// Pause before each quick attempt to reconnect. A peer that closes this connection usually closes its own
-/// connections to this node too, and the pause lets this node notice that first. If such a peer is not in the
-/// configuration, this node drops the link instead of reconnecting.
+/// Pause before each quick attempt to reconnect. A peer that closes this connection usually also closes the
+/// connections that it opened to this node. This node drops the link to a peer that has no such connection
+/// left and is not in the configuration. The pause gives the node time to drop the link before it reconnects.
 const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.
@@ -147,9 +147,9 @@ impl Outgoing {
         }
     }
 
-    /// Pauses before the next attempt to connect. The pause ends early if the peer connects to this node, but
-    /// not before the shortest backoff. Without this bound, two nodes whose connections fail right after the
-    /// handshake would wake each other in a busy loop.
+    /// Pauses before the next attempt to connect. A connection from the peer ends the pause early, but only
+    /// after `backoff.shortest` has passed. Without this minimum, two nodes whose connections fail right
+    /// after the handshake would wake each other in a busy loop.
     async fn back_off(&mut self) {
         let pause = self.backoff.pause();
         let peer_is_up = async {

@@ -20,8 +20,8 @@ pub struct Options {
     pub append: LaneBounds,
     /// Time limit for name resolution, connecting and the handshake together.
     pub handshake_timeout: Duration,
-    /// A connection fails after this time without progress in a write or a snapshot transfer. The sender of
-    /// an interrupted snapshot tries to reconnect for the same time.
+    /// A connection fails after this time without progress in a write or a snapshot transfer. After a
+    /// snapshot transfer is interrupted, the sender also tries to reconnect for this long.
     pub stall_timeout: Duration,
     /// Pauses between attempts to connect.
     pub backoff: BackoffBounds,

@@ -8,7 +8,8 @@
 //! then one more for each chunk that it has written. So neither side needs memory for more than these few
 //! chunks. While the receiver's disk is busy with verifying or syncing, the receiver sends `Working`. A
 //! connection fails if one side sends nothing for too long, but a transfer has no total time limit. If a
-//! connection fails after the answer `Have`, the sender reconnects and offers the same file again.
+//! connection fails after the receiver has answered `Have`, the sender reconnects and offers the same file
+//! again.
 //!
 //! Invariant (one-final-event): each `send_snapshot` causes exactly one [`TransportEvent::SnapshotSent`].
 //! Each `accept_snapshot` causes exactly one [`TransportEvent::SnapshotReceived`], after its sink was

@@ -96,7 +96,8 @@ async fn a_successful_connection_resets_the_backoff() {
     while statistics.connect_failures.get() < 40 {
         sleep(PATIENCE / 60).await;
     }
-    // Node 2 must not connect to node 1, because that would shorten the pauses too.
+    // Keep node 2 from connecting to node 1. An incoming connection would also shorten node 1's backoff, and
+    // the test would pass for the wrong reason.
     wires.cut("n1:1");
     let mut two = Node::start(&wires, local(2), options());
     one.reach(2, &mut two, heartbeat(1)).await;

@@ -59,7 +59,7 @@ async fn a_caller_of_another_protocol_version_is_refused_even_if_the_rest_of_its
     let _one = Node::start(&wires, local(1), options());
     let mut raw = Raw::connect(&wires, "n1:1").await;
     raw.write(b"RFT\x01").await;
-    // A hello with protocol versions 8 to 9, node 7 named "new", then bytes that this version cannot decode.
+    // A hello from node 7, named "new", for protocol versions 8 to 9. This version cannot decode its body.
     let head = b"\x08\0\x09\0\x07\0\0\0\0\0\0\0\x03\0new\xff\xff\xff";
     raw.send(|_, out| Ok(out.push(head, [])?)).await;
     let answer = raw.take_answer().await;

@@ -253,8 +253,8 @@ async fn receive_offer(listener: &mut MemoryListener, offer: &SnapshotOffer) -> 
     raw
 }
 
-/// Answers the next offer: the receiver has the chunks before `first`. Reads the chunk `first`, and returns
-/// the connection.
+/// Accepts the next offer, and tells the sender that the chunks before `first` have already arrived. Reads
+/// the chunk `first`, and returns the connection.
 async fn receive_one_chunk(listener: &mut MemoryListener, offer: &SnapshotOffer, first: u64) -> Raw {
     let mut raw = receive_offer(listener, offer).await;
     let mut chunks = ChunkSet::default();
@@ -267,7 +267,7 @@ async fn receive_one_chunk(listener: &mut MemoryListener, offer: &SnapshotOffer,
     raw
 }
 
-/// Starts node 1, which sends a snapshot of this many chunks to the returned listener.
+/// Starts node 1, which sends a snapshot with `chunks` chunks to the returned listener.
 fn start_sender(wires: &Wires, chunks: u64) -> (Node, MemoryListener, SnapshotOffer) {
     let (listener, offer) = (wires.network.listen("n2:1"), offer(chunks * CHUNK as u64));
     let mut one = Node::start(wires, local(1), options());
@@ -293,8 +293,8 @@ async fn an_interrupted_transfer_continues_with_the_same_file() {
     assert!(sent(&mut one, 2).await, "the node sees one successful transfer");
 }
 
-/// The second connection starts with the same chunks as the first one, and lasts longer than the time for
-/// reconnecting.
+/// The receiver has no chunks at the start of the second connection, but then receives some. That connection
+/// lasts longer than `stall_timeout`, the time limit for reconnecting. The sender must still reconnect.
 #[tokio::test(start_paused = true)]
 async fn a_transfer_continues_after_each_connection_that_delivered_chunks() {
     let wires = Wires::default();

@@ -6,8 +6,8 @@
 //! * If a snapshot was reported as published, or was loaded when the store was opened earlier, the folder
 //!   contains that snapshot or a newer one.
 //! * If a transfer had finished before the crash, repeating it sends no chunk.
-//! * Opening again finds the same snapshot. This rule also holds if the first opening crashed, or if the
-//!   power failed right after it.
+//! * Opening again finds the same snapshot. This rule also holds if the process crashed during the first
+//!   opening, or if the power failed right after that opening.
 //! * The store can create a new snapshot, which survives a power cut.
 
 use std::collections::BTreeSet;

@@ -445,7 +445,7 @@ fn large_snapshots_are_written_and_received_with_a_sync_after_every_4_mib() {
 #[test]
 fn the_writer_pauses_for_as_long_as_it_has_worked() {
     const WORK: Duration = Duration::from_millis(100);
-    /// A view that needs `WORK` for its first 4 MiB.
+    /// A view that takes the time `WORK` to write its first 4 MiB.
     struct Slow;
     impl SnapshotView for Slow {
         fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {

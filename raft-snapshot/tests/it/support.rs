@@ -13,7 +13,7 @@ use raft_core::testing::draw::draw;
 use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use raft_snapshot::{OpenError, OpenReport, Options, SnapshotFiles};
 
-/// The folder of stores on a simulated disk. Its parent folder is durable.
+/// The folder of the store under test, on a simulated disk. Its parent folder is durable.
 pub(crate) const DIR: &str = "/data/snapshots";
 
 /// Pages and chunks that are small enough to split a state of a few hundred bytes.

@@ -21,15 +21,17 @@ use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
 use raft_log::{LogOptions, LogThread, SegmentedLog, create, open};
 
 const ROUNDS: usize = 7;
-/// In each round, each log gets this many turns. Short turns spread a slow phase of the disk over all logs.
+/// The logs take turns at writing, and each log gets this many turns per round. The turns are short, so that
+/// a temporary slowdown of the disk affects all logs alike.
 const TURNS: usize = 5;
 const TURN: Duration = Duration::from_millis(100);
-/// The number of turns before the measurement. They last long enough for raft-log to start reusing segments.
+/// The number of unmeasured turns at the start. In this time, raft-log begins to reuse its segment files.
 const WARM_UP: usize = 80;
-/// The logs remove old entries after this many writes, and keep as many.
+/// After every `KEPT` writes, a log removes old entries and keeps the newest `KEPT` entries.
 const KEPT: u64 = 1024;
 
-/// Writes for one [`TURN`], and returns the total number of durable writes so far.
+/// A function that writes to one log for the duration of one [`TURN`]. It returns the total number of durable
+/// writes so far.
 type Turn = Box<dyn FnMut(Instant) -> u64>;
 
 struct Entries;
@@ -42,7 +44,8 @@ impl MessageExt for Entries {
     }
 }
 
-/// raft-engine writes on the threads of its callers, so each write in flight has its own thread and log.
+/// Benchmarks raft-engine. Its writes block the calling thread, so the benchmark uses `in_flight` threads,
+/// each with its own Raft group.
 fn engine(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
     let dir = folder.to_str().expect("a UTF-8 path").to_owned();
     let config = Config {
@@ -101,7 +104,7 @@ fn durable(events: &Receiver<LogEvent>) -> u64 {
     }
 }
 
-/// The caller does all work of the log on its own thread, like a caller of raft-engine.
+/// Benchmarks raft-log without a background thread: the calling thread does all I/O, as with raft-engine.
 fn stepped(folder: &Path, payload: Vec<u8>) -> Turn {
     let ((mut log, events), mut written) = (new_log(folder), 0);
     Box::new(move |end| {

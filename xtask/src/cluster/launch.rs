@@ -1,4 +1,4 @@
-//! Starts nodes and waits until they are ready. If that fails, it stops the nodes that it started.
+//! Starts nodes and waits until they are ready. A failed launch stops its nodes again.
 //!
 //! Invariant (own-starts): a failed launch stops the processes that it started, and no others.
 

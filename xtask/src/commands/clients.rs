@@ -168,7 +168,7 @@ impl Workshop {
         Ok(status.success())
     }
 
-    /// The environment variables for a client: its programs, and the cluster.
+    /// The environment variables that tell a client where to find its programs and the cluster.
     fn variables(&self, client: &Client) -> Result<[(&'static str, OsString); 6]> {
         let own = client.needs.iter().map(|folder| self.dir.join(folder).join("bin"));
         let others = env::var_os("PATH").unwrap_or_default();

@@ -22,7 +22,7 @@ const CALLERS: &str = "16";
 const SECONDS: &str = "2";
 /// The fault happens this long after the start of `kvctl bench`, which warms up for half a second.
 const FAULT_AFTER: Duration = Duration::from_millis(900);
-/// The measurement fails if the nodes have not caught up with a leader within this time.
+/// The measurement fails unless the cluster has a leader and all nodes have caught up within this time.
 const REPAIR_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]

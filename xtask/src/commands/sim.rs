@@ -35,7 +35,7 @@ impl Args {
     }
 }
 
-/// Runs the simulator that `cargo xtask test` has built. It is as fast as a release build.
+/// Runs the simulator that `cargo xtask test` has built. That build runs as fast as a release build.
 pub(crate) fn simulate_tested(programs: &Path, args: &Args) -> Result<ExitCode> {
     command::status(Command::new(programs.join("examples/sim")).args(&args.arguments))
 }

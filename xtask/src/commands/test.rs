@@ -43,8 +43,8 @@ struct Count {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let begin = Instant::now();
-    // Builds programs and tests together, with the profile of the tests. The tests then find all
-    // programs, including those of crates without tests.
+    // Build programs and tests together, with cargo's `test` profile. The tests can then start any program,
+    // even one whose crate has no tests.
     let mut build = command::cargo(["build", "--profile", "test", "--all-features"]);
     build.args(selection(&with_programs(&args.packages))).args(["--bins", "--tests", "--examples"]);
     command::run(&mut build)?;
@@ -79,8 +79,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(if success && simulated { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns the packages to build. The tests of kv-service and kv-client start the programs of both
-/// crates.
+/// Returns the packages to build. Selecting kv-service or kv-client adds the other crate too, because their
+/// tests start the programs of both.
 fn with_programs(packages: &[String]) -> Vec<String> {
     const PROGRAMS: [&str; 2] = ["kv-service", "kv-client"];
     let mut packages = packages.to_vec();

@@ -29,8 +29,7 @@ pub(crate) struct Planted {
 }
 
 impl Copy {
-    /// Copies the crates to the target folder, plants all bugs, and builds the simulator and the
-    /// exploration.
+    /// Copies the crates to the target folder, inserts all bugs, and builds the examples `sim` and `explore`.
     ///
     /// # Errors
     /// An edit of a catalogue does not match the source, or the copy cannot be written or built.
@@ -66,8 +65,8 @@ impl Copy {
             command::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
         build.args(["--example", "sim", "--example", "explore"]).current_dir(&folder);
         // The build uses the target folder of the workspace, which already contains most dependencies. The
-        // next build of raft-core overwrites the programs in this folder, so the loop below copies them to
-        // `folder`.
+        // next build of raft-core overwrites the programs in the target folder, so the loop below copies them
+        // to `folder`.
         command::run(build.env("CARGO_TARGET_DIR", &target))?;
         for program in ["sim", "explore"] {
             let built = target.join("debug/examples").join(program);
@@ -104,7 +103,7 @@ fn wrong(home: &str, fault: &Fault) -> anyhow::Error {
     anyhow!("{}:{}: {}", catalogue(home), fault.line, fault.what)
 }
 
-/// Returns the edits in the crate `home` by file, with the numbers of their bugs.
+/// Returns the edits for the crate `home`, grouped by file. Each edit comes with the number of its bug.
 fn edits_by_file<'a>(home: &str, bugs: &'a [Planted]) -> BTreeMap<PathBuf, Vec<(usize, &'a Edit)>> {
     let mut files: BTreeMap<PathBuf, Vec<(usize, &Edit)>> = BTreeMap::new();
     for (planted, number) in bugs.iter().zip(1..).filter(|(planted, _)| planted.home == home) {

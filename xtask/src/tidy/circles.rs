@@ -46,8 +46,8 @@ fn circles(tree: &Tree, name: &str) -> Vec<Finding> {
             }
         }
     }
-    // Every cycle has at least one import with `from < to` in alphabetical order. Reporting only these
-    // imports finds every cycle with fewer duplicates.
+    // Every cycle has at least one import with `from < to` in alphabetical order. Report only these imports:
+    // every cycle is still reported, but with fewer duplicates.
     let closes = |(from, to): &(Module, Module)| from < to && reaches(&imports, to, from);
     let closing = imports.iter().filter(|(edge, _)| closes(edge));
     let finding = |((from, to), (path, line)): (&(Module, Module), &(&str, usize))| {

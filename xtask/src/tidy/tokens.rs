@@ -196,7 +196,7 @@ pub(crate) fn paths(stream: &TokenStream) -> Vec<NamePath> {
 
 /// The state of [`paths`] within one group of tokens.
 struct PathWalk {
-    /// The path before the braces of a `use`.
+    /// The path before the braces of a `use`: `a` in `use a::{b, c}`.
     prefix: Vec<String>,
     path: Vec<String>,
     /// Whether the next name belongs to `path`.

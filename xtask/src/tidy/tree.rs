@@ -161,7 +161,7 @@ impl SourceFile {
         name == Some("tests.rs") || folders.iter().any(|folder| ["tests", "benches"].contains(folder))
     }
 
-    /// The possible paths of modules that this file declares, without `.rs`.
+    /// The possible file paths, without `.rs`, of the modules `names` that this file declares.
     fn module_paths(&self, names: &[String]) -> Vec<String> {
         let (folder, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
         let stem = file.trim_end_matches(".rs");

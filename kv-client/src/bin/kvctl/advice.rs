@@ -44,8 +44,8 @@ pub(crate) fn of(asked: &[Asked]) -> String {
         );
     }
     let leader = answers().find(|status| status.role == Role::Leader);
-    // If there is a leader, the advice reports only the leader's problem (its `note`). Without a leader, a
-    // problem on any voter can be the cause.
+    // If there is a leader, the advice reports only the leader's problem (its `note`). Without a leader, the
+    // advice reports the problem of any voter, because that problem may prevent an election.
     let matters = |status: &&NodeStatus| match leader {
         Some(leader) => status.node_id == leader.node_id,
         None => voters.iter().any(|voter| voter.node_id == status.node_id),

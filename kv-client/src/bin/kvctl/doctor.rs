@@ -36,15 +36,15 @@ const USUAL_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest tolerated difference between a node's clock and this machine's clock, in milliseconds.
 const CLOCK_DIFFERENCE: u64 = 1000;
 
-/// The minimum number of latency samples for a quantile. If a node records fewer during this
-/// command, the command uses all samples since the start of the node.
+/// The minimum number of latency samples needed to compute a quantile. If a node records fewer samples while
+/// `doctor` runs, `doctor` uses all samples since the start of the node.
 const ENOUGH: u64 = 10;
 
 /// The pause between two test writes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The key for test writes. Each test write deletes this key on the condition that the key is absent, so the
-/// write goes through the log but never changes any data.
+/// The key for test writes. A test write must go through the log without changing any data. It is therefore a
+/// conditional delete that runs only if this key does not exist.
 const PROBE: &str = "kvctl doctor";
 
 #[derive(Debug, Args)]
@@ -240,8 +240,8 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
     (!is_equal).then(|| list.collect::<Vec<_>>().join(", "))
 }
 
-/// Examines the connection from the leader to a member. A slow round trip is not reported if CPU starvation
-/// explains it, because a starved node answers late even over a fast network.
+/// Examines the connection from the leader to a member. A slow round trip is not reported if either node gets
+/// too little CPU time, because such a node answers late even over a fast network.
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
         let problem = "the node lacks acknowledged entries: its disk lost data, or its folder is an old copy";
@@ -330,7 +330,8 @@ mod tests {
         slow(&mut network[0], times::QUORUM);
         assert!(problems(&network)[1].contains("in the stage \"quorum\""));
 
-        // A node starved of CPU time also syncs and answers slowly. Only the root cause must be reported.
+        // A node with too little CPU time also syncs and answers slowly. `doctor` must report only the lack
+        // of CPU time, which causes the other symptoms.
         let mut starved = cluster();
         starved[0].after.members[1].round_trip_micros = Some(90_000);
         slow(&mut starved[2], times::SYNC);

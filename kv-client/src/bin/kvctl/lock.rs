@@ -110,8 +110,8 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
     if let Some(lock) = taken? {
         return Ok(lock);
     }
-    // The timeout can mean that the lock is taken, or that the cluster is unavailable. This read
-    // fails in the second case, so `kvctl` reports the right cause.
+    // The wait has timed out, either because the lock is taken or because the cluster is unavailable. This
+    // read fails if the cluster is unavailable, so `kvctl` reports the right cause.
     client.winner(args.name.as_bytes()).await?;
     Err(LockTaken.into())
 }

@@ -55,9 +55,9 @@ fn once(global: &Global, command: Command) -> Result<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let done = runtime.block_on(async {
-        // A session lets the client retry a write without applying it twice. Without one, a lost reply leaves
-        // the outcome unknown. That is acceptable for a put, which the user can safely repeat, but not for
-        // commands such as an increment.
+        // A session lets the client retry a write without applying it twice. Without a session, a lost reply
+        // leaves the outcome unknown. The user can safely repeat a put in that case, but commands such as an
+        // increment need a session.
         let exactly_once = matches!(
             command,
             Command::Append(_)

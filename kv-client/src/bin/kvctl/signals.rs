@@ -33,8 +33,9 @@ impl Signals {
         Ok(Self { interrupt, terminate, exclusive: None })
     }
 
-    /// Creates a receiver that has priority: until it is dropped, `next` does not return on any other
-    /// `Signals` value. This keeps `kvctl shell` from exiting while `lock` waits for the user's command.
+    /// Creates a receiver that has priority over all other `Signals` values. Their calls of `next` wait until
+    /// this receiver is dropped, even if a signal has arrived. This keeps `kvctl shell` from exiting while
+    /// `lock` waits for the user's command.
     pub(crate) async fn exclusive() -> io::Result<Self> {
         Ok(Self { exclusive: Some(EXCLUSIVE.write().await), ..Self::new()? })
     }

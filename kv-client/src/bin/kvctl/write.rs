@@ -141,8 +141,8 @@ fn at_revision(revision: Option<u64>) -> Expect {
     revision.map_or(Expect::Anything, Expect::ModRevision)
 }
 
-/// Prints the result of a write. `made` is the write's numeric result with its JSON field name, such as the
-/// new length after an append. Without such a number, the table format prints the new revision.
+/// Prints the result of a write. `made` holds a JSON field name and the number that the write returns, such
+/// as the new length after an append. If `made` is `None`, the table format prints the new revision.
 fn print<T>(
     output: Option<Format>,
     response: &Response<T>,

@@ -71,7 +71,7 @@ impl Caller {
             2 => Transaction::of(append),
             3 | 4 => Transaction::of(increment(counter.as_bytes(), delta)),
             5 | 6 => return self.swap(&value),
-            // Tests atomicity. The increment fails if the key `list` is not empty, because its value is not a
+            // Tests atomicity. The increment fails if the list contains items, because a list is not a
             // number. The store must then also discard the put in the same transaction.
             7 => Transaction::of(put).then(increment(list.as_bytes(), delta)),
             8 | 9 => {

@@ -31,8 +31,7 @@ pub(super) fn run(number: usize, mut rng: Rng, shared: &Arc<Shared>) -> Record {
         let runtime = runtime.expect("the system has threads and files for a runtime");
         let recorder = Recorder::new(number, PATIENCE, shared);
         record.calls.extend(runtime.block_on(live(recorder, &mut rng)));
-        // All tasks of the client end together with the runtime, as after a crash of the client's
-        // process.
+        // Dropping the runtime here ends all tasks of the client, as a crash of its process would.
     }
     record
 }

@@ -50,8 +50,8 @@ impl Owner {
         let mut lease = Lease { owner, id, ttl, renewed, left: renewed, revoked: None, missing: None };
         self.set_keys(id).await;
         for _ in 0..self.rng.below(MAX_RENEWALS) {
-            // The pause is 20% to 60% of the TTL. The longer pauses test renewals that arrive after the
-            // leader has written the lease's deadline to the log.
+            // The pause is 20% to 60% of the TTL. After half of the TTL without a renewal, the leader writes
+            // the lease's deadline to the log. The longer pauses test renewals that arrive later.
             sleep(ttl * (2 + self.rng.below(5) as u32) / 10).await;
             self.renew(&mut lease).await;
             if lease.missing.is_some() || self.recorder.shared.is_stopped() {

@@ -3,7 +3,7 @@
 //! Every answer contains the revision of the store at which the call took effect. So the judge does
 //! not search for a valid order of the calls, but sorts the calls by their revisions. Among the
 //! calls with the same revision, the call that has created the revision comes first. The calls that
-//! have changed nothing follow, in the order of their starts. Then the judge verifies this order:
+//! have changed nothing follow, in the order in which they began. Then the judge verifies this order:
 //!
 //! 1. **The order explains all answers.** A model executes the calls one at a time. At each
 //!    revision, the model must have the same keys as the history of the store. For each call, the
@@ -12,18 +12,18 @@
 //!    revision is not lower than the revision of the other call. If the later call has changed the
 //!    store, its revision is higher.
 //!
-//! A run is strictly serializable if such an order exists. Rule 2 compares only revisions, but it also
-//! covers calls with the same revision. The call that created the revision can come first: by rule 2, none of
-//! the other calls ended before it began. The other calls change nothing, so their order does not affect their
-//! answers.
+//! A run is strictly serializable if such an order exists. Calls with the same revision need no further check
+//! of their order. By rule 2, none of them ended before the call that created the revision began. So placing
+//! that call first agrees with real time. The other calls change nothing, so their order does not affect
+//! their answers.
 //!
-//! Exactly one call has created each revision. If no answer contains the revision, a write with an unknown
-//! outcome must have created it. Every write uses a unique value, so at most one call matches the changes at
-//! that revision. The judge matches each write with an unknown outcome to at most one revision. It never
-//! matches a write that was reported as not applied.
+//! With the exceptions below, exactly one call has created each revision. If no acknowledged write has
+//! created a revision, a write with an unknown outcome must have created it. Every write uses a unique value,
+//! so at most one call matches the changes at that revision. The judge matches each write with an unknown
+//! outcome to at most one revision. It never matches a write that was reported as not applied.
 //!
-//! Some revisions are not created by a recorded call: the end of a lease deletes keys, and each
-//! candidate for a lock creates a key.
+//! Some revisions are not created by a recorded call: the end of a lease deletes keys, and each client that
+//! queues for the lock creates a key.
 //!
 //! Serializable reads may be stale. For them, rule 2 (real-time order) applies only among reads that the same
 //! node answered without a restart in between.
@@ -40,7 +40,7 @@ use crate::record::{Call, Changes, History, Outcome, Pairs, Record, Source, desc
 
 const EXISTING: Lease = Lease { ttl_ms: 0, granted: 0, deadline: 0 };
 
-/// Returns the violations. The function needs about 10 µs for each call.
+/// Returns the violations. The check takes about 10 µs per recorded call.
 pub(super) fn judge(Record { calls, history, .. }: &Record) -> Vec<String> {
     let mut sources: BTreeMap<Source, Vec<&Call>> = BTreeMap::new();
     for call in calls {

@@ -2,11 +2,12 @@
 //!
 //! The history of the store contains no times, but the answers to calls show when a revision was
 //! created. If an answer contains revision `r`, then `r` existed when the call ended. If an answer
-//! contains a revision before `r`, then `r` did not exist when the call began.
+//! contains a revision before `r`, then `r` did not exist when the call began. The judge uses these bounds to
+//! check that each lease ends:
 //!
 //! 1. **Not too early.** A lease exists for its time to live after each renewal.
-//! 2. **Not too late.** A lease that is not renewed ends after its time to live. Each new leader can extend
-//!    the lease by one more time to live. Time in which the cluster does not serve requests does not count.
+//! 2. **Not too late.** A lease that is not renewed ends after its time to live. Each new leader can restart
+//!    the lease's time to live. Time in which the cluster does not serve requests does not count.
 //! 3. **Completely.** No key is added to a lease that has ended. (The module `calls` verifies that
 //!    all keys of a lease are deleted at the same revision.)
 

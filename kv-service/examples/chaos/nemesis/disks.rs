@@ -112,8 +112,8 @@ impl Nemesis {
         files.sort();
         let path = &files[self.below(files.len())];
         let mut bytes = fs::read(path)?;
-        // Only bytes that are not 0 are changed, because most zeros belong to preallocated log
-        // space, which holds no data.
+        // The bit is flipped in a non-zero byte, because most zero bytes are preallocated log space that
+        // holds no data.
         let used: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
         if !used.is_empty() {
             let at = self.pick(&used);

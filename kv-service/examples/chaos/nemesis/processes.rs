@@ -1,5 +1,4 @@
-//! Faults of processes: a fault kills a process, suspends it, or suspends it many times for a short
-//! time.
+//! Faults that kill a process, suspend it once, or suspend it briefly many times.
 
 use std::thread::sleep;
 use std::time::Instant;
@@ -60,7 +59,7 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Injects two faults that overlap. A majority of the members runs most of the time.
+    /// Injects two faults that overlap. The cluster loses its majority only briefly, if at all.
     pub(crate) fn overlap(&mut self) -> Result<()> {
         let (leader, name) = self.choose(Target::Leader)?;
         match self.rng.below(3) {

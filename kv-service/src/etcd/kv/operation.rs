@@ -80,8 +80,9 @@ fn comparison(compare: &Compare) -> Result<Comparison<'_>, Status> {
         | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
         _ => 0,
     };
-    // The store compares unsigned numbers, so a negative operand becomes a huge `u64`. That reverses its
-    // order relative to a key's version, revisions and lease. Swapping `Less` and `Greater` compensates.
+    // The store compares unsigned numbers, so a negative operand becomes a huge `u64`. The operand
+    // is then greater than a key's version, revisions and lease id, although it should be less.
+    // Swapping `Less` and `Greater` restores the correct result.
     let is_negative = number < 0;
     let relation = match known(compare.result, "invalid compare result")? {
         CompareResult::Equal => Relation::Equal,
@@ -169,9 +170,9 @@ pub(super) fn response(
     responses(request, done, newest, &mut revision)
 }
 
-/// Converts the results of a transaction or of a nested transaction. `revision` goes into the header of each
-/// result. It starts as the revision before the transaction, and becomes `newest` at the first operation that
-/// changes the store.
+/// Converts the results of a transaction or of a nested transaction. `revision` goes into the
+/// header of each result. `revision` starts as the store's revision before the transaction, and
+/// becomes `newest` at the first operation that changes the store.
 fn responses(
     request: &TxnRequest,
     done: TransactionResult,

@@ -138,7 +138,8 @@ impl Long {
         self.head.more = follows;
         self.head.count = count;
         if self.needs_total {
-            // Recounts the keys, because `self.store` may be newer than the state that `read` counted.
+            // Counts the keys again, because `self.store` is a copy that was made after the
+            // function `read` counted them. The count may have changed in between.
             let counting =
                 RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
             self.head.count = self.store.range(&counting).total.cast_signed();
@@ -265,8 +266,8 @@ impl Pages {
         Ok(Some((kvs, more)))
     }
 
-    /// Reads the keys from the position `at` on, up to the limits of a page. Returns the position of
-    /// the next key.
+    /// Reads one page of key-value pairs, starting at `keys[at]`. Returns the pairs and the index
+    /// of the first key that was not read.
     fn named(&self, keys: &[Bytes], mut at: usize, limit: usize) -> (Vec<KeyValue>, usize) {
         let (mut kvs, mut bytes) = (Vec::new(), 0);
         while let Some(key) = keys.get(at).filter(|_| kvs.len() < limit && bytes <= MAX_PAGE_BYTES) {

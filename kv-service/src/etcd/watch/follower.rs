@@ -125,9 +125,10 @@ impl Follower {
                         Some(turn) => turn,
                         None if answered.data.is_empty() => self.turn().await,
                         None => {
-                            // Another watch holds the stream's send lock. The data in `answered` counts
-                            // towards the stream's limit of unsent bytes, so keeping it could block that
-                            // watch. This watch drops the data, and reads it again once it has the lock.
+                            // Another watch holds the stream's send lock. The data in `answered`
+                            // counts towards the stream's limit of unsent bytes, and the lock
+                            // holder cannot continue while that limit is exceeded. So this watch
+                            // drops the data, and reads it again once it has the lock.
                             drop(answered.data);
                             self.kept_turn = Some(self.turn().await);
                             continue;

@@ -53,8 +53,8 @@ impl Ranges {
     pub(super) fn add(&mut self, start: Vec<u8>, end: Vec<u8>, id: u64, is_wanted: impl Fn(u64) -> bool) {
         let end = if end.is_empty() { End::Never } else { End::Before(end) };
         let mut sorted = vec![Range { start, end, id }];
-        // Removed ranges are freed only by a merge, and large trees are rarely merged. So all trees
-        // are merged once the number of added ranges reaches the size of the largest tree.
+        // Only a merge frees removed ranges, and large trees are rarely merged. To bound the wasted memory,
+        // all trees are merged once the number of added ranges reaches the size of the largest tree.
         let all = self.trees.first().is_some_and(|largest| self.added >= largest.sorted.len());
         self.added = if all { 0 } else { self.added + 1 };
         while let Some(tree) = self.trees.pop_if(|tree| all || tree.sorted.len() <= 2 * sorted.len()) {

@@ -32,7 +32,7 @@ pub(in crate::store) struct Changes {
     oldest: u64,
     /// The estimated memory of all changes that were ever added, in bytes.
     added: u64,
-    /// The part of `added` that is free again.
+    /// The part of `added` that has already been freed.
     released: u64,
 }
 
@@ -140,15 +140,16 @@ impl Changes {
         self.ends.push(End { position: self.changes.end(), added: self.added });
     }
 
-    /// Computes the `earlier` links of new changes. Until then, such a link equals `previous`, so
-    /// searches are correct but skip nothing.
+    /// Computes the `earlier` links of new changes. Before this call, `earlier` equals `previous`,
+    /// so searches are correct but skip nothing.
     fn link(&mut self, positions: Range<u64>) {
-        // Older changes are rarely in the processor's cache.
+        // Prefetches the older changes for the loop below, because they are rarely in the processor's cache.
         let links = positions.clone().filter_map(|position| self.last_two_links(position));
         prefetch::load(links.map(|(_, earlier)| earlier.skipped));
         for position in positions {
-            // If the last two links skip the same number of changes, the new link skips the changes of
-            // both. So the lengths of the links are the digits of a skew binary number.
+            // The previous change has an `earlier` link, and the target of that link has one too.
+            // If both links skip the same number of changes, the new link jumps to the target of
+            // the second. This scheme (skew-binary jump pointers) gives searches in O(log n).
             if let Some((last, &Change { earlier, skipped, .. })) = self.last_two_links(position)
                 && last.skipped == skipped
                 && let Some(Some(change)) = self.changes.get_mut(position)
@@ -228,7 +229,7 @@ impl Changes {
     /// Returns the position of the change of `key` at `revision`, or [`NOWHERE`] if it is compacted.
     fn position(&self, revision: u64, key: &[u8]) -> u64 {
         let Range { start, end } = self.positions(revision);
-        // If the revision has only one change, the search reads no key.
+        // The search starts at `start + 1`, so it compares no keys if the revision has only one change.
         if start == end { NOWHERE } else { self.first_after(start + 1..end, key) - 1 }
     }
 

@@ -1,8 +1,8 @@
 //! Loads data into the processor's cache before the store needs it. Prefetching changes no result.
 //!
-//! In a large store, a put waits for about ten cache misses, and each miss depends on the previous one. The
-//! misses of different keys are independent. So if a short loop takes the same step for many keys, the
-//! processor overlaps their misses.
+//! In a large store, a put waits for about ten cache misses, and each miss depends on the previous
+//! one. The misses of different keys are independent. So this module performs each step of the
+//! lookup for many keys in one short loop, which lets the processor overlap their misses.
 
 use std::hint::black_box;
 use std::iter;
@@ -23,7 +23,7 @@ const LINE_BYTES: usize = 64;
 /// The number of prefetched cache lines of a value. The processor itself prefetches the rest of a long value.
 const VALUE_LINES: usize = 6;
 
-/// Computes the numbers, so that the processor loads the data that they come from.
+/// Consumes the iterator and discards the numbers. Computing them loads their source data into the cache.
 pub(super) fn load(numbers: impl Iterator<Item = u64>) {
     black_box(numbers.fold(0, |all, number| all | number));
 }
@@ -57,7 +57,7 @@ impl Keys {
         }
         let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, AT_ONCE>>());
         values(versions.iter().copied());
-        // A put looks up the position of the old version's revision in the history.
+        // A put also looks up the old version's revision in the history. `count_after` loads the same data.
         load(versions.iter().map(|version| self.changes.count_after(version.revision()) as u64));
     }
 }

@@ -8,9 +8,9 @@ use triomphe::Arc;
 /// The number of items in a chunk.
 const CHUNK: usize = 256;
 
-/// A queue in which each item keeps its position number when earlier items are removed. A clone and the
-/// access to an item take constant time. The first change after a clone copies one chunk, and one pointer for
-/// each other chunk.
+/// A queue in which each item keeps its position number when earlier items are removed. Cloning the
+/// queue and accessing an item take constant time. The first change after a clone copies one chunk,
+/// and one pointer for each other chunk.
 ///
 /// Invariant (chunks): the first chunk is the one for the position `start`. All slots outside of
 /// `start..end` contain the default value.

@@ -41,8 +41,8 @@ enum Node {
     Branch(Arc<Slots<Child>>),
 }
 
-/// Invariant (bound): `bound` is not greater than any key or bound in `node`. It is greater than all
-/// keys before `node`.
+/// Invariant (bound): `bound` is not greater than any key or bound in `node`. `bound` is greater
+/// than all keys to the left of `node` in the tree.
 #[derive(Clone, Debug)]
 struct Child {
     bound: Arc<[u8]>,
@@ -72,8 +72,9 @@ impl Tree {
         }
     }
 
-    /// Loads the paths to at most [`AT_ONCE`] keys into the processor's cache, one level of the tree after
-    /// the other. Returns the versions that the keys probably have.
+    /// Loads the paths to at most [`AT_ONCE`] keys into the processor's cache, one level of the
+    /// tree after the other. Returns a guess of each key's version. A guess can be wrong, because
+    /// the search compares only a few bytes of each key.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&Version, AT_ONCE> {
         let mut paths: ArrayVec<_, AT_ONCE> = keys.iter().map(|key| (*key, &self.root)).collect();
         let mut versions = ArrayVec::new();
@@ -93,8 +94,8 @@ impl Tree {
         versions
     }
 
-    /// Stores the version that `create` returns for the current version of `key`. Returns the old
-    /// and the new version.
+    /// Calls `create` with the current version of `key`, and stores the result as the new version.
+    /// Returns the old and the new version.
     pub(super) fn set(
         &mut self,
         key: &[u8],
@@ -214,7 +215,8 @@ impl Node {
     ) -> (Option<Version>, Version) {
         match self {
             Self::Leaf(versions) => {
-                // A copy of the leaf changes the reference count of each version.
+                // `make_mut` copies a shared leaf, which increments the reference count of each
+                // version. So the versions are prefetched first.
                 if !versions.is_unique() {
                     prefetch::metadata(versions.iter());
                 }

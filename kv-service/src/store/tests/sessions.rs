@@ -73,7 +73,7 @@ fn acknowledged_replies_are_removed() {
     }
     let full = snapshot(&store).len();
     append(&mut store, session, SESSION_WINDOW, SESSION_WINDOW);
-    // The last request adds a change with the new value to the history, and so to the snapshot.
+    // The snapshot loses the acknowledged replies, but gains the history record of the last append.
     let (reply_bytes, change_bytes) = (55, 45 + SESSION_WINDOW as usize + 1);
     assert_eq!(snapshot(&store).len(), full + change_bytes - reply_bytes * (SESSION_WINDOW as usize - 1));
 }

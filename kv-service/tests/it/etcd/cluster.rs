@@ -126,7 +126,7 @@ async fn a_snapshot_contains_the_whole_store_and_its_checksum() {
         left = Some(remaining_bytes);
     }
     assert_eq!(left, Some(0));
-    // `etcdctl` assumes a trailing checksum only if the file is 32 bytes longer than a multiple of 512.
+    // `etcdctl` recognises the 32-byte checksum at the end only if the rest is a multiple of 512 bytes.
     assert_eq!(file.len() % 512, 32);
     let (content, hash) = file.split_at(file.len() - 32);
     assert_eq!(Sha256::digest(content)[..], *hash);

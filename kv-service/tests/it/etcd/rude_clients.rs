@@ -63,8 +63,8 @@ async fn many_unread_reads_need_little_memory() {
         let rude = rude.clone();
         reads.spawn(async move { rude.begin::<_, RangeResponse>("etcdserverpb.KV/Range", get("key")).await });
     }
-    // The node sends response headers only with the first bytes of the body. The client reads no
-    // bodies, so the node stops answering, and most of these calls wait.
+    // The client reads no response bodies, so the node soon stops sending them. `begin` waits for the
+    // response headers, which the node sends only together with the body. So most of these calls wait.
     let mut begun = Vec::new();
     let all = async {
         while let Some(read) = reads.join_next().await {

@@ -122,8 +122,8 @@ impl Configuration {
     pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
         if found > limit {
-            // Each change names a different member, and a joint configuration also lists the removed members.
-            // So this many changes would exceed the member limit.
+            // The joint configuration must list every member that a change names, even a removed one. Each
+            // change names a different member, so the configuration would exceed the member limit.
             return Err(ChangeError::TooManyMembers { found, limit });
         }
         let requested = self.requested(changes)?;

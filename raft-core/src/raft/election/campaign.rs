@@ -62,8 +62,8 @@ impl Campaign {
             return;
         }
         self.ask_again_at = server.now + server.options.heartbeat_interval;
-        // A candidate holds back its first requests until its vote for itself is durable. Before then, there
-        // is nothing to repeat.
+        // A candidate holds back its first requests until its vote for itself is durable. Until then, it has
+        // sent no request that it could repeat.
         if server.vote_is_durable() {
             self.ask_all(server);
         }

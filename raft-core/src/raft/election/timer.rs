@@ -30,8 +30,8 @@ impl ElectionTimer {
     pub(in crate::raft) fn started(now: Time, options: &Options, rng: &mut Rng) -> Self {
         let spread = u64::try_from(options.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         let jitter = Duration::from_nanos(rng.below(spread));
-        // `has_run_out` adds one heartbeat interval later, so it is subtracted here. The subtraction cannot
-        // underflow: `Options::validate` limits the interval to half of the election timeout.
+        // The first stage is one heartbeat interval shorter, because `has_run_out` adds that interval as the
+        // second stage. `Options::validate` limits the interval, so the subtraction cannot underflow.
         let until_warning = options.election_timeout - options.heartbeat_interval + jitter;
         Self { expires_at: now + until_warning, has_warned: false }
     }

@@ -4,9 +4,10 @@
 //! hangs or is full, when it has lost log entries, or when it is no longer a voter.
 //!
 //! First the target of the transfer, the *successor*, confirms in a heartbeat response that it can lead. The
-//! leader then refuses proposals, and sends the successor all missing entries and `TimeoutNow`, which makes
-//! the successor campaign at once. The leader continues to lead until the successor has won. If the successor
-//! has not won within an election timeout, the leader gives up the transfer and accepts proposals again.
+//! leader then refuses proposals and sends the successor all missing entries. Finally it sends `TimeoutNow`,
+//! which makes the successor campaign at once. The leader continues to lead until the successor has won. If
+//! the successor has not won within an election timeout, the leader gives up the transfer and accepts
+//! proposals again.
 
 use crate::error::TransferError;
 use crate::membership::quorum::VoteResult;
@@ -17,9 +18,9 @@ use crate::raft::{Raft, Server};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
-/// After a failed leadership transfer, the leader does not pick the same successor for an automatic transfer
-/// for this many election timeouts. The leader refuses proposals during a transfer, so failed transfers must
-/// be rare.
+/// After a leadership transfer to a peer has failed, automatic transfers skip that peer for this many
+/// election timeouts. Frequent retries would block clients, because the leader refuses proposals during a
+/// transfer.
 const PASSED_OVER: u32 = 10;
 
 /// A transfer of leadership that has not ended yet.
@@ -95,8 +96,8 @@ impl Leader {
     ///
     /// Invariant (order-lapses): a `TimeoutNow` message has expired by the time the leader gives up the
     /// transfer. The expiry time is on the successor's clock: `response.clock` plus the time left for the
-    /// transfer. That clock has advanced since the response was sent, so the expiry is early rather than
-    /// late.
+    /// transfer. `response.clock` is already slightly old when it arrives, so the message expires a little
+    /// before the leader gives up.
     pub(in crate::raft) fn note_readiness(
         &mut self,
         server: &Server,
@@ -159,8 +160,8 @@ impl Leader {
         if !must_leave && !server.disk_is_full {
             return;
         }
-        // A successor with a nearly full disk is acceptable only if this leader has a worse problem
-        // (`must_leave`). Such a successor can at least apply commands that delete data.
+        // The leader accepts a successor with a nearly full disk only if its own problem is worse than a full
+        // disk (`must_leave`). That successor can still commit commands that delete data.
         let is_welcome = |progress: &Progress| {
             server.now >= progress.passed_over_until && (must_leave || !progress.disk_is_full)
         };
@@ -189,8 +190,8 @@ impl Progress {
     }
 
     /// Predicts the last entry of the peer's log after replication has finished. The result is usually the
-    /// entry at `last_sendable`. If the leader's log is damaged, the peer may already have a more up-to-date
-    /// entry. The result is then `votes_from`, which is the peer's own report of its last entry.
+    /// entry at `last_sendable`. If the leader's log is damaged, the peer may already have entries that the
+    /// leader cannot send. The result is then the last entry that the peer has reported (`votes_from`).
     fn last_entry(&self, server: &Server) -> EntryId {
         let index = self.last_sendable(server);
         let sent = server.terms.term_at(index).map(|term| EntryId::new(term, index));
@@ -215,8 +216,8 @@ impl Server {
     /// Whether this node would campaign if it received `TimeoutNow`.
     ///
     /// The node refuses if its disk has stalled for half an election timeout. A leader starts a transfer only
-    /// after its own disk has stalled for a whole election timeout. The followers' shorter limit prevents a
-    /// useless transfer when all disks stall at the same time.
+    /// after its own disk has stalled for a whole election timeout. So if all disks stall at the same time,
+    /// the followers already refuse, and no useless transfer takes place.
     pub(in crate::raft) fn can_take_over(&self) -> bool {
         self.may_campaign() && !self.disk_lags(self.options.election_timeout / 2)
     }

@@ -6,9 +6,9 @@
 //! leader. The *floor* is the last entry that the node may ever have acknowledged.
 //!
 //! Invariant (no-ack-over-hole): a node that has lost entries acknowledges and applies only the entries
-//! before the first lost one. Until the log is complete again, the node neither campaigns nor accepts
-//! leadership. The node votes only for candidates whose last entry is at least as up-to-date as the floor. If
-//! the node does not know the floor, it never votes.
+//! before the first lost one. Until the log is complete again, the node does not campaign, even in a
+//! leadership transfer. The node votes only for candidates whose last entry is at least as up-to-date as the
+//! floor. If the node does not know the floor, it never votes.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -48,10 +48,10 @@ impl Damage {
         self.holes.is_empty() && self.floor_above(last) == Some(last)
     }
 
-    /// Returns the last entry that this node may have acknowledged. That is the log's last entry, `last`,
-    /// unless the log has lost a more up-to-date one. A candidate gets this node's vote only if its last
-    /// entry is at least as up-to-date as the result. Returns `None` if the node must never vote again,
-    /// because it does not know which entries it has lost.
+    /// Returns the last entry that this node may have acknowledged. This is normally `last`, the last entry
+    /// of the log. If the log has lost entries at its end, the result can be one of the lost entries. A
+    /// candidate gets this node's vote only if its last entry is at least as up-to-date as the result.
+    /// Returns `None` if the node must never vote again, because it does not know which entries it has lost.
     pub(crate) fn floor_above(&self, last: EntryId) -> Option<EntryId> {
         match self.floor {
             VoteFloor::LastEntry => Some(last),

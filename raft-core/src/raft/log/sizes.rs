@@ -28,14 +28,15 @@ impl LogSizes {
     }
 
     /// Records that the log has removed the entries from `from` on. `total` is reset to the last sample
-    /// before `from`. This undercounts slightly, by the entries between that sample and `from`.
+    /// before `from`. `total` is then slightly too low, because it omits the entries between that sample and
+    /// `from`.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.marks.pop_back_if(|(index, _)| *index >= from).is_some() {}
         self.total = self.marks.back().map_or(0, |(_, total)| *total);
     }
 
     /// Records that the log has removed the entries through `through`. Keeps the last sample at or before
-    /// `through`, because `bytes_after` needs it for the first remaining entries.
+    /// `through`, because `bytes_after` measures the oldest remaining entries from that sample.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         while self.marks.get(1).is_some_and(|(index, _)| *index <= through) {
             self.marks.pop_front();

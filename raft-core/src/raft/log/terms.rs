@@ -56,7 +56,7 @@ impl LogTerms {
     /// Returns the last entry whose index and term are both at most those of `other`. If there is no such
     /// entry, returns `base`, the entry just before the log.
     ///
-    /// The skipped entries (after the result, through `other.index`) have later terms than `other`. Terms
+    /// The search skips the entries at or before `other.index` that have a later term than `other`. Terms
     /// never decrease along a log, so a log that contains `other` cannot contain the skipped entries. The
     /// leader and the follower both use this method to skip conflicting entries, as in the optimization at
     /// the end of `[Raft §5.3]`.

@@ -117,8 +117,8 @@ impl Writes {
         self.cut(from.prev());
     }
 
-    /// Drops the repairs of entries through `through` from the next disk write, because the log has compacted
-    /// these entries.
+    /// Records that the log has compacted the entries through `through`. The next disk write no longer
+    /// repairs these entries.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         if let Some(open) = &mut self.open {
             open.fill = open
@@ -151,8 +151,8 @@ impl Writes {
     /// Returns the changes collected since the last call as one write, if there are any, and records the
     /// write as pending. `last` is the last entry of the log in memory.
     pub(crate) fn take(&mut self, last: LogIndex, now: Time) -> Option<Write> {
-        // Usually there is nothing to write. Checking first is faster, because `take` copies the whole large
-        // `Option` even if it is `None`.
+        // Usually there is nothing to write. Checking first is faster, because `Option::take` copies the
+        // whole large value even if it is `None`.
         self.open.as_ref()?;
         let write = self.open.take()?;
         let touches_log = write.reset.is_some() || write.truncate_from.is_some() || !write.append.is_empty();

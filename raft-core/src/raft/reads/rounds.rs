@@ -2,9 +2,10 @@
 //! therefore need no log entry. `[Ongaro §6.4]`
 //!
 //! Each heartbeat and AppendEntries contains the number of the newest round, and each answer echoes this
-//! number. If a quorum echoes n or more, no newer leader existed when round n began. These answers therefore
-//! *confirm* all reads that arrived before round n began. Only one round is under way at a time, so the
-//! number of messages does not grow with the number of reads.
+//! number. If a quorum echoes the number n or a higher one, no newer leader existed when round n began. These
+//! answers therefore *confirm* all reads that arrived before round n began, and the leader can serve those
+//! reads. Only one round is under way at a time, so the number of messages does not grow with the number of
+//! reads.
 //!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
 //! committed. Before that commit, the leader may not know which entries are committed. So the read waits

@@ -46,8 +46,9 @@ impl Applying {
 }
 
 impl Server {
-    /// Passes committed entries to the state machine. Pauses while the backlog of passed but unapplied
-    /// entries is at least [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
+    /// Passes committed entries to the state machine. Pauses while the size of the entries that the state
+    /// machine has received but not applied is at least
+    /// [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
     pub(in crate::raft) fn emit_applies(&mut self) {
         // Enforces invariant `apply-durable`: `intact_through` is the last entry that is durable and
         // undamaged.

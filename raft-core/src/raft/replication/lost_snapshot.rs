@@ -1,12 +1,14 @@
 //! Repairs a node whose log starts after the end of its newest intact snapshot. The snapshot that covered the
 //! entries in between is damaged or missing, so the node cannot rebuild its state.
 //!
-//! The node keeps its log, its term and its vote, and votes as usual. It treats the first lost entry as a
-//! hole, see [`damage`](crate::raft::log::damage). It answers the leader with
-//! [`AppendOutcome::SnapshotLost`], and the leader sends a snapshot that reaches the start of the log.
+//! The node keeps its log, its term and its vote, and votes as usual. It treats the first entry of the gap as
+//! damaged, see [`damage`](crate::raft::log::damage). It answers the leader with
+//! [`AppendOutcome::SnapshotLost`], and the leader sends a snapshot that covers all entries before the node's
+//! log.
 //!
-//! Invariant (no-append-without-snapshot): until that snapshot is published, the node appends no entries. It
-//! cannot campaign, so a longer log would only make it refuse votes to the nodes that can.
+//! Invariant (no-append-without-snapshot): the node appends no entries until it has stored the leader's
+//! snapshot. The node cannot campaign without a snapshot. If its log grew longer than the logs of the other
+//! voters, it would also refuse to vote for them, which could block elections.
 //!
 //! [`AppendOutcome::SnapshotLost`]: crate::raft::message::AppendOutcome::SnapshotLost
 
@@ -26,8 +28,8 @@ impl Server {
 }
 
 impl Leader {
-    /// Sends `peer` a snapshot that covers `base`, or first creates such a snapshot. The peer repeats its
-    /// report after each heartbeat, so the leader does not have to remember it.
+    /// Sends `peer` a snapshot that covers `base`, or first creates such a snapshot. The peer reports its
+    /// lost snapshot again after each heartbeat, so the leader need not remember the request.
     pub(in crate::raft) fn on_snapshot_lost(&mut self, server: &mut Server, peer: NodeId, base: EntryId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
         progress.has_hole = true;
@@ -40,8 +42,9 @@ impl Leader {
         if matches!(progress.state, ProgressState::Replicate(_)) {
             progress.probe();
         }
-        // A snapshot has covered `base`, so an earlier leader or this one has committed it. This leader may
-        // not know that yet, and may need this peer to commit an entry of its own term.
+        // `base` is committed, because the peer's lost snapshot covered it. The leader advances its commit
+        // index to `base` now, so that it can create the snapshot. Waiting for a normal commit could
+        // deadlock: the quorum may need this peer, which accepts no entries until it has the snapshot.
         if base.index > server.commit_index && server.terms.contains(base) {
             self.commit_through(server, base.index);
         }

@@ -1,9 +1,9 @@
 //! What a leader knows about each peer: how far the logs match, which entry to send next, and which messages
 //! have no answer yet.
 //!
-//! Invariant (progress): only an acknowledgement of this term raises `match_index`. It decreases only if the
-//! peer refuses a probe at an entry that it has acknowledged. `next_index` is after `match_index`, except
-//! while the leader resends entries that the peer reports as damaged.
+//! Invariant (progress): only an acknowledgement of this term raises `match_index`. `match_index` decreases
+//! only if the peer turns out to lack an entry that it has acknowledged. `next_index` is after `match_index`,
+//! except while the leader resends entries that the peer reports as damaged.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -73,8 +73,8 @@ pub(crate) struct Progress {
     pub(crate) round_trip: Option<Duration>,
     /// Measures whether a `Promotable` learner has caught up and can become a voter. `None` for other peers.
     pub(crate) catch_up: Option<CatchUp>,
-    /// The match index at the time when the peer turned out to lack acknowledged entries. `None` if the peer
-    /// has lost nothing, or has acknowledged this entry again.
+    /// If the peer has lost entries that it had acknowledged, its match index from before the loss. `None` if
+    /// the peer has lost nothing, or has caught up to that index again.
     pub(crate) lost_through: Option<LogIndex>,
     /// Whether the peer has reported damaged or missing entries.
     pub(crate) has_hole: bool,
@@ -125,7 +125,8 @@ pub(crate) enum ProgressState {
     /// answers, until the unanswered messages reach their limit (the *window*).
     Replicate(Inflights),
     /// The leader sends a snapshot, because its log no longer contains the entries that the peer needs, or
-    /// because the peer has lost its own snapshot. Entries follow when the peer has acknowledged the snapshot.
+    /// because the peer has lost its own snapshot. Entries follow once the peer has acknowledged the
+    /// snapshot.
     Snapshot {
         /// When the leader probes the peer again, and offers another snapshot if necessary. `Time::MAX`
         /// (never) while the snapshot is still being sent.
@@ -194,8 +195,8 @@ impl Progress {
     }
 
     /// Forgets the acknowledgements of a peer that has lost entries. The leader then searches for the last
-    /// common entry, as it does after an election. Committed entries stay committed. The lost copies no
-    /// longer count for later commits.
+    /// common entry, as it does after an election. Committed entries stay committed. The peer's old
+    /// acknowledgements no longer count towards the quorum for uncommitted entries.
     pub(crate) fn forget_match(&mut self) {
         self.lost_through = self.lost_through.max(Some(self.match_index));
         self.match_index = LogIndex::ZERO;
@@ -236,11 +237,12 @@ impl Progress {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());
             }
-            // This acknowledgement answers a heartbeat or an earlier message, and not the probe. The leader
-            // still does not know the last common entry.
+            // This acknowledgement answers a heartbeat or an earlier message, not the current probe. The
+            // leader still does not know the last common entry.
             ProgressState::Probe { .. } => {}
             // The peer has installed the snapshot or received delayed entries, so the leader resumes normal
-            // replication. A snapshot that repairs the peer does not have to increase the match index.
+            // replication. The match index can stay the same if the snapshot only replaced data that the peer
+            // had lost.
             ProgressState::Snapshot { last, .. } if news || (match_index >= *last && !has_hole) => {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());

@@ -115,8 +115,9 @@ impl Server {
         // of `retained` and `needed_after`. A peer that needs the removed entries gets the snapshot.
         let unneeded = self.damage.last_hole_through(covered).map_or(unneeded, |hole| unneeded.max(hole));
         // The log keeps the entries that the state machine still has to receive, even if a snapshot from the
-        // leader covers them. The log also keeps the entries after `durable_last`, because the disk can still
-        // hold outdated entries at those indexes while a truncation is pending.
+        // leader covers them. The log also keeps the entries after `durable_last`, because the log store may
+        // compact only durable entries. While a truncation is pending, the disk still holds outdated entries
+        // at those indexes.
         let through = unneeded.min(self.applying.emitted()).min(self.writes.durable_last());
         if through > self.terms.base().index {
             self.terms.compact(through);
@@ -128,8 +129,8 @@ impl Server {
         self.configurations.compact(covered);
     }
 
-    /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost. A
-    /// snapshot that ends before the start of the log is useless, because a gap would remain.
+    /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost.
+    /// Returns false if a gap would remain between the snapshot and the start of the log.
     fn lacks(&self, index: LogIndex) -> bool {
         let is_lost = self.first_hole().is_some_and(|hole| hole <= index);
         index > self.commit_index || (is_lost && index >= self.terms.base().index)
@@ -174,8 +175,8 @@ impl Server {
     }
 
     /// Handles damaged entries that a snapshot covers. If the state machine has not received all entries of
-    /// the snapshot, the node restores the snapshot instead of applying these entries. The log keeps the
-    /// entries after the snapshot, because the node may have acknowledged them.
+    /// the snapshot, the node loads the snapshot into the state machine instead of applying these entries.
+    /// The log keeps the entries after the snapshot, because the node may have acknowledged them.
     fn skip_damage(&mut self, meta: &SnapshotMeta) {
         let last = meta.last;
         self.damage.covered(last.index);
@@ -191,7 +192,7 @@ impl Server {
     }
 
     /// Handles a damaged entry. If the state machine has not received this entry yet, and the newest snapshot
-    /// covers it, the node restores the snapshot.
+    /// covers it, the node loads that snapshot into the state machine.
     pub(in crate::raft) fn fall_back_on_snapshot(&mut self, damaged: LogIndex) {
         let meta = self.snapshot.clone();
         if damaged <= meta.last.index && damaged > self.applying.emitted() {

@@ -31,7 +31,6 @@ pub(super) struct Proposal {
     pub(super) is_refused: bool,
 }
 
-/// The applied entries, and the proposals of all clients.
 #[derive(Default)]
 pub(super) struct ApplyHistory {
     entries: Vec<AppliedEntry>,

@@ -58,7 +58,7 @@ pub(in crate::testing) struct Checker {
 
 /// The state of a node at its last check.
 struct View {
-    /// The log that results from the node's writes. The checker never compacts it.
+    /// The checker's copy of the node's log, built from the node's writes. The checker never compacts it.
     log: LogTerms,
     last_write: WriteId,
     commit: LogIndex,
@@ -93,8 +93,8 @@ impl Checker {
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
             node.with_disk(LogImage::recovered);
         // A power failure during the write that creates a cluster can leave term 1 on disk with an empty log.
-        // The node then starts in term 0, so expect that term. Losing term 1 is a violation only if the node
-        // has sent messages in that term, which the check of `promised` below detects.
+        // The node then starts in term 0, so the checker expects term 0. Losing term 1 is a violation only if
+        // the node has sent messages in term 1. The check of `promised` below detects that case.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
         if is_empty && hard_state.current_term == Term(1) && hard_state.voted_for.is_none() {
             hard_state = HardState::default();
@@ -111,8 +111,8 @@ impl Checker {
             let id = EntryId::new(log.term_at(index).unwrap_or_default(), index);
             self.configurations.entry(id).or_insert_with(|| Arc::new(members));
         }
-        // Recovery omits configurations in damaged entries, so take them from the writes observed earlier.
-        // A lost snapshot may have covered committed ones.
+        // Recovery omits configurations in damaged entries, so use those that the checker saw written. Also
+        // include committed ones before the start of the log, because their snapshot may be lost.
         let is_covered =
             |id: EntryId| id.index < base.index && self.history.committed_at(id.index) == Some(id);
         let written = self.configurations.iter().filter(|(id, _)| log.contains(**id) || is_covered(**id));
@@ -146,7 +146,6 @@ impl Checker {
         Ok(())
     }
 
-    /// Checks the state of a node after a step.
     pub(super) fn check_node(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
         let Some(raft) = nodes[place].raft() else { return Ok(()) };
         self.cluster_id = self.cluster_id.or(raft.durable().0.cluster_id);
@@ -268,7 +267,8 @@ impl Checker {
     /// previous configuration, if the leader has appended a new one in the same step.
     fn check_election_quorum(&self, place: usize, leader: &Raft) -> Result<(), Violation> {
         let (id, term) = (leader.id(), leader.hard_state().current_term);
-        // `votes` records only votes seen in messages. A sole voter sends none, so assume the self-vote.
+        // Assume that the leader voted for itself. `votes` holds only votes seen in messages, and a cluster's
+        // only voter sends no vote messages.
         let votes_for_it = |voter| voter == id || self.votes.get(&(voter, term)) == Some(&id);
         let mut in_force = leader.configuration().into_iter().chain(&self.views[place].replaced);
         let what = || format!("{} leads term {term} without the votes of a quorum", name(id));

@@ -34,7 +34,7 @@ pub(in crate::testing) struct SimNode {
     pub(in crate::testing) is_gone: bool,
     /// Whether entries were damaged since the node started. The node may not have detected this damage yet.
     pub(super) latent_damage: bool,
-    /// The last entry of the newest snapshot that a fault has damaged.
+    /// The highest log index that a damaged snapshot covered.
     damaged_snapshot: LogIndex,
     pub(super) running: Option<Running>,
     pub(super) log_image: LogImage,
@@ -53,7 +53,6 @@ pub(super) struct Running {
     pub(super) planned_crash: Option<Loss>,
     pub(super) disk_failed: bool,
     pub(super) snapshot_failed: bool,
-    /// The requests that the node has not answered.
     pub(super) unanswered: BTreeSet<Ticket>,
     /// The service of the application, if the cluster runs one.
     pub(super) serving: Option<Serving>,
@@ -94,7 +93,6 @@ impl SimNode {
         }
     }
 
-    /// Starts the node with the data on its disks.
     pub(super) fn start(
         &mut self,
         at: Time,
@@ -173,7 +171,6 @@ impl SimNode {
         self.raft().is_some_and(|raft| raft.role() == RoleName::Leader)
     }
 
-    /// The term of the node, if the node leads.
     pub(in crate::testing) fn led_term(&self) -> Option<Term> {
         self.raft().filter(|_| self.leads()).map(|raft| raft.hard_state().current_term)
     }
@@ -182,7 +179,7 @@ impl SimNode {
         self.running.is_some()
     }
 
-    /// Whether an injected fault is still going to crash the node.
+    /// Whether an injected fault is pending that will crash the node.
     pub(in crate::testing) fn will_crash(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.planned_crash.is_some())
     }

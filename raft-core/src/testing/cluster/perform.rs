@@ -197,7 +197,6 @@ impl Cluster {
         self.input(node, Waiting::Event(Event::StateJobDone(job.run())))
     }
 
-    /// Sends a request of an operator to a node.
     fn operate(&mut self, node: usize, call: Call) -> Result<bool, Violation> {
         if self.nodes[node].running.is_none() {
             return Ok(false);

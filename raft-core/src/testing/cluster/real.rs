@@ -66,7 +66,8 @@ struct State {
     id: NodeId,
     open: OpenStores,
     disks: Disks,
-    /// The stores, which are also open while the node is down. If they fail to open, the node does not start.
+    /// The stores. The simulator reopens them right after a crash, so they are open while the node is down.
+    /// If they fail to open, the node does not start.
     stores: Result<OpenedStores, StoreError>,
     events: Events,
     /// The last write that was passed to the real log since the stores were opened.
@@ -163,7 +164,8 @@ impl RealStores {
         copies > 0
     }
 
-    /// Flips a bit in the newest snapshot of a node that is down. Each file contains the id of its last entry.
+    /// Flips a bit in the newest snapshot of a node that is down. Finds the file by searching the disk for
+    /// the index and term of the snapshot's last entry.
     pub(super) fn damage_snapshot(&self) {
         let mut state = lock(&self.0);
         let EntryId { index, term } = state.newest_snapshot();
@@ -281,15 +283,15 @@ impl State {
     fn restart(&mut self, leaves: Leaves) {
         self.crash_disks(leaves);
         (self.stores, self.events) = opened(self.open, self.id, &self.disks);
-        // Frees space only now, to test that the stores can open on a full disk.
+        // Free disk space only after opening the stores, to test that they can open on a full disk.
         self.disks.log.set_capacity(None);
         self.disks.snapshots.set_capacity(None);
         (self.submitted, self.is_troubled) = (WriteId(0), false);
     }
 
     /// Chooses at random which data survives a crash. One time in six, only the process dies and the page
-    /// cache survives, unless a disk fault has occurred. After a disk fault, the cache can hold directory
-    /// entries that no later fsync makes durable. A store cannot detect this state.
+    /// cache survives. After a disk fault, the cache never survives, because it can hold directory entries
+    /// that no later fsync makes durable. A store could not detect such entries.
     fn draw_leaves(&mut self) -> Leaves {
         let choice = self.dice.next_u64();
         match self.dice.below(6) {

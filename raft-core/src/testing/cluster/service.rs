@@ -53,7 +53,6 @@ impl Cluster {
         Some(View { true_time: self.now, now, term, leads })
     }
 
-    /// Passes the new requests of the service to its node.
     pub(super) fn submit_requests(&mut self, node: usize) {
         let new = self.serving(node).map(|serving| std::mem::take(&mut serving.new));
         for request in new.unwrap_or_default() {

@@ -135,7 +135,7 @@ impl Cluster {
             Outcome::Proposal { ticket, result } if ticket >= OPERATOR => {
                 let Ok(Applied { id: entry, .. }) = result else { return Ok(()) };
                 self.tally.configurations += 1;
-                // A successful change of the members must be committed on the node that answers.
+                // A node may report a membership change as successful only after it has committed the change.
                 let raft = running.driver.raft();
                 let is_here = raft.term_at(entry.index).is_none_or(|term| term == entry.term);
                 let what = || format!("{} reports a change at {entry}, which it has not committed", name(id));

@@ -31,8 +31,8 @@ pub struct Bounds {
     /// Whether pre-vote messages can be delayed or lost. If `false`, voters answer them at once.
     pub questions: bool,
     /// The initial log of each voter, as the terms of its entries. If the list is empty, every log is `[1]`.
-    /// All voters start in the highest of these terms. A real cluster must be able to reach these logs while
-    /// only the first entry is committed.
+    /// All voters start in the highest of these terms. Choose only logs that a real cluster can produce
+    /// without committing any entry after the first.
     pub logs: Vec<Vec<u64>>,
     /// The search stops after this many states.
     pub states: u64,

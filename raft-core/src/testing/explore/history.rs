@@ -18,8 +18,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Checks a node, given its states `before` and `after` an event. `members` is one of these two states.
-    /// It holds the configuration under which the node committed entries during the event.
+    /// Checks a node, given its states `before` and `after` an event. `members` is either `before` or
+    /// `after`: the state whose configuration the node used to commit entries during the event.
     pub(super) fn observe<'a>(
         &mut self,
         [before, after]: [&Node; 2],
@@ -83,8 +83,8 @@ fn check_matching(node: &Node, other: &Node) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks that the first `length` entries of `leader` are on the disks of a quorum. The configuration of the
-/// node `members` determines the quorum.
+/// Checks that the first `length` entries of `leader` are on the disks of a quorum. `members` is the node
+/// state whose configuration determines the quorum.
 fn check_quorum<'a>(
     leader: &Node,
     length: usize,

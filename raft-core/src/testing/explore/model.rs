@@ -22,7 +22,6 @@ use crate::types::{HardState, Term};
 
 type Sent = SmallVec<[u32; 4]>;
 
-/// The result of an event on a node.
 #[derive(Clone, Debug)]
 struct Reaction {
     node: u32,
@@ -110,9 +109,9 @@ impl Model {
         if node.raft().is_none() {
             return add(Event::Restart);
         }
-        // A node whose write has been pending for an election timeout assumes a hung disk and does not
-        // campaign, so skip its timeout. The exception is `late_timers`, where the write may have started
-        // just before the timer fires.
+        // Skip `Timeout` while a write is pending. After waiting a whole election timeout for the write, the
+        // node would assume that its disk hangs, and would not campaign. With `late_timers`, keep `Timeout`,
+        // because the write may have started just before the timer fires.
         let may_campaign = node.term() <= Term(u64::from(bounds.terms));
         if node.leads() || (may_campaign && (node.pending() == 0 || bounds.late_timers)) {
             add(Event::Timeout);
@@ -179,7 +178,7 @@ impl Model {
         Ok(all_fit.then_some(next))
     }
 
-    /// Puts the messages that node `slot` has sent in flight. Pre-vote requests are answered at once instead,
+    /// Adds the messages of node `slot` to those in flight. Pre-vote requests are answered at once instead,
     /// unless `Bounds::questions` is set. Returns `false` if the messages exceed the in-flight limit.
     fn post(&mut self, state: &mut State, slot: usize, sent: Sent) -> Result<bool, Violation> {
         let (mut all_fit, mut answers) = (true, Sent::new());
@@ -265,7 +264,8 @@ impl Model {
 
     /// A fingerprint of the state. States that differ only in the ids of the nodes have equal fingerprints.
     pub(super) fn fingerprint(&self, state: &State) -> u64 {
-        // Node and message fingerprints already include node ids, so an order-independent sum is enough.
+        // Sum the fingerprints of the parts. Their order does not matter, because the fingerprint of each
+        // node and each message already includes its node ids.
         let mut sums = SmallVec::<[u64; 6]>::from_slice(self.histories.prints(state.history));
         let sums = &mut sums[..];
         let mut add = |prints: &[u64]| {
@@ -273,7 +273,7 @@ impl Model {
         };
         state.nodes().iter().for_each(|node| add(self.nodes.prints(*node)));
         state.messages().iter().for_each(|message| add(self.messages.prints(*message)));
-        // The highest bits of a minimum are often 0. `Seen` needs random high bits, so reverse the bytes.
+        // The highest bits of the smallest sum are often 0. `Seen` needs them random, so reverse the bytes.
         sums.iter().min().map_or(0, |smallest| smallest.swap_bytes())
     }
 

@@ -37,7 +37,6 @@ pub(super) struct Tag {
     pub(super) kind: EntryKind,
 }
 
-/// The entries of the log on a disk.
 fn tags(disk: &LogImage) -> Vec<Tag> {
     let entries = disk.blocks().flat_map(Block::entries);
     entries.map(|entry| Tag { term: entry.id.term, kind: entry.kind }).collect()
@@ -59,7 +58,6 @@ pub(super) struct Envelope {
     pub(super) message: Message,
 }
 
-/// The state of a node, including its disk.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) id: NodeId,
@@ -71,7 +69,6 @@ pub(super) struct Node {
     applied: LogIndex,
     /// The number of times that the node has started.
     life: u64,
-    /// Whether writes are durable at once.
     syncs_at_once: bool,
     /// The log in memory after the last event.
     pub(super) log: Vec<Tag>,
@@ -117,8 +114,8 @@ impl Node {
                 if node.queue.is_empty() || !node.is_overdue() {
                     node.clock = node.clock + ELECTION_TIMEOUT * 2;
                 }
-                // Tick twice, because a node campaigns only at the second tick after its timeout. Messages
-                // that a leader sends at the first tick are discarded.
+                // Tick twice, because a node campaigns only at the second tick after its timeout. Discard any
+                // messages from the first tick.
                 node.step(Input::Tick, &mut Vec::new())?;
                 node.clock = node.clock + HEARTBEAT;
                 node.step(Input::Tick, &mut sent)?;

@@ -17,7 +17,6 @@ impl Seen {
         Self { slots: vec![0; 1024], len: 0 }
     }
 
-    /// Loads the slots of these fingerprints into the processor's cache.
     pub(super) fn prefetch(&self, prints: impl Iterator<Item = u64>) {
         black_box(prints.fold(0, |all, print| all ^ self.slots[self.first_slot(print)]));
     }

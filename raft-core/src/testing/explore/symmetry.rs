@@ -1,9 +1,9 @@
 //! Detects states that differ only in the ids of the nodes. Such states behave identically, so the search
 //! continues from only one of them.
 //!
-//! The fingerprint of a state is the smallest one over all renamings (permutations of the ids) of the initial
-//! voters. Renamed states behave identically, because [`Raft`](crate::Raft) treats all peers alike. `Raft`
-//! uses the order of the ids only to iterate over the peers.
+//! A renaming is a permutation of the ids of the initial voters. The search fingerprints a state under every
+//! renaming, and uses the smallest result. Renamed states behave identically, because [`Raft`](crate::Raft)
+//! treats all peers alike. `Raft` uses the order of the ids only to iterate over the peers.
 
 use crate::fingerprint::Naming;
 use crate::options::Options;
@@ -17,9 +17,9 @@ use crate::types::NodeId;
 pub(super) struct Renaming {
     /// The new id of each node, by its old id. The first element is unused, because no node has id 0.
     ids: Vec<u64>,
-    /// One pair per node start: the node's start count, and the id of its first read request. Raw request ids
-    /// differ between nodes, so a fingerprint encodes an id as the start count and the offset from that first
-    /// id.
+    /// One pair for each start of each node: the number of earlier starts, and the id of the first read
+    /// request after the start. Request ids differ between nodes, so a fingerprint cannot use them directly.
+    /// It uses the number of earlier starts and the id's offset from the first id.
     first_requests: Vec<(u64, u64)>,
 }
 

@@ -1,8 +1,8 @@
 //! Interns node states, messages and histories: stores each value once, and identifies it by a number.
 //!
-//! A cluster of three nodes has hundreds of millions of states, but each node has only thousands. The state
-//! of a cluster therefore consists of a few numbers, and the search computes each reaction of a node only
-//! once.
+//! A cluster of three nodes has hundreds of millions of states, but each node has only thousands. The search
+//! therefore stores a cluster state as a few numbers that refer to interned values. It also computes the
+//! result of each event on each node state only once.
 
 use foldhash::HashMap;
 

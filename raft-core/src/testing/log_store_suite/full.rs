@@ -9,7 +9,7 @@ use crate::testing::suite::Crash;
 /// The number of writes to submit on a full disk. Together they need more space than most stores preallocate.
 const WRITES: u64 = 60;
 
-/// Tests the store on a full disk. Returns the rules that are skipped if the harness cannot fill a disk.
+/// Tests the store on a full disk. Returns the skipped requirements if the harness cannot fill a disk.
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec<LogSentence>> {
     if !fresh().set_full(false) {
         return Ok(vec![LogSentence::Full]);

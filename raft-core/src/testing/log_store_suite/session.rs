@@ -24,7 +24,7 @@ pub(super) struct Session<H: LogHarness> {
     pub(super) submitted: LogImage,
     /// The newest published snapshot.
     pub(super) floor: SnapshotMeta,
-    /// The store may have removed the entries through this index.
+    /// The store is allowed to remove the entries through this index.
     pub(super) may_drop: LogIndex,
     /// Whether the store's latest report on disk space says that the disk is full.
     pub(super) reports_full: bool,

@@ -36,8 +36,8 @@ impl Needs {
                 AppendOutcome::Conflict { .. } if response.sent_at == Time::ZERO => Self::Nothing,
                 AppendOutcome::Conflict { .. } | AppendOutcome::SnapshotLost { .. } => Self::Term,
             },
-            // An answer that contains the send time of the heartbeat extends the leader's lease. The term of
-            // the follower must therefore survive a crash.
+            // A response that echoes the heartbeat's send time extends the leader's lease. The lease relies
+            // on the follower staying in this term or a later one, even after a crash.
             Message::HeartbeatResponse(response) if response.sent_at > Time::ZERO => Self::Term,
             // Only the leader of a term sends these messages. The term of the leader has been durable since
             // its campaign.
@@ -75,7 +75,6 @@ pub(in crate::testing) fn not_durable(node: &impl Sender, does: &str) -> Violati
     Violation::new(Rule::Durability, what)
 }
 
-/// The state of a disk, for error texts.
 pub(in crate::testing) fn describe_disk(hard_state: HardState, last: EntryId) -> String {
     let vote =
         hard_state.voted_for.map_or_else(|| "no vote".to_owned(), |id| format!("vote for {}", name(id)));

@@ -4,7 +4,6 @@ use super::{Rule, Violation, name};
 use crate::raft::{Raft, RoleName};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
-/// All leaders and all committed entries of a cluster.
 #[derive(Clone, Debug, Default)]
 pub(in crate::testing) struct History {
     /// The leader of each term, ascending by term.
@@ -40,8 +39,8 @@ impl History {
     }
 
     /// Checks Leader Completeness: the log of a leader has all entries that were committed in earlier terms.
-    /// A leader can lack entries that were committed in later terms, because delayed votes can complete its
-    /// election when a later term already has a leader.
+    /// Entries committed in later terms are exempt. Delayed votes can elect a leader after the leader of a
+    /// later term has already committed entries.
     fn check_complete(&self, leader: &Raft) -> Result<(), Violation> {
         let known = usize::try_from(leader.commit_index().0).unwrap_or(usize::MAX);
         let leads = leader.hard_state().current_term;

@@ -24,7 +24,7 @@ pub(in crate::testing) fn overlap(one: &Quorum, other: &Quorum) -> bool {
 }
 
 /// Checks that `entry`, which `node` has just committed, is on the disks of a quorum. `in_force` lists the
-/// configurations that the leader can have used. A quorum of one of them is enough.
+/// configurations that the leader may have used. A quorum in any of these configurations is enough.
 pub(in crate::testing) fn check_commit<'a>(
     node: NodeId,
     entry: EntryId,

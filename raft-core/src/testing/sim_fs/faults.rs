@@ -45,7 +45,6 @@ pub struct Crashed {
     pub operation: u64,
 }
 
-/// The `errno` value of an I/O error.
 const EIO: i32 = 5;
 
 #[derive(Default)]
@@ -64,7 +63,6 @@ pub(super) struct Faults {
 }
 
 impl Faults {
-    /// Fails if the simulated process has ended.
     pub(super) fn check_alive(&self) -> io::Result<()> {
         self.crashed.map_or(Ok(()), |crashed| Err(io::Error::other(crashed)))
     }

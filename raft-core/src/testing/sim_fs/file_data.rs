@@ -23,7 +23,6 @@ impl FileData {
         Self { cached: Arc::clone(&durable), durable, dirty: BTreeSet::new() }
     }
 
-    /// The bytes that a reader gets.
     pub(super) fn cached(&self) -> &[u8] {
         &self.cached
     }
@@ -32,7 +31,6 @@ impl FileData {
         self.cached.len() != self.durable.len()
     }
 
-    /// The number of sectors that the next sync must write.
     pub(super) fn dirty_sectors(&self) -> usize {
         self.dirty.len()
     }
@@ -60,7 +58,6 @@ impl FileData {
         self.dirty.split_off(&length.div_ceil(SECTOR_BYTES));
     }
 
-    /// Makes the cache durable.
     pub(super) fn sync(&mut self) {
         if self.dirty.is_empty() && !self.length_is_unsynced() {
             return;
@@ -97,8 +94,9 @@ impl FileData {
         flip_each(&mut Arc::make_mut(&mut self.cached)[..], pattern)
     }
 
-    /// The bytes on disk after a power failure. `keep_length` determines whether an unsynced length survives.
-    /// `survives` returns for each unsynced sector how many of its first bytes survive.
+    /// The bytes on disk after a power failure. `keep_length` determines whether an unsynced change of the
+    /// file length survives. `survives` is called for each unsynced sector, and returns how many leading
+    /// bytes of the sector survive.
     pub(super) fn after_power_cut(&self, keep_length: bool, mut survives: impl FnMut() -> usize) -> Vec<u8> {
         let (old, new) = (self.durable.len(), self.cached.len());
         let mut image = self.durable.to_vec();

@@ -85,7 +85,6 @@ impl Names {
         self.pending.len()
     }
 
-    /// Makes the directory entries in `folder` durable.
     pub(super) fn sync(&mut self, folder: &Path) {
         for change in &mut self.pending {
             change.waits_for.remove(folder);

@@ -10,8 +10,8 @@ use crate::types::{EntryId, HardState, LogIndex, Term};
 
 /// The hard state and the entries of a log. Clones are cheap, because blocks share their bytes.
 ///
-/// Invariant (contiguous): the first block starts after `base`, and each other block starts after the
-/// previous one.
+/// Invariant (contiguous): the first block starts directly after `base`, and there are no gaps between
+/// blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogImage {
     /// The current term, the vote and the cluster id.
@@ -20,7 +20,8 @@ pub struct LogImage {
     blocks: VecDeque<Block>,
     /// The entries whose payloads are damaged.
     rotten: BTreeSet<LogIndex>,
-    /// Records whether damage has removed durable entries from the end of the log, which restricts voting.
+    /// Whether damage has removed durable entries from the end of the log. If so, the node must not vote for
+    /// candidates that lack these entries.
     floor: VoteFloor,
     /// The entries that damage has removed. Only the checker uses them; a real log has no such record.
     lost: BTreeSet<EntryId>,
@@ -135,8 +136,8 @@ impl LogImage {
         parts.map(|part| (with_fills(0), part)).chain(fills).map(after).collect()
     }
 
-    /// `snapshot` is the last entry of the newest snapshot. If the log lacks this entry, the log becomes
-    /// empty and starts after it. Every log store does this when it opens.
+    /// Aligns the log with the newest snapshot, as every log store does when it opens. `snapshot` is the
+    /// snapshot's last entry. If the log lacks this entry, the log becomes empty and starts after it.
     pub fn start_after(&mut self, snapshot: EntryId) {
         if self.base.index < snapshot.index && self.term_at(snapshot.index) != Some(snapshot.term) {
             self.apply(&Write { reset: Some(snapshot), ..Write::default() });
@@ -164,7 +165,7 @@ impl LogImage {
             && found.floor == expected.floor
     }
 
-    /// Clears the record of entries lost to damage, once the log is at least as up-to-date as before.
+    /// Clears the record of lost entries, once the log is at least as up-to-date as before the loss.
     fn make_up_for_lost(&mut self) {
         if matches!(self.floor, VoteFloor::Entry(floor) if self.last() >= floor) {
             (self.floor, self.lost) = (VoteFloor::LastEntry, BTreeSet::new());
@@ -191,8 +192,8 @@ impl LogImage {
         true
     }
 
-    /// Whether damage has removed this entry, and the log has not caught up since. Until then, the node votes
-    /// only for candidates that have this entry.
+    /// Whether damage has removed this entry, and the log has not caught up since. Until the log catches up,
+    /// the node votes only for candidates that have this entry.
     pub(in crate::testing) fn has_lost(&self, entry: EntryId) -> bool {
         self.lost.contains(&entry)
     }

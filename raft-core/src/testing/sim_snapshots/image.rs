@@ -1,4 +1,4 @@
-//! The published snapshots of a simulated store, which survive crashes. The files have no header.
+//! A simulated store's published snapshots, which survive crashes. Unlike real files, they have no header.
 
 use std::io;
 
@@ -10,7 +10,6 @@ use crate::testing::sim_fs::flip_each;
 /// The size of a chunk, so small that even small snapshots have several chunks.
 const CHUNK_BYTES: u32 = 64;
 
-/// The number of published snapshots that the store keeps.
 const KEPT: usize = 2;
 
 /// A snapshot file.

@@ -62,7 +62,7 @@ fn rot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
 }
 
 /// The store must keep the newest two of three snapshots. The suite damages the newest one, so the store must
-/// serve the second. After damage to the second one, the store must have no snapshot.
+/// serve the second newest. Once that one is damaged too, the store must have no snapshot.
 fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(5)?;
     session.create(6)?;

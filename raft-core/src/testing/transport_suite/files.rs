@@ -18,7 +18,6 @@ pub(super) fn offer(index: u64, length: u64) -> SnapshotOffer {
     SnapshotOffer { term: Term(7), info: SnapshotInfo { meta, length, chunk_bytes: CHUNK, digest } }
 }
 
-/// The bytes of the snapshot file.
 pub(super) fn content(info: &SnapshotInfo) -> Vec<u8> {
     (0..info.length).map(|at| (at * 131 + info.meta.last.index.0) as u8).collect()
 }
@@ -40,7 +39,6 @@ impl ChunkSource for Source {
 /// The progress of a sink, which the suite can observe.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Received {
-    /// The chunks that the transport has written.
     pub(super) written: Vec<u64>,
     pub(super) finished: bool,
 }

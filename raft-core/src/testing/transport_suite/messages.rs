@@ -12,7 +12,8 @@ use crate::time::Time;
 use crate::transport::{SendError, Transport, TransportEvent};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// A message count, and the approximate bytes per command. This load must fill any transport's send queue.
+/// The maximum number of messages that `flood` sends, and the approximate size of each command in bytes. The
+/// total must be enough to fill any transport's send queue.
 const FLOOD: (u64, usize) = (20_000, 500);
 
 pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Checked {

@@ -1,5 +1,5 @@
-//! Tests snapshot transfers: complete, resumed, refused and broken. The sender must learn the result exactly
-//! once, and so must a receiver that has accepted the offer.
+//! Tests snapshot transfers: complete, resumed, refused and broken. The transport must report the result
+//! exactly once to the sender, and to a receiver that has accepted the offer.
 
 use super::TransportSentence as Sentence;
 use super::files::{Failing, Look, Sink, Source, offer};

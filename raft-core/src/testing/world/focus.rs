@@ -27,7 +27,7 @@ impl Plan {
         }
     }
 
-    /// Tests lease reads at leaders that are cut off, while voters restart and clocks differ.
+    /// Tests lease reads on leaders that are partitioned, while voters restart and clocks differ.
     ///
     /// Messages and disks are fast, so that an election can finish within the duration of a lease. Writes are
     /// rare, because replicating a write can reveal the new term to the old leader. Writes also reduce the

@@ -36,9 +36,9 @@ impl World {
         self.hang_all_disks()
     }
 
-    /// A member receives nothing from the leader for a while. This member must not depose the leader, then or
-    /// later. The member's pre-votes fail, because the other members still hear from the leader.
-    /// `[Ongaro §4.2.3, §9.6]`
+    /// Isolates a follower for a while, so that it receives no messages. The follower must not depose the
+    /// leader, during or after the isolation. The follower's pre-votes fail, because the other members still
+    /// hear from the leader. `[Ongaro §4.2.3, §9.6]`
     fn isolate_follower(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         let others = self.dispensable_members(before.leader);
@@ -99,8 +99,8 @@ impl World {
         self.must_keep(before, timeout * WATCHED, "its successor received an old request to campaign")
     }
 
-    /// All disks hang while a write is pending. The leader must keep its term, because the other nodes could
-    /// not make their votes durable. The leader must also serve reads.
+    /// All disks hang while a write is pending. No election can succeed, because no vote can become durable.
+    /// The leader must therefore keep its term, and must continue to serve reads.
     fn hang_all_disks(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         self.sites.iter_mut().for_each(|site| site.is_stuck = true);
@@ -188,7 +188,7 @@ impl World {
         members.all(follows).then_some(Leadership { leader, term })
     }
 
-    /// The undamaged followers that are not essential: without any one of them, an undamaged quorum remains.
+    /// Lists each undamaged follower whose loss would still leave a quorum of undamaged nodes.
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {

@@ -12,7 +12,6 @@ use crate::types::LogIndex;
 
 macro_rules! faults {
     ($($timeouts:literal $name:ident: $what:literal,)*) => {
-        /// A kind of fault.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(super) enum Fault {
             $(#[doc = $what] $name,)*
@@ -227,7 +226,8 @@ impl World {
     }
 
     /// Damages a disk, if a quorum of undamaged disks remains. Usually an entry becomes damaged. Sometimes
-    /// snapshots do, or the end of the log is lost. In rare cases, the log then cannot determine its last entry.
+    /// snapshots become damaged, or the end of the log is lost. In rare cases, the log does not even record
+    /// which entries it has lost.
     fn damage(&mut self, node: usize) -> Result<(), Violation> {
         if !self.can_lose(node) || self.cluster.checker.was_only_voter(node) {
             return Ok(());
@@ -273,7 +273,6 @@ impl World {
             && self.cluster.is_quorum(|other| other != node && self.is_sound(other))
     }
 
-    /// Chooses at random which of `pending` writes survive.
     fn draw_loss(&mut self, pending: usize) -> Loss {
         let choice = self.dice.next_u64();
         Loss { log: Survivors::choose(pending, choice), snapshot: Dice::new(choice, 0).chance(500) }

@@ -85,8 +85,8 @@ impl Network {
         }
     }
 
-    /// Cuts all links between `node` and the first `count` nodes, except the links between `node` and
-    /// `spared`.
+    /// Isolates `node` from all nodes except `spared`, and repairs all other links. `count` is the number of
+    /// nodes.
     pub(super) fn cut_off(&mut self, node: usize, count: usize, spared: Option<usize>) {
         self.heal();
         for peer in (0..count).filter(|peer| Some(*peer) != spared) {

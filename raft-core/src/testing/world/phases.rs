@@ -16,7 +16,6 @@ const BOUND: u32 = 20;
 const LONGEST: u32 = 5_000;
 
 impl World {
-    /// Runs all phases. Stops at the first violation.
     pub(in crate::testing) fn run(&mut self) -> Result<Report, Violation> {
         self.run_faults()?;
         let core = self.heal_quorum()?;
@@ -68,7 +67,7 @@ impl World {
         Ok(is_done(self))
     }
 
-    /// Runs for exactly the given time. Fails after a million events, because a node is then busy without end.
+    /// Runs for exactly the given time. Fails after a million events, which indicate an endless loop.
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
         let (end, mut events) = (self.now + time, 0..1_000_000);
         while self.run_next(end)? {
@@ -79,7 +78,7 @@ impl World {
         Ok(())
     }
 
-    /// Ends the faults on a random quorum of nodes, and returns them. Every other node gets a lasting fault.
+    /// Repairs a random quorum, and returns its nodes. Each remaining node gets a lasting fault.
     fn heal_quorum(&mut self) -> Result<Vec<usize>, Violation> {
         // Planned crashes happen now, so that none interrupts the phases without faults.
         for node in 0..self.cluster.node_count() {
@@ -122,8 +121,8 @@ impl World {
         }
         nodes.retain(|&node| self.can_serve(node));
         let promotable = self.cluster.promotable();
-        // Sort the required nodes first: learners that are about to become voters, and node 0 if the cluster
-        // began uninitialized. In that case, node 0 may still be the only initialized node.
+        // Move the nodes that the quorum must include to the front: learners that are about to become voters,
+        // and node 0 if the cluster began uninitialized. Node 0 may then still be the only initialized node.
         nodes.sort_by_key(|node| !promotable.contains(node) && (self.plan.setup.founded || *node != 0));
         let least = (1..=nodes.len()).find(|&count| self.is_core(&nodes[..count])).unwrap_or(nodes.len());
         let more = if self.dice.chance(250) { self.dice.place(nodes.len() - least + 1) } else { 0 };
@@ -135,8 +134,8 @@ impl World {
     ///
     /// In rare cases, even all undamaged nodes together cannot serve requests. For example, a voter loses an
     /// entry to disk damage, and only a learner has another copy. An uncommitted change promotes the learner,
-    /// so candidates need its vote, but it rejects them because their logs are shorter. No node can win an
-    /// election, and an operator must recover the cluster.
+    /// so candidates need the learner's vote. The learner refuses to vote for them, because their logs are
+    /// shorter than its own. No node can win an election, and an operator must recover the cluster.
     fn is_core(&self, nodes: &[usize]) -> bool {
         let is_in = |node| nodes.contains(&node);
         let promotable = self.cluster.promotable();
@@ -148,8 +147,8 @@ impl World {
     fn heal_node(&mut self, node: usize) -> Result<(), Violation> {
         let site = &mut self.sites[node];
         (site.stalled_until, site.is_stuck, site.is_abandoned) = (self.now, false, false);
-        // Marks the disk jobs as not started, because some of them wait for a slow disk. The next action
-        // schedules these jobs again, with the delays of a healthy disk.
+        // Some disk jobs are still scheduled with the long delay of a slow disk. Mark all jobs as not
+        // started, so that the next action schedules them again with the delay of a healthy disk.
         site.busy.fill(false);
         if self.cluster.node(node).is_gone {
             return Ok(());

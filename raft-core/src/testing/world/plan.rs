@@ -1,8 +1,8 @@
 //! Chooses the parameters of a run: the cluster, the network, the disks, the clients and the faults.
 //!
-//! Each seed excludes some kinds of fault, and chooses how often the other kinds occur. Otherwise frequent
-//! faults, such as crashes, could hide the bugs that other faults reveal. All durations are proportional to
-//! the election timeout.
+//! Each seed excludes some kinds of fault, and chooses how often the other kinds occur. If every run had all
+//! kinds, frequent faults such as crashes could hide bugs that only other faults reveal. All durations are
+//! proportional to the election timeout.
 
 use std::time::Duration;
 

@@ -186,8 +186,8 @@ impl LogHarness for BrokenHarness {
             (Bug::WritesEntriesBeforeVote, _, [earlier @ .., last]) if !last.append.is_empty() => {
                 self.inner.image.hard_state = replay(&[completed, earlier]).hard_state;
             }
-            // Drops the first write that survived the crash. The log must stay contiguous, so the bug applies
-            // only if the next write truncates far enough to leave no gap.
+            // Drops the first write that survived the crash. The bug applies only if the next write truncates
+            // all entries of the dropped write, because the log must not have a gap.
             (Bug::SkipsAWriteInCrash, _, [first, others @ ..])
                 if first.truncate_from.is_some()
                     && others

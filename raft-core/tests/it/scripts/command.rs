@@ -8,7 +8,7 @@ use crate::support::{id, member};
 /// One command of a script. [`Command::parse`] defines the syntax of each command.
 #[derive(Debug, PartialEq)]
 pub(super) enum Command {
-    /// Creates one voter for each of `logs`, and `spare` additional nodes without a log.
+    /// Creates one voter for each log in `logs`, and `spare` additional nodes without a log.
     Nodes {
         logs: Vec<Vec<u64>>,
         spare: u64,

@@ -3,7 +3,7 @@
 //!
 //! The colour of a lane is the role of the node. The picture shows the role, the term and the log of a node
 //! after each caption, and wherever they change. An arrow stands for the messages that a command delivers or
-//! loses on one connection, unless the script hides the messages of this command.
+//! drops on one connection. Commands that run with `quietly` have no arrows.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

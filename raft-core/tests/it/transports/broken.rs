@@ -85,7 +85,7 @@ impl Transport for BrokenTransport {
     }
 }
 
-/// A sink that reports no existing chunks, so that the sender sends all chunks again.
+/// A snapshot sink that always reports that it has no chunks yet, so that the sender sends all chunks again.
 struct Forgetful(Box<dyn ChunkSink>);
 
 impl ChunkSink for Forgetful {

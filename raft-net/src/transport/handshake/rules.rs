@@ -1,9 +1,9 @@
 //! Decides which incoming connections a node accepts. The decision depends only on the receiver's own state
 //! and on the sender's [`Hello`].
 //!
-//! The receiver accepts every sender whose hello contains the receiver's cluster id and node id, even if the
-//! receiver's configuration does not list the sender. This configuration may be outdated, and the receiver
-//! must still be able to vote for a new member. The consensus core decides which votes and replies count
+//! The receiver accepts every hello that is addressed to it and comes from its own cluster. The sender need
+//! not be in the receiver's configuration. That configuration may be outdated, and the receiver must be able
+//! to vote for a member that was added since. The consensus core decides which votes and replies count
 //! towards a quorum.
 
 use raft_core::configuration::Configuration;

@@ -45,7 +45,8 @@ pub(crate) async fn receive_snapshot(
             receiving.wait_for_close().await;
             Ok(())
         }
-        // If the node accepted the offer just as the connection ended, it must still get `SnapshotReceived`.
+        // If the node accepted the offer just as the connection ended, the node must still get
+        // `SnapshotReceived`.
         Err(error) => {
             decided.close();
             match decided.try_recv() {
@@ -93,8 +94,8 @@ async fn report_end(
 /// A transfer that the node has accepted.
 struct Receiving<'a> {
     shared: &'a Shared,
-    /// A cancellation takes effect only between two calls of the sink. Otherwise this sink could still be
-    /// writing when the next transfer starts.
+    /// A cancellation takes effect only between two calls of the sink. If it took effect during a call, the
+    /// sink could still be writing when the next transfer starts.
     cancel: &'a mut CancelToken,
     stream: FramedStream,
     /// `None` only while a background thread uses the sink, or after that thread has panicked.

@@ -64,20 +64,22 @@ struct Sender<'a> {
     source: Option<Box<dyn ChunkSource>>,
     /// The bytes of all chunks that were sent, on all connections.
     sent: u64,
-    /// The least number of chunks that the receiver has lacked, or `usize::MAX` before its first answer.
+    /// The number of chunks that the receiver still needs: the lowest value seen on any connection.
+    /// `usize::MAX` until the receiver first answers.
     missing: usize,
 }
 
 impl Sender<'_> {
     /// Sends the snapshot. If the connection fails in the middle of the file, continues on a new connection.
     ///
-    /// The node would retry a failed transfer too, but with its newest snapshot. If that is another file, the
-    /// chunks that the receiver already has are useless.
+    /// Reconnecting here preserves the receiver's progress. If the transfer failed instead, the node would
+    /// retry with its newest snapshot. That may be a different file, so the receiver would have to start
+    /// over.
     async fn run(&mut self) -> Result<(), TransferError> {
         let options = &self.shared.options;
         let mut backoff = Backoff::new(options.backoff, Rng::new(options.jitter_seed ^ self.to.get()));
-        // The end of the last attempt in which the receiver had more chunks than before, and the first refusal
-        // since then.
+        // `interrupted_at` is when the last attempt that made progress ended. `refused_at` is when the
+        // receiver first refused an offer after that attempt.
         let (mut interrupted_at, mut refused_at) = (None, None);
         loop {
             let before = self.missing;
@@ -88,7 +90,8 @@ impl Sender<'_> {
             }
             let retry_until = interrupted_at.and_then(|at| match error {
                 TransferError::Connection(_) => Some(at + options.stall_timeout),
-                // The receiver refuses offers until it has closed its file of the failed connection.
+                // The refusal may be temporary: the receiver refuses offers until it has closed the file that
+                // it was writing when the connection failed.
                 TransferError::Refused => {
                     Some(*refused_at.get_or_insert_with(Instant::now) + options.backoff.longest)
                 }

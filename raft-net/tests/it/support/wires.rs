@@ -61,8 +61,8 @@ impl Connector for Wires {
                     () = becomes(wire.clone(), Wire::Frozen) => {}
                 }
             }
-            // Freezing drops the bytes in flight. So the connection cannot resume. Keep both ends open until
-            // the test cuts it.
+            // A frozen connection cannot resume, because freezing drops the bytes in flight. Keep both ends
+            // open until the test cuts the connection.
             becomes(wire, Wire::Cut).await;
             drop((middle, far));
         });

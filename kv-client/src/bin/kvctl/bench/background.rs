@@ -1,7 +1,7 @@
 //! Background load for a benchmark: watches, leases and sessions that stay open during the measurement.
 //!
-//! The load simulates other programs. So it has its own client and thread, and the measured requests do not
-//! wait behind its tasks.
+//! The background load simulates other programs that use the cluster. It has its own client and thread, so
+//! that its tasks do not delay the measured requests.
 
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ pub(super) struct Background {
 }
 
 impl BackgroundArgs {
-    /// Starts the background load, and waits until all of it is open. `key(n)` must return the benchmark's
-    /// `n`th key in sort order.
+    /// Starts the background load, and waits until its sessions, leases and watches are open. `key(n)` must
+    /// return the benchmark's `n`th key in sort order.
     pub(super) async fn start(self, global: &Global, key: fn(u64) -> Vec<u8>) -> Result<Background> {
         let global = global.clone();
         let ((opened, is_open), (stop, stopped)) = (oneshot::channel(), oneshot::channel());
@@ -110,7 +110,7 @@ impl BackgroundArgs {
 }
 
 impl Background {
-    /// Stops the load. Fails if a part of it has ended earlier.
+    /// Stops the load. Returns an error if the load has failed during the measurement.
     pub(super) async fn stop(self) -> Result<()> {
         drop(self.stop);
         self.thread.await?

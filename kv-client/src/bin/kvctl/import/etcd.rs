@@ -29,12 +29,12 @@ use crate::signals::Signals;
 use leases::Leases;
 use source::Source;
 
-/// The maximum number of changes in one transaction. A transaction is also cut off once its size exceeds
-/// [`BYTES_AT_ONCE`].
+/// The maximum number of changes in one transaction. The import also starts a new transaction once the size
+/// of the current one exceeds [`BYTES_AT_ONCE`].
 const CHANGES_AT_ONCE: usize = 100;
 const BYTES_AT_ONCE: usize = 1 << 20;
 
-/// The longest value, in bytes, that the key of a lock or an election is assumed to have; see
+/// The import assumes that a key belongs to no lock or election if its value has more bytes than this; see
 /// [`is_candidate`].
 const CANDIDATE_BYTES: usize = 4 << 10;
 
@@ -129,13 +129,14 @@ async fn start(client: &Client, args: EtcdArgs) -> Result<(Mirror<'_>, i64)> {
 /// Checks that the new cluster has the same data as etcd. `copied` is the last etcd revision that the import
 /// has copied.
 async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
-    // Leases without keys are copied too, because a client may use such a lease for a lock later.
+    // So far, the import has copied only the leases that have keys. It now copies the others too, because a
+    // client may attach keys to them after the switch.
     for lease in mirror.source.leases().await? {
         mirror.adopt(lease).await?;
     }
     let compared = mirror.compare(copied).await;
-    // The leases are checked before the result of the comparison, because an expired lease would explain why
-    // the clusters differ.
+    // An expired lease is reported before any error in `compared`. The expiry deletes keys, so it would be
+    // the cause of a difference between the clusters.
     mirror.check_leases().await?;
     let (keys, newest) = (compared?, mirror.source.revision().await?);
     ensure!(
@@ -261,9 +262,9 @@ impl Mirror<'_> {
             let done = self.client.transaction(Transaction { then, ..Transaction::default() }).await;
             attempts += 1;
             match done {
-                // A put needs a lease that has already ended in the new cluster. If the lease has also ended
-                // in etcd, it is recreated so that the retry succeeds. A later event from etcd deletes its
-                // keys.
+                // A put refers to a lease that has already ended in the new cluster. If the lease has also
+                // ended in etcd, the import recreates it so that the retry succeeds. A later event from etcd
+                // deletes the lease's keys.
                 Err(Error::Rejected(Rejection::LeaseUnknown { lease })) if attempts < ATTEMPTS => {
                     self.forget_expired(lease.cast_signed()).await?;
                     self.adopt(lease.cast_signed()).await?;
@@ -325,8 +326,9 @@ impl Mirror<'_> {
 }
 
 /// Whether a key may be a *candidate*: a key with which a client competes for a lock or an election. The
-/// oldest candidate wins, so the copies need distinct create revisions, in the same order as in etcd. Client
-/// libraries name these keys differently, so any key with a lease and a short value qualifies.
+/// candidate with the lowest create revision wins. To preserve that order, the import writes competing
+/// candidates in separate transactions. Client libraries name these keys differently, so any key with a lease
+/// and a short value counts as a candidate.
 fn is_candidate(pair: &KeyValue) -> bool {
     pair.lease != 0 && pair.value.len() <= CANDIDATE_BYTES
 }

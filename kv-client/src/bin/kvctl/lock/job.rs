@@ -3,9 +3,9 @@
 //!
 //! A separate watchdog process stops the command and its descendants, even if `kvctl` is killed. The watchdog
 //! finds these processes by a marker: an inherited environment variable with a random name. It also looks for
-//! their children by parent process id, because a process can clear its environment. Giving the command its
-//! own process group would not work, because only the foreground group, that of `kvctl`, can read from the
-//! terminal.
+//! their children by parent process id, because a process can clear its environment. A separate process group
+//! would be easier to stop, but the command could then not read from the terminal. Only the foreground
+//! process group, which contains `kvctl`, can read from it.
 //!
 //! The watchdog cannot find a process that has both cleared its environment and lost its parent. The watchdog
 //! also does not stop the command if the lock expires while `kvctl` is suspended. In these cases, only the
@@ -27,10 +27,10 @@ use crate::signals::Stopped;
 /// When the input closes, the script sends them SIGKILL.
 ///
 /// The script remembers the processes that it has found, because a process cannot be found through its parent
-/// once a signal has killed the parent. Process ids are reused, so the script also records each start time.
-/// Finding the processes takes time, so the script suspends the command before the final search. The script
-/// ignores SIGTERM, SIGINT and SIGHUP, so that it outlives the command even if a service manager signals all
-/// processes.
+/// once a signal has killed the parent. The script also records each start time, so that it does not signal
+/// an unrelated process that reuses an id. Before it searches for the processes to kill, the script sends
+/// SIGSTOP, so that the command does no more work during the search. The script ignores SIGTERM, SIGINT and
+/// SIGHUP, so that it outlives the command even if a service manager signals all processes.
 const WATCHDOG: &str = r#"
     trap '' TERM INT HUP
     identify() { stat=; read -r stat < /proc/$1/stat; set -- $1 ${stat##*) }; id=$1:${21}; }

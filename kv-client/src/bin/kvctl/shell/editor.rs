@@ -57,7 +57,7 @@ impl Editor {
     }
 }
 
-/// Returns `path` if `done`, the result of an access to the history file, is `Ok`. Otherwise prints
+/// Checks `done`, the result of an access to the history file. On success, returns `path`. Otherwise prints
 /// the error and returns `None`.
 fn unless_failed(path: PathBuf, done: rustyline::Result<()>) -> Option<PathBuf> {
     match done {

@@ -72,8 +72,9 @@ impl Completer for LineHelper {
             found.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
         if has_more {
             // The editor inserts the common prefix of all candidates, but the keys that were not fetched may
-            // not share that prefix. An extra candidate, shown as `…`, prevents the insertion: it completes
-            // to exactly the text already typed.
+            // not share that prefix. So the helper adds a candidate, shown as `…`, that equals the text
+            // already typed. The common prefix is then no longer than that text, and the editor inserts
+            // nothing.
             candidates
                 .push(Pair { display: "…".to_owned(), replacement: line[start..position].to_owned() });
         }

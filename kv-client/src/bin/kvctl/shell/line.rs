@@ -8,8 +8,8 @@ use clap::{Parser, Subcommand};
 use crate::cli::Command;
 use crate::format::Format;
 
-/// The name of the program. A line can start with this name, so that users can copy examples from
-/// documents.
+/// The name of the program. A line may start with this name, so that users can paste examples from the
+/// documentation.
 pub(super) const PROGRAM: &str = "kvctl";
 
 /// Commands of the shell. Tab completes commands, options and keys

@@ -73,8 +73,8 @@ fn each_damage_of_the_answers_is_found() {
 fn writes_with_an_unknown_outcome_and_old_states_of_new_processes_are_accepted() {
     let mut run = correct();
     let calls = &mut run.record.calls;
-    // Two writes have an unknown outcome. The store never applies `lost`. It applies `calls[4]` only after
-    // other calls that began later.
+    // Two writes have an unknown outcome. The store never applies `lost`. `calls[4]` begins first, but the
+    // store applies it only after several other calls.
     let mut lost = calls[4].clone();
     lost.command.clone_from(&calls[1].command);
     calls.push(lost);

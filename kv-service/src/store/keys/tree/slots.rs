@@ -50,12 +50,12 @@ impl<T: Keyed> Slots<T> {
         found.map(|at| first + at).map_err(|at| first + at)
     }
 
-    /// Returns the item that probably has this key. Reads no item.
+    /// Returns the item that probably has this key. Compares only the heads, to avoid cache misses.
     pub(super) fn guess(&self, key: &[u8]) -> Option<&T> {
         self.items.get(self.heads_before(head(key.get(self.prefix.len()..)?)))
     }
 
-    /// Reads each cache line that a search needs before it reads an item. The result has no meaning.
+    /// Loads the fields that a search reads first into the processor's cache. The result has no meaning.
     pub(super) fn touch(&self) -> usize {
         let heads = self.heads[0] | self.heads[WIDTH / 2] | self.heads[WIDTH - 1];
         self.prefix.len() | heads as usize | self.len()

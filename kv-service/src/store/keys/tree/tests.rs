@@ -8,8 +8,8 @@ use super::*;
 /// The revision of each key.
 type Model = BTreeMap<Vec<u8>, u64>;
 
-/// Returns a key that shares a prefix with many others. The bytes 0 and 255 are frequent, because
-/// heads also use them for missing bytes and missing items.
+/// Returns a key that shares a prefix with many others. The bytes 0 and 255 are frequent, because they are
+/// edge cases: `Slots` pads short keys with 0, and fills the heads of unused slots with 255.
 fn key(rng: &mut Rng) -> Vec<u8> {
     let prefixes: [&[u8]; 4] = [b"", b"a", b"/registry/pods/a-namespace-with-a-long-name/", &[255; 5]];
     let mut key = prefixes[rng.below(4) as usize].to_vec();

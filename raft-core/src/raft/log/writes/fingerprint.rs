@@ -6,8 +6,8 @@ use crate::storage::Write;
 use crate::types::WriteId;
 
 impl Writes {
-    /// The distance from `id` to the id of the next write. The result is 0 for the write that is still
-    /// collecting changes.
+    /// The age of write `id`, counted in writes: 0 for the write that is still collecting changes, 1 for the
+    /// write before it, and so on.
     pub(crate) const fn age(&self, id: WriteId) -> u64 {
         self.open_id().0.saturating_sub(id.0)
     }

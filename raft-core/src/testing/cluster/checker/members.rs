@@ -63,7 +63,7 @@ impl Checker {
         Err(Violation::new(Rule::QuorumsOverlap, what))
     }
 
-    /// Finds another node that could win an election with a quorum disjoint from some quorum of `next`.
+    /// Finds another node that could win an election with votes that do not overlap some quorum of `next`.
     /// Returns that node's index and configuration. `next` is the configuration that the leader appends,
     /// `place` is the leader's node index, and `committed` is its commit index.
     ///
@@ -98,8 +98,8 @@ impl Checker {
         }
     }
 
-    /// Whether any configuration so far has this node as its only voter. Damage can leave the node with that
-    /// configuration, and the node then refuses to start, because it knows no voter that could repair it.
+    /// Whether any configuration so far has this node as its only voter. Disk damage can revert the node to
+    /// that configuration. The node then refuses to start, because no other voter can repair its log.
     pub(in crate::testing) fn was_only_voter(&self, place: usize) -> bool {
         let id = node_id(place);
         self.configurations.values().any(|members| members.quorum().voters() == [id])
@@ -118,8 +118,8 @@ impl Checker {
         self.agreed.as_ref().map(|(_, members)| members)
     }
 
-    /// The newest committed configuration, and all later configurations in any log, which can still be
-    /// committed.
+    /// The newest committed configuration, followed by the configurations that can still be committed: those
+    /// after the commit index in any node's log.
     pub(in crate::testing::cluster) fn in_play(&self) -> impl Iterator<Item = &Arc<Configuration>> {
         let committed = self.history.commit_index();
         let all = self.views.iter().flat_map(|view| &view.configurations);

@@ -1,4 +1,4 @@
-//! Compares messages with the disks of their senders, and match indexes with the disks of the peers.
+//! Checks that the data on disk supports each message that a node sends, and each match index of a leader.
 
 use super::{Checker, place_of};
 use crate::raft::Raft;
@@ -10,7 +10,6 @@ use crate::testing::rules::{Rule, Violation, name};
 use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 impl Checker {
-    /// Checks a message that the node with index `sender` sends to node `to`.
     pub(in crate::testing::cluster) fn check_sent(
         &mut self,
         nodes: &[SimNode],

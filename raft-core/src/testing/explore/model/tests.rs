@@ -30,8 +30,8 @@ fn reach<P: Hash + Eq>(model: &mut Model, print: impl Fn(&Model, &State) -> P) -
     states
 }
 
-/// Takes random walks from the first state. The walks reach states of single nodes that are too deep for a
-/// breadth-first search.
+/// Takes random walks from the first state. The walks reach node states that take too many actions for a
+/// breadth-first search to find.
 fn wander(model: &mut Model, walks: u64, steps: u64) {
     for walk in 0..walks {
         let mut rng = Rng::new(walk);

@@ -35,7 +35,7 @@ impl Peer {
         !self.outbox.is_empty()
     }
 
-    /// Returns messages to the front of the outbox, after [`sent`](Self::sent) has removed them.
+    /// Puts messages back at the front of the outbox, after [`sent`](Self::sent) has removed them.
     pub(crate) fn puts_back(&mut self, messages: Vec<(u64, Message)>) {
         self.outbox.splice(0..0, messages);
     }
@@ -141,8 +141,8 @@ impl Peer {
         voters.into_iter().map(NodeId::get).collect()
     }
 
-    /// Describes a snapshot that ends with `last` and contains the configuration of this node. Another node
-    /// can offer this snapshot.
+    /// Describes a snapshot that ends with `last` and contains the configuration of this node. Tests use it
+    /// to build the snapshot offer of a leader.
     pub(crate) fn snapshot_of(&self, last: EntryId) -> SnapshotMeta {
         let configuration = self.raft.configuration().map(Arc::clone);
         SnapshotMeta { last, configuration_index: LogIndex(1), configuration }

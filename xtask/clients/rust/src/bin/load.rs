@@ -51,7 +51,7 @@ fn key(number: usize) -> String {
     format!("load/{:011}", number % KEYS)
 }
 
-/// Runs one caller until `end`. Returns the latency of each call.
+/// Sends calls one after the other until `end`. Returns the latency of each call.
 async fn call(
     mut client: Client,
     operation: String,

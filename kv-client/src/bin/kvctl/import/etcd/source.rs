@@ -93,8 +93,8 @@ impl Source {
         Ok(None)
     }
 
-    /// Connects to the next server. Also drops the open watch, which would wait forever if the old server
-    /// hangs.
+    /// Connects to the next server. Also drops the watch on the old server, because that watch would wait
+    /// forever if the server hangs.
     async fn reconnect(&mut self) -> Result<()> {
         self.watch = None;
         self.grpc = any_server(&mut self.args, &*self.connector).await?;
@@ -159,8 +159,8 @@ impl Source {
                 let newest =
                     response.events.last().and_then(|event| event.kv.as_ref()).map(|pair| pair.mod_revision);
                 // Only events advance `last`. That is enough, because a watch of all keys gets an event for
-                // every revision. Progress notifications are ignored: in etcd 3.5.1, they can overtake
-                // earlier events.
+                // every revision. etcd's progress notifications are ignored, because etcd 3.5.1 can report a
+                // revision before it has sent the events up to that revision.
                 *last = newest.unwrap_or(*last);
                 Ok(response.events)
             }
