@@ -7,16 +7,15 @@ use raft_core::testing::sim_snapshots::SnapshotImage;
 use raft_core::transport::TransportEvent;
 use raft_core::{Block, LogIndex, Options, OptionsError, RoleName};
 
-use crate::support::cluster::{Cluster, Machine, Settings};
 use crate::support::ledger::COSTLY;
-use crate::support::{Disk, ELECTION_TIMEOUT, entry, id, options, voters};
+use crate::support::{Disk, ELECTION_TIMEOUT, Machine, Network, Settings, entry, id, options, voters};
 
 // The following tests check proposals.
 
 /// The caller of a proposal gets the reply of the state machine once the entry is committed and applied.
 #[test]
 fn a_proposal_returns_the_reply_of_the_state_machine() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     let [a, b] = ["a", "b"].map(|command| cluster.node(1).proposes(command));
     cluster.node(1).settles();
@@ -36,7 +35,7 @@ fn a_proposal_returns_the_reply_of_the_state_machine() {
 /// Commands that arrive together become one block (a batch of consecutive log entries), in arrival order.
 #[test]
 fn commands_of_one_turn_are_one_block() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     let blocks_before = cluster.node(1).log.with_durable(|log| log.blocks().count());
     let tickets: Vec<_> = (0..100).map(|n| cluster.node(1).proposes(&n.to_string())).collect();
     cluster.deliver();
@@ -50,7 +49,7 @@ fn commands_of_one_turn_are_one_block() {
 #[test]
 fn a_command_that_is_too_long_is_refused_alone() {
     let small = Options { max_entry_bytes: 10, ..options() };
-    let mut cluster = Cluster::alone(Settings { options: small, ..Settings::default() });
+    let mut cluster = Network::alone(Settings { options: small, ..Settings::default() });
     let tickets = [10, 11, 3].map(|length| cluster.node(1).proposes(&"x".repeat(length)));
     cluster.deliver();
     let outcomes = tickets.map(|ticket| cluster.node(1).outcome(ticket));
@@ -62,7 +61,7 @@ fn a_command_that_is_too_long_is_refused_alone() {
 #[test]
 fn a_batch_is_cut_at_the_size_of_a_message() {
     let small = Options { max_message_bytes: 100, ..options() };
-    let mut cluster = Cluster::alone(Settings { options: small, ..Settings::default() });
+    let mut cluster = Network::alone(Settings { options: small, ..Settings::default() });
     let tickets: Vec<_> = (0..10).map(|_| cluster.node(1).proposes(&"x".repeat(40))).collect();
     cluster.deliver();
     assert!(tickets.iter().all(|&ticket| matches!(cluster.node(1).outcome(ticket), Some(Ok(_)))));
@@ -74,7 +73,7 @@ fn a_batch_is_cut_at_the_size_of_a_message() {
 /// A follower refuses proposals, and names the leader if it knows one.
 #[test]
 fn a_proposal_that_reaches_a_follower_names_the_leader() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     let early = cluster.node(2).proposes("early");
     cluster.deliver();
     assert_eq!(cluster.node(2).outcome(early), Some(Err(ProposeError::NotLeader { leader: None })));
@@ -92,7 +91,7 @@ fn a_proposal_that_reaches_a_follower_names_the_leader() {
 #[test]
 fn proposals_beyond_the_limit_are_refused_as_busy() {
     let limited = Options { max_uncommitted_bytes: 1_000, ..options() };
-    let mut cluster = Cluster::with_settings(3, Settings { options: limited, ..Settings::default() });
+    let mut cluster = Network::with_settings(3, Settings { options: limited, ..Settings::default() });
     cluster.elect(1);
     let admitted = cluster.node(1).proposes(&"x".repeat(900));
     cluster.node(1).settles();
@@ -113,7 +112,7 @@ fn proposals_beyond_the_limit_are_refused_as_busy() {
 /// never will be.
 #[test]
 fn an_overwritten_proposal_ends_as_not_applied() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.isolate(1);
     let lost: Vec<_> = ["lost", "lost too"].map(|command| cluster.node(1).proposes(command)).to_vec();
@@ -136,7 +135,7 @@ fn an_overwritten_proposal_ends_as_not_applied() {
 /// proposal's. Terms never decrease within a log, so the proposal can never follow that entry.
 #[test]
 fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.isolate(1);
     let lost: Vec<_> = (0..9).map(|_| cluster.node(1).proposes("lost")).collect();
@@ -154,7 +153,7 @@ fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
 /// its reply.
 #[test]
 fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     let ticket = cluster.node(1).proposes("kept");
     cluster.node(1).settles();
@@ -175,7 +174,7 @@ fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
 /// proposal, it cannot tell whether the command was applied. The caller gets an unknown outcome.
 #[test]
 fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.isolate(1);
     let ticket = cluster.node(1).proposes("lost");
@@ -208,7 +207,7 @@ fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
 /// reply if and only if the state machine has applied the command.
 #[test]
 fn every_proposal_ends_exactly_once_with_its_true_outcome() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     let mut asked = Vec::new();
     cluster.elect(1);
     for round in 0..12_u64 {
@@ -287,7 +286,7 @@ fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes(
 /// leader has applied all entries through the read index.
 #[test]
 fn a_read_is_served_only_after_its_index_is_applied() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.node(1).log_stalls = true;
     let write = cluster.node(1).proposes("x");
@@ -312,7 +311,7 @@ fn a_read_is_served_only_after_its_index_is_applied() {
 /// When all entries are applied, a read needs only one round trip to a quorum.
 #[test]
 fn a_read_on_an_idle_cluster_costs_one_round() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     let read = cluster.node(1).is_asked_to_read();
     cluster.node(1).settles();
@@ -324,7 +323,7 @@ fn a_read_on_an_idle_cluster_costs_one_round() {
 /// A node without a leader refuses reads. A deposed leader fails its pending reads.
 #[test]
 fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     let without_leader = cluster.node(2).is_asked_to_read();
     cluster.elect(1);
     cluster.isolate(1);
@@ -342,7 +341,7 @@ fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
 /// through that index.
 #[test]
 fn a_follower_serves_a_read_after_it_has_applied_the_read_index() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     cluster.isolate(2);
@@ -377,7 +376,7 @@ fn invalid_options_are_refused() {
 /// next heartbeats.
 #[test]
 fn entries_that_could_not_be_queued_are_sent_again() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.node(1).cannot_queue_for([2, 3]);
     let ticket = cluster.node(1).proposes("x");
@@ -391,7 +390,7 @@ fn entries_that_could_not_be_queued_are_sent_again() {
 /// If the transport reports a broken connection, the leader sends the lost entries again.
 #[test]
 fn messages_lost_with_a_connection_are_sent_again() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     let ticket = cluster.node(1).proposes("x");
     cluster.node(1).settles();
@@ -409,7 +408,7 @@ fn messages_lost_with_a_connection_are_sent_again() {
 /// The driver continues with the next step without waiting for an event.
 #[test]
 fn a_long_replay_is_split_into_steps() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     for _ in 0..12 {
         cluster.node(1).proposes(&"x".repeat(1 << 20));
         cluster.deliver();
@@ -433,7 +432,7 @@ fn a_long_replay_is_split_into_steps() {
 /// One step of the driver applies at most 1024 entries, because even small entries take time to apply.
 #[test]
 fn a_long_replay_of_small_entries_is_split_into_steps() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     for _ in 0..5_000 {
         cluster.node(1).proposes("x");
     }
@@ -453,7 +452,7 @@ fn a_long_replay_of_small_entries_is_split_into_steps() {
 
 #[test]
 fn one_step_applies_fewer_entries_if_they_cost_more() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     let node = cluster.node(1);
     let tickets = [COSTLY; 10].map(|command| node.proposes(command));
     node.turns();
@@ -468,7 +467,7 @@ fn one_step_applies_fewer_entries_if_they_cost_more() {
 /// unknown outcome for its pending proposals, so that the callers can ask another node.
 #[test]
 fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     cluster.isolate(1);
@@ -484,7 +483,7 @@ fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
 /// these proposals, so their callers get an unknown outcome after an election timeout.
 #[test]
 fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.heartbeats(1, 2);
     cluster.node(1).log_stalls = true;
@@ -504,7 +503,7 @@ fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() 
 #[test]
 fn a_leader_takes_a_snapshot_to_heal_a_damaged_entry_that_it_has_applied() {
     let options = Options { cache_bytes: 0, ..options() };
-    let mut cluster = Cluster::with_settings(3, Settings { options, ..Settings::default() });
+    let mut cluster = Network::with_settings(3, Settings { options, ..Settings::default() });
     cluster.elect(1);
     cluster.isolate(3);
     for command in ["a", "b", "c"] {
@@ -526,7 +525,7 @@ fn a_leader_takes_a_snapshot_to_heal_a_damaged_entry_that_it_has_applied() {
 #[test]
 fn a_second_damaged_entry_is_healed_within_a_few_election_timeouts() {
     let options = Options { cache_bytes: 0, ..options() };
-    let mut cluster = Cluster::with_settings(3, Settings { options, ..Settings::default() });
+    let mut cluster = Network::with_settings(3, Settings { options, ..Settings::default() });
     cluster.elect(1);
     for (hole, heartbeats) in [(3, 6), (5, 40)] {
         cluster.isolate(3);

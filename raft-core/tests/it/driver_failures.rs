@@ -9,9 +9,8 @@ use raft_core::storage::LogEvent;
 use raft_core::transport::TransportEvent;
 use raft_core::{LogIndex, Message};
 
-use crate::support::cluster::{Cluster, Machine, Settings};
 use crate::support::ledger::{MUTE, POISON};
-use crate::support::{append, entry, heartbeat, id};
+use crate::support::{Machine, Network, Settings, append, entry, heartbeat, id};
 
 fn hears(node: &mut Machine, from: u64, message: Message) {
     node.takes(Event::Transport(TransportEvent::Message { from: id(from), message }));
@@ -21,7 +20,7 @@ fn hears(node: &mut Machine, from: u64, message: Message) {
 /// batch. Otherwise each later caller would get the reply to another command.
 #[test]
 fn a_missing_reply_stops_the_node() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     let [mute, after] = [MUTE, "after"].map(|command| cluster.node(1).proposes(command));
     cluster.deliver();
     let node = cluster.node(1);
@@ -34,7 +33,7 @@ fn a_missing_reply_stops_the_node() {
 /// sends nothing.
 #[test]
 fn an_entry_that_cannot_be_applied_stops_the_node() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     let before = cluster.node(1).proposes("before");
     cluster.deliver();
@@ -73,7 +72,7 @@ fn an_entry_that_cannot_be_applied_stops_the_node() {
 /// nothing to the log and acknowledges no entries.
 #[test]
 fn a_failed_log_stops_the_node() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     let node = cluster.node(2);
@@ -96,7 +95,7 @@ fn a_failed_log_stops_the_node() {
 /// If `Raft` halts because a leader contradicts a committed entry, the driver stops too.
 #[test]
 fn a_halt_of_the_core_stops_the_driver() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     let node = cluster.node(2);

@@ -7,8 +7,7 @@ use raft_core::LogIndex;
 use raft_core::driver::SnapshotPolicy;
 use raft_core::testing::sim_log::LogImage;
 
-use crate::support::cluster::{Cluster, Machine, Settings};
-use crate::support::{Disk, entry, voters};
+use crate::support::{Disk, Machine, Network, Settings, entry, voters};
 
 // The following tests check snapshots that a node takes of its own state.
 
@@ -22,7 +21,7 @@ fn snapshots_every(every_bytes: usize, alignment: u64) -> Settings {
 /// the entries in different batches. Their snapshot files are therefore identical.
 #[test]
 fn snapshots_are_taken_at_aligned_indexes_and_are_the_same_everywhere() {
-    let mut cluster = Cluster::with_settings(3, snapshots_every(200, 8));
+    let mut cluster = Network::with_settings(3, snapshots_every(200, 8));
     cluster.elect(1);
     for round in 0..30 {
         for n in 0..=round % 5 {
@@ -50,7 +49,7 @@ fn snapshots_are_taken_at_aligned_indexes_and_are_the_same_everywhere() {
 /// node takes the next snapshot only after the current one is complete.
 #[test]
 fn applying_goes_on_while_a_snapshot_is_written() {
-    let mut cluster = Cluster::alone(snapshots_every(100, 4));
+    let mut cluster = Network::alone(snapshots_every(100, 4));
     cluster.node(1).snapshots_stall = true;
     for n in 0..40 {
         cluster.node(1).proposes(&format!("command {n}"));
@@ -72,7 +71,7 @@ fn applying_goes_on_while_a_snapshot_is_written() {
 /// the last snapshot.
 #[test]
 fn a_snapshot_can_be_triggered() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     cluster.node(1).proposes("x");
     cluster.deliver();
     cluster.node(1).driver.trigger_snapshot();
@@ -96,7 +95,7 @@ fn a_snapshot_can_be_triggered() {
 /// applied more entries since the first one.
 #[test]
 fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     cluster.node(1).proposes("x");
     cluster.deliver();
     cluster.node(1).snapshots_stall = true;
@@ -123,9 +122,9 @@ fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
 /// after it has applied another `every_bytes` bytes of entries.
 #[test]
 fn a_snapshot_that_fails_is_reported_and_tried_again() {
-    let mut cluster = Cluster::alone(snapshots_every(200, 4));
+    let mut cluster = Network::alone(snapshots_every(200, 4));
     cluster.node(1).snapshots_stall = true;
-    let propose = |cluster: &mut Cluster| {
+    let propose = |cluster: &mut Network<Machine>| {
         for n in 0..20 {
             cluster.node(1).proposes(&format!("command {n}"));
             cluster.deliver();
@@ -147,7 +146,7 @@ fn a_snapshot_that_fails_is_reported_and_tried_again() {
 /// applied since. A failed snapshot stores nothing, so it does not reset the count of applied bytes.
 #[test]
 fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     let mut expected = 0;
     for _ in 0..3 {
         cluster.node(1).proposes(&"x".repeat(1000));
@@ -174,7 +173,7 @@ fn the_next_snapshot_includes_what_failed_ones_should_have_stored() {
 /// the entries after it.
 #[test]
 fn a_restart_loads_the_snapshot_and_applies_the_rest() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     for command in ["a", "b"] {
         cluster.node(1).proposes(command);
     }
@@ -195,7 +194,7 @@ fn a_restart_loads_the_snapshot_and_applies_the_rest() {
 /// Regression test for openraft#607: a node without a snapshot applies its whole log after each restart.
 #[test]
 fn a_restart_without_a_snapshot_applies_everything_again() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     for n in 0..50 {
         cluster.node(1).proposes(&n.to_string());
         cluster.deliver();
@@ -214,7 +213,7 @@ fn a_restart_without_a_snapshot_applies_everything_again() {
 /// intervals apart.
 #[test]
 fn the_members_write_their_snapshots_one_after_the_other() {
-    let mut cluster = Cluster::with_settings(3, snapshots_every(1000, 1));
+    let mut cluster = Network::with_settings(3, snapshots_every(1000, 1));
     cluster.elect(1);
     for expected in [[[1, 1, 1]; 3], [[1, 0, 0], [1, 1, 0], [1, 1, 1]]] {
         (1..=3).for_each(|number| cluster.node(number).snapshots_stall = true);
@@ -233,7 +232,7 @@ fn the_members_write_their_snapshots_one_after_the_other() {
 
 #[test]
 fn a_large_state_gets_a_snapshot_after_half_of_its_size() {
-    let mut cluster = Cluster::alone(snapshots_every(500, 1));
+    let mut cluster = Network::alone(snapshots_every(500, 1));
     for (bytes, covered) in [(10_000, 3), (4_000, 3), (1_200, 5)] {
         cluster.node(1).proposes(&"x".repeat(bytes));
         cluster.deliver();
@@ -243,7 +242,7 @@ fn a_large_state_gets_a_snapshot_after_half_of_its_size() {
 
 #[test]
 fn the_log_is_compacted_even_if_each_process_takes_only_one_snapshot() {
-    let mut cluster = Cluster::alone(Settings::default());
+    let mut cluster = Network::alone(Settings::default());
     for _ in 0..3 {
         let previous = cluster.node(1).driver.raft().snapshot().last;
         cluster.node(1).driver.trigger_snapshot();
@@ -259,8 +258,8 @@ fn the_log_is_compacted_even_if_each_process_takes_only_one_snapshot() {
 // The following tests check snapshots that a leader sends.
 
 /// Creates a cluster in which node 3 lacks entries that the leader has removed from its log.
-fn cluster_with_an_outdated_node() -> Cluster {
-    let mut cluster = Cluster::of(3);
+fn cluster_with_an_outdated_node() -> Network<Machine> {
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.isolate(3);
     for n in 0..40 {
@@ -344,7 +343,7 @@ fn a_snapshot_that_cannot_be_stored_is_sent_again() {
 /// entries without the state in the snapshot.
 #[test]
 fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
-    let mut cluster = Cluster::of(3);
+    let mut cluster = Network::of_machines(3);
     cluster.elect(1);
     cluster.isolate(3);
     cluster.node(1).proposes("unloadable");

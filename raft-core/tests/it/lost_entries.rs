@@ -3,9 +3,9 @@
 
 use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
 
-use crate::support::cluster::{Cluster, Settings};
 use crate::support::{
-    ELECTION_TIMEOUT, HEARTBEAT, Peer, conflict, entry, heartbeat_answer, id, matched, options, voters,
+    ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, Settings, conflict, entry, heartbeat_answer, id, matched,
+    options, voters,
 };
 
 /// A leader of term 2 with the entries 1 to 4. Node 2 has acknowledged all of them. After a broken
@@ -126,7 +126,7 @@ fn a_damaged_entry_does_not_hide_a_loss_before_it() {
 fn a_follower_with_an_old_disk_catches_up_under_the_same_leader() {
     for compacts in [false, true] {
         let options = Options { retained_entries: 0, ..options() };
-        let mut cluster = Cluster::with_settings(3, Settings { options, ..Settings::default() });
+        let mut cluster = Network::with_settings(3, Settings { options, ..Settings::default() });
         cluster.elect(1);
         let old = cluster.node(3).crashes();
         cluster.restart_from(3, old.clone());

@@ -5,18 +5,20 @@
 //! term 1 and one of term 2. The first entry of each log sets the configuration. Clocks advance, timers fire
 //! and messages arrive only when a test calls the method for it.
 //!
-//! [`Network`] connects bare `Raft` values: a test sees every effect, and can clone the whole cluster.
-//! [`cluster::Cluster`] connects drivers with their stores, for tests of what the driver adds to `Raft`.
+//! [`Network`] connects nodes of one of two kinds. A [`Peer`] is a bare `Raft` value: a test sees every effect,
+//! and can clone the whole cluster. A [`Machine`] is a driver with its stores, for tests of what the driver
+//! adds to `Raft`.
 
-pub(crate) mod cluster;
 mod disk;
 pub(crate) mod ledger;
+mod machine;
 mod network;
 mod peer;
 pub(crate) mod prompt;
 pub(crate) mod wire;
 
 pub(crate) use disk::Disk;
+pub(crate) use machine::{Machine, Settings};
 pub(crate) use network::Network;
 pub(crate) use peer::Peer;
 

@@ -1,10 +1,17 @@
 //! A simulated network of several nodes.
+//!
+//! The basic operations work for every [`Node`]. Only a network of [`Peer`]s can deliver single messages, cut
+//! a link in one direction, or keep a node down.
+
+mod machines;
+mod node;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_core::{Input, Message, Options, RoleName};
 
+use self::node::Node;
 use super::{Disk, ELECTION_TIMEOUT, Peer, id, options, voters};
 
 /// The maximum number of deliveries in one call. A test that exceeds it fails, because its nodes never stop
@@ -14,14 +21,124 @@ const MOST_DELIVERIES: usize = 10_000;
 /// Several nodes and the links between them. A message stays in the outbox of its sender until a test
 /// delivers or drops it.
 #[derive(Clone)]
-pub(crate) struct Network {
-    peers: Vec<Peer>,
+pub(crate) struct Network<N: Node = Peer> {
+    nodes: Vec<N>,
+    links: N::Links,
     cut: BTreeSet<(u64, u64)>,
     /// Nodes that have crashed and not restarted.
     down: BTreeSet<u64>,
 }
 
-impl Network {
+impl<N: Node> Network<N> {
+    /// Connects these nodes, and lets one election timeout pass.
+    fn new(nodes: Vec<N>) -> Self {
+        let mut links = N::Links::default();
+        for node in &nodes {
+            node.joins(&mut links);
+        }
+        let mut network = Self { nodes, links, cut: BTreeSet::new(), down: BTreeSet::new() };
+        network.time_passes(ELECTION_TIMEOUT);
+        network
+    }
+
+    /// Node `number`.
+    pub(crate) fn node(&mut self, number: u64) -> &mut N {
+        &mut self.nodes[place(number)]
+    }
+
+    pub(crate) fn numbers(&self) -> std::ops::RangeInclusive<u64> {
+        1..=self.nodes.len() as u64
+    }
+
+    /// Advances all clocks. No timer fires.
+    pub(crate) fn time_passes(&mut self, duration: Duration) {
+        self.nodes.iter_mut().for_each(|node| node.time_passes(duration));
+    }
+
+    /// Delivers messages until no node sends any more.
+    pub(crate) fn deliver(&mut self) {
+        let mut deliveries = 0;
+        while N::deliver_next(self) {
+            deliveries += 1;
+            assert!(deliveries < MOST_DELIVERIES, "the nodes never stop sending");
+        }
+    }
+
+    /// Cuts all links of node `number`.
+    pub(crate) fn isolate(&mut self, number: u64) {
+        for other in self.numbers() {
+            self.cut.extend([(number, other), (other, number)]);
+            N::set_link(&mut self.links, number, other, false);
+        }
+    }
+
+    /// Repairs all links. Reports that the peers were unreachable, so that leaders send lost entries again. A
+    /// node with a transport gets this report only about isolated peers.
+    pub(crate) fn heal(&mut self) {
+        let cut = std::mem::take(&mut self.cut);
+        for &(from, to) in &cut {
+            N::set_link(&mut self.links, from, to, true);
+            // Only `isolate` cuts the link from a node to itself.
+            let was_isolated = cut.contains(&(to, to));
+            if from != to && (was_isolated || !N::HAS_TRANSPORT) {
+                self.node(from).cannot_reach(to);
+            }
+        }
+    }
+
+    /// Restarts node `number`. If the node is running, its power fails first. Other nodes without a transport
+    /// learn that messages to it may be lost.
+    pub(crate) fn restart(&mut self, number: u64) {
+        if !self.down.remove(&number) {
+            self.node(number).restarts();
+        }
+        self.reconnect(number);
+    }
+
+    /// Connects node `number` after its restart.
+    fn reconnect(&mut self, number: u64) {
+        self.nodes[place(number)].joins(&mut self.links);
+        if !N::HAS_TRANSPORT {
+            for other in self.numbers().filter(|&other| other != number) {
+                self.node(other).cannot_reach(number);
+            }
+        }
+    }
+
+    /// Makes node `number` the leader. The node campaigns after an election timeout. If other nodes are in a
+    /// later term, its first campaign fails. The node then campaigns again with the term that it has learned,
+    /// if [`Node::CAMPAIGNS`] allows this.
+    #[track_caller]
+    pub(crate) fn elect(&mut self, number: u64) {
+        for _ in 0..N::CAMPAIGNS {
+            self.time_passes(ELECTION_TIMEOUT);
+            self.node(number).times_out();
+            self.deliver();
+            if self.node(number).role() == RoleName::Leader {
+                return;
+            }
+        }
+        panic!("node {number} is not elected");
+    }
+
+    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each
+    /// heartbeat.
+    #[track_caller]
+    pub(crate) fn heartbeats(&mut self, leader: u64, times: usize) {
+        for _ in 0..times {
+            self.time_passes(super::HEARTBEAT);
+            self.node(leader).heartbeats();
+            self.deliver();
+        }
+    }
+}
+
+/// The position of node `number` in the list of nodes.
+fn place(number: u64) -> usize {
+    usize::try_from(number - 1).expect("a small number")
+}
+
+impl Network<Peer> {
     /// A cluster of voters `1..=count`, one election timeout after their start. Their logs contain only the
     /// configuration.
     pub(crate) fn of(count: usize) -> Self {
@@ -44,7 +161,7 @@ impl Network {
         let configuration = voters(1..=logs.len() as u64);
         let members = logs.iter().map(|terms| Disk::with_log(&configuration, terms.as_ref()));
         let mut net = Self::with_disks(options, members.chain((0..spares).map(|_| Disk::blank())));
-        for spare in &mut net.peers[logs.len()..] {
+        for spare in &mut net.nodes[logs.len()..] {
             spare.step(Input::Greeted(configuration.cluster_id()));
         }
         net
@@ -53,10 +170,7 @@ impl Network {
     /// Creates a network with one node for each disk.
     pub(crate) fn with_disks(options: &Options, disks: impl IntoIterator<Item = Disk>) -> Self {
         let numbered = (1..).zip(disks);
-        let peers = numbered.map(|(number, disk)| Peer::start(number, options.clone(), disk)).collect();
-        let mut network = Self { peers, cut: BTreeSet::new(), down: BTreeSet::new() };
-        network.time_passes(ELECTION_TIMEOUT);
-        network
+        Self::new(numbered.map(|(number, disk)| Peer::start(number, options.clone(), disk)).collect())
     }
 
     /// Creates a cluster of nodes `1..=founders`, which node 1 leads. The other nodes, up to `count`, are
@@ -65,29 +179,6 @@ impl Network {
         let mut net = Self::with_spares(&options(), &vec![[1]; founders as usize], count - founders);
         net.elect(1);
         net
-    }
-
-    /// Node `number`.
-    pub(crate) fn node(&mut self, number: u64) -> &mut Peer {
-        &mut self.peers[usize::try_from(number - 1).expect("a small number")]
-    }
-
-    pub(crate) fn numbers(&self) -> std::ops::RangeInclusive<u64> {
-        1..=self.peers.len() as u64
-    }
-
-    /// Advances all clocks. No timer fires.
-    pub(crate) fn time_passes(&mut self, duration: Duration) {
-        self.peers.iter_mut().for_each(|peer| peer.time_passes(duration));
-    }
-
-    /// Delivers messages until no node sends any more.
-    pub(crate) fn deliver(&mut self) {
-        let mut deliveries = 0;
-        while self.deliver_one() {
-            deliveries += 1;
-            assert!(deliveries < MOST_DELIVERIES, "the nodes never stop sending");
-        }
     }
 
     /// Delivers the oldest message in the first non-empty outbox. Returns false if no message can be
@@ -148,29 +239,12 @@ impl Network {
 
     /// Drops all messages that are not delivered yet.
     pub(crate) fn lose_messages(&mut self) {
-        self.peers.iter_mut().for_each(|peer| drop(peer.sent()));
+        self.nodes.iter_mut().for_each(|peer| drop(peer.sent()));
     }
 
     /// Cuts the link from node `from` to node `to`.
     pub(crate) fn cut(&mut self, from: u64, to: u64) {
         self.cut.insert((from, to));
-    }
-
-    /// Cuts all links of node `number`.
-    pub(crate) fn isolate(&mut self, number: u64) {
-        for other in self.numbers() {
-            self.cut(number, other);
-            self.cut(other, number);
-        }
-    }
-
-    /// Repairs all links. Reports that the peers were unreachable, so that leaders send lost entries again.
-    pub(crate) fn heal(&mut self) {
-        for (from, to) in std::mem::take(&mut self.cut) {
-            if from != to {
-                self.node(from).step(Input::Unreachable(id(to)));
-            }
-        }
     }
 
     /// Simulates a power failure of node `number`. The node loses all state that was not durable. Until it
@@ -182,43 +256,6 @@ impl Network {
 
     pub(crate) fn is_down(&self, number: u64) -> bool {
         self.down.contains(&number)
-    }
-
-    /// Restarts node `number`. If the node is running, its power fails first. The other nodes learn that
-    /// messages to it may be lost.
-    pub(crate) fn restart(&mut self, number: u64) {
-        if !self.down.remove(&number) {
-            self.node(number).restarts();
-        }
-        for other in self.numbers().filter(|&other| other != number) {
-            self.node(other).step(Input::Unreachable(id(number)));
-        }
-    }
-
-    /// Makes node `number` the leader. The node campaigns after an election timeout. If other nodes are in a
-    /// later term, its first campaign fails. The node then campaigns again with the term that it has learned.
-    #[track_caller]
-    pub(crate) fn elect(&mut self, number: u64) {
-        for _ in 0..2 {
-            self.time_passes(ELECTION_TIMEOUT);
-            self.node(number).times_out();
-            self.deliver();
-            if self.node(number).role() == RoleName::Leader {
-                return;
-            }
-        }
-        panic!("node {number} is not elected");
-    }
-
-    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each
-    /// heartbeat.
-    #[track_caller]
-    pub(crate) fn heartbeats(&mut self, leader: u64, times: usize) {
-        for _ in 0..times {
-            self.time_passes(super::HEARTBEAT);
-            self.node(leader).heartbeats();
-            self.deliver();
-        }
     }
 
     /// Lets timers fire in order and delivers all messages until a node leads. Returns that node.
@@ -264,11 +301,11 @@ impl Network {
 
     /// The commit index of each node.
     pub(crate) fn commits(&self) -> Vec<u64> {
-        self.peers.iter().map(Peer::commit).collect()
+        self.nodes.iter().map(Peer::commit).collect()
     }
 
     /// The log of each node.
     pub(crate) fn logs(&self) -> Vec<Vec<u64>> {
-        self.peers.iter().map(Peer::log).collect()
+        self.nodes.iter().map(Peer::log).collect()
     }
 }

@@ -1,13 +1,12 @@
-//! Runs several drivers on simulated stores, with a network between them.
+//! Runs one [`Driver`] with simulated stores, a transport and a clock that the test controls.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_core::driver::{Applied, Driver, Event, Outcome, Parts, SnapshotPolicy, StateJob};
 use raft_core::testing::sim_log::{LogImage, SimLog, Survivors};
 use raft_core::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
-use raft_core::transport::TransportEvent;
 use raft_core::types::ClusterId;
 use raft_core::{
     Configuration, LogIndex, Message, Options, ProposeError, ReadError, ReadProof, RoleName, StartError,
@@ -15,8 +14,8 @@ use raft_core::{
 };
 
 use super::ledger::Ledger;
-use super::wire::{Connections, Wire};
-use super::{Disk, ELECTION_TIMEOUT, HEARTBEAT, id, options, voters};
+use super::wire::Wire;
+use super::{HEARTBEAT, id, options};
 
 type Events = Arc<Mutex<VecDeque<Event<Ledger>>>>;
 
@@ -25,9 +24,11 @@ pub(crate) struct Machine {
     pub(crate) driver: Driver<SimLog, Wire, SimSnapshots, Ledger>,
     pub(crate) log: SimLog,
     pub(crate) snapshots: SimSnapshots,
-    wire: Wire,
+    pub(super) number: u64,
+    settings: Settings,
+    pub(super) wire: Wire,
     events: Events,
-    now: Time,
+    pub(super) now: Time,
     pub(crate) log_stalls: bool,
     pub(crate) snapshots_stall: bool,
     /// If true, a [`StateJob`] does not run at once, but waits in `job` until the test runs it.
@@ -78,6 +79,8 @@ impl Machine {
             driver: Driver::new(now, parts)?,
             log,
             snapshots,
+            number,
+            settings: settings.clone(),
             wire,
             events,
             now,
@@ -246,6 +249,11 @@ impl Machine {
     pub(crate) fn crashes(&self) -> (LogImage, SnapshotImage) {
         (self.log.crash(Survivors::default()), self.snapshots.crash(false))
     }
+
+    /// Restarts the node with these contents on its disks. The node keeps its clock, and gets a new transport.
+    pub(super) fn restarts_from(&mut self, (log, snapshots): (LogImage, SnapshotImage)) {
+        *self = Self { now: self.now, ..Self::start(self.number, &self.settings, log, snapshots) };
+    }
 }
 
 /// The settings of all drivers in a cluster.
@@ -259,135 +267,5 @@ impl Default for Settings {
     fn default() -> Self {
         // The nodes take no snapshots unless a test requests them.
         Self { options: options(), policy: SnapshotPolicy { every_bytes: usize::MAX, alignment: 1 } }
-    }
-}
-
-/// Several nodes with their drivers and stores, and the network between them.
-pub(crate) struct Cluster {
-    machines: Vec<Machine>,
-    settings: Settings,
-    connections: Connections,
-    isolated: BTreeSet<u64>,
-}
-
-impl Cluster {
-    /// A cluster of voters `1..=count`. Their logs contain only the configuration.
-    pub(crate) fn of(count: u64) -> Self {
-        Self::with_settings(count, Settings::default())
-    }
-
-    /// A cluster with one node, which leads.
-    pub(crate) fn alone(settings: Settings) -> Self {
-        let mut cluster = Self::with_settings(1, settings);
-        cluster.elect(1);
-        cluster
-    }
-
-    pub(crate) fn with_settings(count: u64, settings: Settings) -> Self {
-        let configuration = voters(1..=count);
-        let start = |number| {
-            let disk = Disk::with_log(&configuration, &[1]);
-            Machine::start(number, &settings, disk.log, SnapshotImage::default())
-        };
-        let machines: Vec<Machine> = (1..=count).map(start).collect();
-        let mut connections = Connections::default();
-        (1..).zip(&machines).for_each(|(number, machine)| connections.join(number, &machine.wire));
-        let mut cluster = Self { machines, settings, connections, isolated: BTreeSet::new() };
-        cluster.time_passes(ELECTION_TIMEOUT);
-        cluster
-    }
-
-    /// Node `number`.
-    pub(crate) fn node(&mut self, number: u64) -> &mut Machine {
-        &mut self.machines[usize::try_from(number - 1).expect("a small number")]
-    }
-
-    /// Advances all clocks. No timer fires.
-    pub(crate) fn time_passes(&mut self, duration: Duration) {
-        self.machines.iter_mut().for_each(|machine| machine.now = machine.now + duration);
-    }
-
-    /// Cuts all links of node `number`.
-    pub(crate) fn isolate(&mut self, number: u64) {
-        self.isolated.insert(number);
-        self.set_links(number, false);
-    }
-
-    fn set_links(&mut self, number: u64, whole: bool) {
-        for other in 1..=self.machines.len() as u64 {
-            self.connections.set_link(number, other, whole);
-        }
-    }
-
-    /// Repairs all links. Reports that the peers were unreachable, so that leaders send lost entries again.
-    pub(crate) fn heal(&mut self) {
-        for peer in std::mem::take(&mut self.isolated) {
-            self.set_links(peer, true);
-            for machine in &mut self.machines {
-                let unreachable = TransportEvent::Unreachable { peer: id(peer) };
-                machine.driver.handle(machine.now, Event::Transport(unreachable));
-            }
-        }
-    }
-
-    /// Delivers messages until no node sends any more.
-    pub(crate) fn deliver(&mut self) {
-        for _ in 0..10_000 {
-            self.machines.iter_mut().for_each(Machine::settles);
-            if !self.carry() {
-                return;
-            }
-        }
-        panic!("the nodes never stop sending");
-    }
-
-    fn carry(&mut self) -> bool {
-        let events = self.connections.carry();
-        let carried = !events.is_empty();
-        for (to, event) in events {
-            self.node(to).takes(Event::Transport(event));
-        }
-        carried
-    }
-
-    /// Node `number` campaigns after an election timeout, and wins.
-    #[track_caller]
-    pub(crate) fn elect(&mut self, number: u64) {
-        self.time_passes(ELECTION_TIMEOUT);
-        self.node(number).timer_fires();
-        self.deliver();
-        assert_eq!(self.node(number).role(), RoleName::Leader, "node {number} is elected");
-    }
-
-    /// Lets the heartbeat timer of node `leader` fire `times` times. Delivers all messages after each
-    /// heartbeat.
-    pub(crate) fn heartbeats(&mut self, leader: u64, times: usize) {
-        for _ in 0..times {
-            self.time_passes(HEARTBEAT);
-            self.node(leader).timer_fires();
-            self.deliver();
-        }
-    }
-
-    /// Simulates a power failure of node `number`, and restarts the node.
-    pub(crate) fn restart(&mut self, number: u64) {
-        self.restart_without_snapshots(number, 0);
-    }
-
-    /// Like [`restart`](Self::restart), but the node loses its newest `count` snapshots.
-    pub(crate) fn restart_without_snapshots(&mut self, number: u64, count: usize) {
-        let (log, mut snapshots) = self.node(number).crashes();
-        snapshots.remove_newest(count);
-        self.restart_from(number, (log, snapshots));
-    }
-
-    /// Restarts node `number` with other contents on its disks.
-    pub(crate) fn restart_from(&mut self, number: u64, (log, snapshots): (LogImage, SnapshotImage)) {
-        let now = self.node(number).now;
-        let settings = self.settings.clone();
-        *self.node(number) = Machine::start(number, &settings, log, snapshots);
-        self.node(number).now = now;
-        let wire = self.node(number).wire.clone();
-        self.connections.join(number, &wire);
     }
 }
