@@ -60,27 +60,27 @@ impl Application for Simulated {
         let store = Arc::default();
         let machine = Machine { store: Arc::clone(&store), witness: Arc::clone(&self.witness) };
         let server = Server::new(store, Arc::clone(&self.witness), self.election_timeout);
-        Started { machine: Box::new(machine), service: Box::new(server) }
+        Started::new(machine, hash, Box::new(server))
     }
 }
 
-/// The store of a simulated process, which returns the hash of each reply instead of the reply.
+/// The store of a simulated process, which the service shares. The witness checks each reply.
 struct Machine {
     store: Arc<Mutex<Store>>,
     witness: Arc<Mutex<Witness>>,
 }
 
 impl StateMachine for Machine {
-    type Reply = u64;
+    type Reply = Applied;
 
-    fn apply(&mut self, batch: &[Block], replies: &mut Vec<u64>) -> Result<(), ApplyError> {
+    fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         let mut applied = Vec::new();
         lock(&self.store).apply(batch, &mut applied)?;
         for (entry, applied) in batch.iter().flat_map(Block::entries).zip(&applied) {
             lock(&self.witness).check_reply(&entry, applied)?;
         }
         lock(&self.witness).check_hash(lock(&self.store).checkpoint())?;
-        replies.extend(applied.iter().map(hash));
+        replies.append(&mut applied);
         Ok(())
     }
 

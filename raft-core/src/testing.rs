@@ -43,7 +43,16 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use sim_fs::SimFs;
 
+use crate::block::{Block, BlockBuilder, EntryKind};
+use crate::types::EntryId;
+
 /// Locks a mutex. A panic never leaves the data invalid, so a poisoned lock is still usable.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn block_of_one(id: EntryId, kind: EntryKind, payload: &[u8]) -> Block {
+    let mut builder = BlockBuilder::new();
+    builder.push(kind, &[payload]);
+    builder.finish(id.index, id.term).expect("one entry")
 }

@@ -29,9 +29,10 @@ pub use messages::{kind, summary};
 pub use real::{Disks, OpenStores, OpenedStores, Stepped};
 pub(super) use transfers::TransferState;
 
+use super::block_of_one;
 use super::rules::quorum;
 pub use super::rules::{Rule, Violation};
-use crate::block::{BlockBuilder, EntryKind};
+use crate::block::EntryKind;
 use crate::driver::{Driver, SnapshotPolicy};
 use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::options::Options;
@@ -313,15 +314,12 @@ pub(super) fn member(place: usize, role: MemberRole) -> Member {
 /// Creates the log of a node. `terms` contains the term of each log entry. The first entry sets
 /// `configuration`, and all other entries are no-ops.
 pub(super) fn disk(hard_state: HardState, configuration: &Configuration, terms: &[u64]) -> LogImage {
-    let mut append = Vec::new();
+    let (mut append, mut members) = (Vec::new(), Vec::new());
+    configuration.encode(&mut members);
     for (index, &term) in (1..).zip(terms) {
-        let (mut entries, mut payload) = (BlockBuilder::new(), Vec::new());
-        if index == 1 {
-            configuration.encode(&mut payload);
-        }
-        let kind = if index == 1 { EntryKind::Configuration } else { EntryKind::NoOp };
-        entries.push(kind, &[&payload]);
-        append.extend(entries.finish(LogIndex(index), Term(term)));
+        let (kind, payload) =
+            if index == 1 { (EntryKind::Configuration, &members[..]) } else { (EntryKind::NoOp, &[][..]) };
+        append.push(block_of_one(EntryId::new(Term(term), LogIndex(index)), kind, payload));
     }
     let mut image = LogImage::default();
     image.apply(&Write { hard_state: Some(hard_state), append: append.into(), ..Write::default() });

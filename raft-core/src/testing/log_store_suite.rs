@@ -11,7 +11,7 @@ mod full;
 mod judge;
 mod reads;
 mod recovery;
-mod script;
+pub(super) mod script;
 mod session;
 mod walk;
 

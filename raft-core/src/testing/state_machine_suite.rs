@@ -8,7 +8,7 @@ use std::fmt;
 use std::io;
 
 use super::draw::draw_below;
-use super::suite::{self, SuiteFailure};
+use super::suite::{self, Check, SuiteFailure};
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Term};
@@ -41,7 +41,7 @@ where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
 {
     let mut suite = Suite { log: log(command), fresh };
-    let straight = suite.applied("one entry at a time", |_| 1)?;
+    let straight = suite.applied(&Check("one entry at a time".into()), |_| 1)?;
     suite.deterministic(&straight)?;
     suite.batches(&straight)?;
     suite.frozen(&straight)?;
@@ -67,7 +67,7 @@ where
     /// Applies the entries `from..=through`. A batch that starts at entry `first` has `size(first)` entries.
     fn apply(
         &self,
-        check: &str,
+        check: &Check,
         machine: &mut M,
         (from, through): (u64, u64),
         size: impl Fn(u64) -> u64,
@@ -79,34 +79,34 @@ where
             let batch = batch(&self.log, next, last);
             machine.apply(&batch, &mut replies).map_err(|error| {
                 let found = format!("applying entries {next} to {last} fails: {error}");
-                failure(MachineSentence::NoError, check, found)
+                check.failure(MachineSentence::NoError, found)
             })?;
             let expected = last + 1 - from;
             let found = format!("entries {from} to {last} get {} replies, not {expected}", replies.len());
-            expect(replies.len() as u64 == expected, MachineSentence::OneReply, check, &found)?;
+            check.require(replies.len() as u64 == expected, MachineSentence::OneReply, found)?;
             next = last + 1;
         }
         Ok(replies)
     }
 
     /// Applies the whole log to a new machine.
-    fn applied(&mut self, check: &str, size: impl Fn(u64) -> u64) -> Checked<Run<M>> {
+    fn applied(&mut self, check: &Check, size: impl Fn(u64) -> u64) -> Checked<Run<M>> {
         let mut machine = (self.fresh)();
         let replies = self.apply(check, &mut machine, (1, ENTRIES), size)?;
         Ok(Run { replies, state: written(check, &machine)? })
     }
 
     fn deterministic(&mut self, straight: &Run<M>) -> Checked {
-        let check = "the same entries again";
+        let check = Check("the same entries again".into());
         // Create an extra state machine first, to expose state that is shared between instances.
         drop((self.fresh)());
-        let again = self.applied(check, |_| 1)?;
-        compare(MachineSentence::Deterministic, check, straight, &again)
+        let again = self.applied(&check, |_| 1)?;
+        compare(MachineSentence::Deterministic, &check, straight, &again)
     }
 
     fn batches(&mut self, straight: &Run<M>) -> Checked {
         for shape in 0..8 {
-            let check = format!("batches of shape {shape}");
+            let check = Check(format!("batches of shape {shape}"));
             let size = |first: u64| if shape == 0 { ENTRIES } else { 1 + draw_below(shape, 8, first, 40) };
             let other = self.applied(&check, size)?;
             compare(MachineSentence::BatchesDoNotMatter, &check, straight, &other)?;
@@ -117,7 +117,7 @@ where
     /// Checks that the view returned by `freeze` does not change when the machine applies more entries.
     fn frozen(&mut self, straight: &Run<M>) -> Checked {
         for at in [0, 1, ENTRIES / 3, ENTRIES - 1] {
-            let check = format!("freezing after entry {at}");
+            let check = Check(format!("freezing after entry {at}"));
             let mut machine = (self.fresh)();
             self.apply(&check, &mut machine, (1, at), |_| 7)?;
             let at_once = written(&check, &machine)?;
@@ -127,11 +127,11 @@ where
                 let mut later = Vec::new();
                 let is_written = view.write_to(&mut later).is_ok();
                 let found = "it gives other bytes later";
-                expect(is_written && later == at_once, MachineSentence::Frozen, &check, found)?;
+                check.require(is_written && later == at_once, MachineSentence::Frozen, found)?;
             }
             let is_same = written(&check, &machine)? == straight.state;
             let found = "while a frozen copy exists, the log leads to another state";
-            expect(is_same, MachineSentence::Frozen, &check, found)?;
+            check.require(is_same, MachineSentence::Frozen, found)?;
         }
         Ok(())
     }
@@ -140,18 +140,19 @@ where
     /// results.
     fn restored(&mut self, straight: &Run<M>) -> Checked {
         for at in [1, ENTRIES / 3, ENTRIES / 2, ENTRIES - 1] {
+            let check = Check("a machine to freeze".into());
             let mut origin = (self.fresh)();
-            self.apply("a machine to freeze", &mut origin, (1, at), |_| 5)?;
-            let snapshot = written("a machine to freeze", &origin)?;
+            self.apply(&check, &mut origin, (1, at), |_| 5)?;
+            let snapshot = written(&check, &origin)?;
             for used in [0, at / 2, ENTRIES] {
                 let check =
-                    format!("restoring the state after entry {at} into a machine that applied {used}");
+                    Check(format!("restoring the state after entry {at} into a machine that applied {used}"));
                 let mut machine = (self.fresh)();
                 self.apply(&check, &mut machine, (1, used), |_| 3)?;
                 restore(&check, &mut machine, &snapshot)?;
                 let is_same = written(&check, &machine)? == snapshot;
                 let found = "a snapshot of the restored state has other bytes";
-                expect(is_same, MachineSentence::Restored, &check, found)?;
+                check.require(is_same, MachineSentence::Restored, found)?;
                 let replies = self.apply(&check, &mut machine, (at + 1, ENTRIES), |first| 1 + first % 9)?;
                 let rest = Run { replies, state: written(&check, &machine)? };
                 compare(MachineSentence::GoesOn, &check, straight, &rest)?;
@@ -161,21 +162,9 @@ where
     }
 }
 
-fn failure(
-    sentence: MachineSentence,
-    check: &str,
-    found: impl Into<String>,
-) -> SuiteFailure<MachineSentence> {
-    SuiteFailure { sentence, check: check.to_owned(), found: found.into() }
-}
-
-fn expect(is_kept: bool, sentence: MachineSentence, check: &str, found: &str) -> Checked {
-    if is_kept { Ok(()) } else { Err(failure(sentence, check, found)) }
-}
-
 /// Compares the final states and the replies of two runs. `whole` has applied the whole log. `end` may have
 /// applied only the last entries, so only the replies to those entries are compared.
-fn compare<M>(sentence: MachineSentence, check: &str, whole: &Run<M>, end: &Run<M>) -> Checked
+fn compare<M>(sentence: MachineSentence, check: &Check, whole: &Run<M>, end: &Run<M>) -> Checked
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,
 {
@@ -183,24 +172,24 @@ where
     let mut pairs = (skipped + 1..).zip(whole.replies[skipped..].iter().zip(&end.replies));
     if let Some((index, (expected, found))) = pairs.find(|(_, (expected, found))| expected != found) {
         let found = format!("entry {index} is answered {expected:?} and {found:?}");
-        return Err(failure(sentence, check, found));
+        return Err(check.failure(sentence, found));
     }
-    expect(whole.state == end.state, sentence, check, "all replies are the same, but the states differ")
+    check.require(whole.state == end.state, sentence, "all replies are the same, but the states differ")
 }
 
 /// A snapshot of the machine.
-fn written(check: &str, machine: &impl StateMachine) -> Checked<Vec<u8>> {
+fn written(check: &Check, machine: &impl StateMachine) -> Checked<Vec<u8>> {
     let mut bytes = Vec::new();
     machine.freeze().write_to(&mut bytes).map_err(|error| {
-        failure(MachineSentence::NoError, check, format!("writing the state to memory fails: {error}"))
+        check.failure(MachineSentence::NoError, format!("writing the state to memory fails: {error}"))
     })?;
     Ok(bytes)
 }
 
 /// Restores a snapshot from a reader that returns a few bytes at a time, as files and sockets can.
-fn restore(check: &str, machine: &mut impl StateMachine, snapshot: &[u8]) -> Checked {
+fn restore(check: &Check, machine: &mut impl StateMachine, snapshot: &[u8]) -> Checked {
     machine.restore(&mut Trickle(snapshot)).map_err(|error| {
-        failure(MachineSentence::NoError, check, format!("the machine's own snapshot is refused: {error}"))
+        check.failure(MachineSentence::NoError, format!("the machine's own snapshot is refused: {error}"))
     })
 }
 

@@ -114,6 +114,24 @@ pub struct SuiteFailure<S> {
     pub found: String,
 }
 
+/// The name of a running check, which each of its failures contains.
+pub(super) struct Check(pub(super) String);
+
+impl Check {
+    pub(super) fn failure<S>(&self, sentence: S, found: impl Into<String>) -> SuiteFailure<S> {
+        SuiteFailure { sentence, check: self.0.clone(), found: found.into() }
+    }
+
+    pub(super) fn require<S>(
+        &self,
+        is_kept: bool,
+        sentence: S,
+        found: impl Into<String>,
+    ) -> Result<(), SuiteFailure<S>> {
+        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
+    }
+}
+
 /// The result for an implementation that satisfies its contract.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Passed<S> {

@@ -10,7 +10,7 @@ mod snapshots;
 
 use std::sync::Arc;
 
-use super::suite::SuiteFailure;
+use super::suite::{Check, SuiteFailure};
 use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::raft::message::{AppendEntries, Heartbeat, Message};
 use crate::time::Time;
@@ -84,7 +84,7 @@ fn id(number: u64) -> NodeId {
 
 /// A check of the suite, with its network.
 struct Session<H> {
-    name: &'static str,
+    check: Check,
     harness: H,
 }
 
@@ -96,7 +96,7 @@ impl<H: TransportHarness> Session<H> {
 
     /// Starts one node in each of `clusters`. The configuration of each node lists all nodes.
     fn in_clusters(name: &'static str, harness: H, clusters: &[ClusterId]) -> Self {
-        let (mut session, count) = (Self { name, harness }, clusters.len() as u64);
+        let (mut session, count) = (Self { check: Check(name.into()), harness }, clusters.len() as u64);
         for (number, cluster) in (1..).zip(clusters) {
             session.harness.start(number, Some(*cluster));
         }
@@ -105,14 +105,6 @@ impl<H: TransportHarness> Session<H> {
         }
         session.quiet();
         session
-    }
-
-    fn failure(&self, sentence: TransportSentence, found: String) -> SuiteFailure<TransportSentence> {
-        SuiteFailure { sentence, check: self.name.to_owned(), found }
-    }
-
-    fn require(&self, is_kept: bool, sentence: TransportSentence, found: impl Into<String>) -> Checked {
-        if is_kept { Ok(()) } else { Err(self.failure(sentence, found.into())) }
     }
 
     /// Gives node `number` a configuration with `members` as voters.
@@ -133,7 +125,7 @@ impl<H: TransportHarness> Session<H> {
     fn must_send(&mut self, from: u64, to: u64, message: Message) -> Checked {
         self.send(from, to, message).map_err(|error| {
             let found = format!("node {from} cannot send to node {to} over an idle connection: {error}");
-            self.failure(TransportSentence::Arrives, found)
+            self.check.failure(TransportSentence::Arrives, found)
         })
     }
 
@@ -150,7 +142,7 @@ impl<H: TransportHarness> Session<H> {
         self.must_send(from, to, heartbeat(number))?;
         let got = messages(&self.told(to));
         let found = format!("node {to} got {got:?}, and not heartbeat {number} of node {from}");
-        self.require(got.contains(&(from, heartbeat(number))), TransportSentence::Arrives, found)
+        self.check.require(got.contains(&(from, heartbeat(number))), TransportSentence::Arrives, found)
     }
 
     /// Runs the network. Returns the events of node `number` since the last call.

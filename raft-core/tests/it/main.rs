@@ -6,6 +6,7 @@
 #![cfg(test)]
 #![cfg(feature = "testing")]
 
+mod applications;
 mod damage;
 mod driver;
 mod driver_failures;

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use super::Command;
+use super::machine::Numbered;
 use crate::state_machine::StateMachine;
 use crate::time::Time;
 use crate::types::{LogIndex, Term};
@@ -21,15 +22,22 @@ pub trait Application: Debug + Send + Sync {
 
 /// The two parts of an application in one process.
 pub struct Started {
-    /// The state machine, which has not applied any entries. The snapshots of the node include its
-    /// state. Nodes that have applied the same entries must write the same snapshot.
+    pub(super) machine: Box<dyn StateMachine<Reply = u64>>,
+    pub(super) service: Box<dyn Service>,
+}
+
+impl Started {
+    /// Combines a state machine that has not applied any entries with the service that sends requests to the
+    /// node. The snapshots of the node include the state of `machine`. Nodes that have applied the same
+    /// entries must write the same snapshot.
     ///
-    /// The checker uses the replies to detect commands that take effect twice. If a command takes effect
-    /// twice, the two replies must differ. If a repeated command has no second effect, its reply must be the
-    /// first reply or [`REFUSED`].
-    pub machine: Box<dyn StateMachine<Reply = u64>>,
-    /// The part that sends requests to the node.
-    pub service: Box<dyn Service>,
+    /// `number` converts each reply to a number. The checker uses these numbers to detect commands that take
+    /// effect twice. If a command takes effect twice, the two numbers must differ. If a repeated command has
+    /// no second effect, its number must be the first number or [`REFUSED`].
+    #[must_use]
+    pub fn new<M: StateMachine>(machine: M, number: fn(&M::Reply) -> u64, service: Box<dyn Service>) -> Self {
+        Self { machine: Box::new(Numbered { machine, number }), service }
+    }
 }
 
 /// The part of an application that passes the requests of its clients to its Raft node.

@@ -32,7 +32,7 @@ pub(super) struct Proposal {
 }
 
 #[derive(Default)]
-pub(super) struct ApplyHistory {
+pub(in crate::testing) struct ApplyHistory {
     entries: Vec<AppliedEntry>,
     proposals: BTreeMap<Ticket, Proposal>,
     /// For each client and command number: the entry at which the command took effect, and the reply.
@@ -92,7 +92,7 @@ impl ApplyHistory {
     }
 
     /// The last entry that any node has applied.
-    pub(super) const fn last_applied(&self) -> LogIndex {
+    pub(in crate::testing) const fn last_applied(&self) -> LogIndex {
         LogIndex(self.entries.len() as u64)
     }
 }

@@ -78,13 +78,8 @@ struct View {
 }
 
 impl Checker {
-    pub(super) fn apply_history(&self) -> MutexGuard<'_, ApplyHistory> {
+    pub(in crate::testing) fn apply_history(&self) -> MutexGuard<'_, ApplyHistory> {
         lock(&self.apply_history)
-    }
-
-    /// The last entry that any node has applied.
-    pub(in crate::testing) fn last_applied(&self) -> LogIndex {
-        self.apply_history().last_applied()
     }
 
     /// Checks the disk of a node that has just started, and rebuilds the node's [`View`] from the disk.

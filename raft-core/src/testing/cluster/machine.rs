@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex};
 use super::Command;
 use super::application::REFUSED;
 use super::apply_history::{AppliedEntry, ApplyHistory};
-use crate::block::{Block, BlockBuilder, EntryKind, EntryRef};
+use crate::block::{Block, EntryKind, EntryRef};
 use crate::raft::input::Ticket;
 use crate::snapshot::SnapshotView;
 use crate::state_machine::{ApplyError, LONG_COST, StateMachine};
 use crate::testing::hash::TraceHash;
-use crate::testing::lock;
+use crate::testing::{block_of_one, lock};
 use crate::types::LogIndex;
 
 pub(super) struct SimMachine {
@@ -70,20 +70,14 @@ fn split<'a>(entry: &EntryRef<'a>) -> (Option<Ticket>, &'a [u8]) {
     }
 }
 
-/// The entry without its ticket, as the application applies it.
-fn plain(entry: &EntryRef<'_>) -> Block {
-    let mut builder = BlockBuilder::new();
-    builder.push(entry.kind, &[split(entry).1]);
-    builder.finish(entry.id.index, entry.id.term).expect("one entry")
-}
-
 impl StateMachine for SimMachine {
     type Reply = u64;
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<u64>) -> Result<(), ApplyError> {
         let mut theirs = Vec::new();
         if let Some(application) = &mut self.application {
-            let commands: Vec<_> = batch.iter().flat_map(Block::entries).map(|entry| plain(&entry)).collect();
+            let without_ticket = |entry: EntryRef<'_>| block_of_one(entry.id, entry.kind, split(&entry).1);
+            let commands: Vec<_> = batch.iter().flat_map(Block::entries).map(without_ticket).collect();
             application.apply(&commands, &mut theirs)?;
         }
         let mut theirs = theirs.into_iter();
@@ -142,6 +136,35 @@ impl SnapshotView for Frozen {
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         self.numbers.iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))?;
         self.application.as_ref().map_or(Ok(()), |application| application.write_to(out))
+    }
+}
+
+/// The state machine of an application, with each reply converted to a number.
+pub(super) struct Numbered<M: StateMachine> {
+    pub(super) machine: M,
+    pub(super) number: fn(&M::Reply) -> u64,
+}
+
+impl<M: StateMachine> StateMachine for Numbered<M> {
+    type Reply = u64;
+
+    fn apply(&mut self, batch: &[Block], numbers: &mut Vec<u64>) -> Result<(), ApplyError> {
+        let mut replies = Vec::new();
+        self.machine.apply(batch, &mut replies)?;
+        numbers.extend(replies.iter().map(self.number));
+        Ok(())
+    }
+
+    fn cost(&self, entry: &EntryRef<'_>) -> u64 {
+        self.machine.cost(entry)
+    }
+
+    fn freeze(&self) -> Box<dyn SnapshotView> {
+        self.machine.freeze()
+    }
+
+    fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
+        self.machine.restore(reader)
     }
 }
 

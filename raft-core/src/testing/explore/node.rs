@@ -259,15 +259,14 @@ impl Node {
     fn apply(&mut self, raft: &Raft, blocks: &[Block]) -> Result<(), Violation> {
         for entry in blocks.iter().flat_map(Block::entries) {
             let in_turn = entry.id.index == self.applied.next() && entry.id.index <= raft.commit_index();
-            if !in_turn || self.disk.term_at(entry.id.index) != Some(entry.id.term) {
-                let what = format!(
-                    "{} applies entry {} after entry {}, before it is committed, or before it is durable",
-                    name(self.id),
-                    entry.id,
-                    self.applied
-                );
-                return Err(Violation::new(Rule::StateMachineSafety, what));
-            }
+            let is_durable = self.disk.term_at(entry.id.index) == Some(entry.id.term);
+            let what = || {
+                let (node, id, last) = (name(self.id), entry.id, self.applied);
+                format!(
+                    "{node} applies entry {id} after entry {last}, before it is committed, or before it is durable"
+                )
+            };
+            Rule::StateMachineSafety.require(in_turn && is_durable, what)?;
             self.applied = entry.id.index;
         }
         Ok(())

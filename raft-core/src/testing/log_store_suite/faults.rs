@@ -33,11 +33,11 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
     let events = session.run()?;
     let found = format!("a failed sync reports {events:?}, and leaves {} writes", session.queued.len());
     let has_failed = matches!(events[..], [LogEvent::Failed(_)]);
-    session.require(has_failed && session.queued.len() == 2, LogSentence::Poisoned, found)?;
+    session.check.require(has_failed && session.queued.len() == 2, LogSentence::Poisoned, found)?;
     session.submit(append([block(2, 12, 12)]));
     let events = session.run()?;
     let found = format!("after Failed it reports {events:?}, and {} writes not", session.queued.len());
-    session.require(events.is_empty() && session.queued.len() == 3, LogSentence::Poisoned, found)?;
+    session.check.require(events.is_empty() && session.queued.len() == 3, LogSentence::Poisoned, found)?;
     session.crash(Crash::POWER_CUT)?;
     Ok(true)
 }
@@ -54,7 +54,7 @@ fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.close();
     let is_damaged = session.harness.damage(&payload(1, index)).is_some_and(|copies| copies > 0);
     let found = "the medium does not hold the payload of a durable entry";
-    session.require(is_damaged, LogSentence::Verified, found)?;
+    session.check.require(is_damaged, LogSentence::Verified, found)?;
     let recovered = session.open_again(LogSentence::Damage)?;
     let rotten = LogIndex(index);
     let damaged = recovered.damaged.iter().filter(|named| **named != rotten).copied().collect();
@@ -67,7 +67,7 @@ fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
             Ok(blocks) if blocks.iter().all(|block| block.verify().is_ok()) => {}
             other => {
                 let found = format!("read {request:?} over damaged entry {index} is answered by {other:?}");
-                return Err(session.failure(LogSentence::Verified, found));
+                return Err(session.check.failure(LogSentence::Verified, found));
             }
         }
     }
@@ -83,13 +83,13 @@ fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.submit(append([block(1, 21, 22)]));
     let events = session.run()?;
     let found = format!("a fill of entry {index} ends with {events:?}");
-    session.require(events.is_empty() && session.queued.is_empty(), LogSentence::Fills, found)?;
+    session.check.require(events.is_empty() && session.queued.is_empty(), LogSentence::Fills, found)?;
     expect_filled(&mut session, index, 22)?;
     session.write(truncate(21, [block(1, 21, 25)]))?;
     session.close();
     let recovered = session.open_again(LogSentence::Fills)?;
     let found = format!("entry {index} was filled, but opening names {:?}", recovered.damaged);
-    session.require(recovered.damaged.is_empty(), LogSentence::Fills, found)?;
+    session.check.require(recovered.damaged.is_empty(), LogSentence::Fills, found)?;
     session.expect_recovered(&recovered)?;
     expect_filled(&mut session, index, 25)?;
     session.submit(truncate(index, []));
@@ -102,6 +102,6 @@ fn expect_filled<H: LogHarness>(session: &mut Session<H>, index: u64, last: u64)
     let read = session.expect_read(1, last, usize::MAX);
     read.map_err(|failure| {
         let found = format!("after a fill of entry {index}, {}", failure.found);
-        session.failure(LogSentence::Fills, found)
+        session.check.failure(LogSentence::Fills, found)
     })
 }

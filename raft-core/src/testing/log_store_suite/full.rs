@@ -33,9 +33,10 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
         let first = session.submitted.last().index.0 + 1;
         session.submit(append([block(1, first, first + 9)]));
         let others = session.run()?;
-        session.require(others.is_empty(), LogSentence::Full, format!("a full disk causes {others:?}"))?;
+        let found = format!("a full disk causes {others:?}");
+        session.check.require(others.is_empty(), LogSentence::Full, found)?;
         let found = "writes wait, but the store does not report a full disk";
-        session.require(session.queued.is_empty() || session.reports_full, LogSentence::Full, found)?;
+        session.check.require(session.queued.is_empty() || session.reports_full, LogSentence::Full, found)?;
     }
     session.expect_contents()
 }
@@ -45,7 +46,7 @@ fn make_room<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.harness.set_full(false);
     session.settle()?;
     let found = "the disk has room again, but the store does not report it";
-    session.require(!session.reports_full, LogSentence::Full, found)?;
+    session.check.require(!session.reports_full, LogSentence::Full, found)?;
     session.expect_contents()
 }
 
@@ -63,7 +64,8 @@ fn votes_do_not_wait<H: LogHarness>(mut session: Session<H>) -> Checked {
         session.submit(vote(term, 2));
         let others = session.run()?;
         if !session.queued.is_empty() || others.iter().any(|event| matches!(event, LogEvent::Failed(_))) {
-            return Err(session.failure(LogSentence::Full, format!("the vote of term {term} is not durable")));
+            let found = format!("the vote of term {term} is not durable");
+            return Err(session.check.failure(LogSentence::Full, found));
         }
     }
     make_room(&mut session)

@@ -11,7 +11,7 @@ impl<H: LogHarness> Session<H> {
     /// writes, and nothing else.
     pub(super) fn expect_recovered(&self, recovered: &Recovered) -> Checked {
         let found = format!("{}, expected {}", describe(recovered), describe(&self.durable.recovered()));
-        self.require(self.matching(&self.durable, recovered).is_some(), LogSentence::Recovered, found)
+        self.check.require(self.matching(&self.durable, recovered).is_some(), LogSentence::Recovered, found)
     }
 
     /// Checks the log that a store has recovered after a crash, and returns this log.
@@ -62,7 +62,7 @@ impl<H: LogHarness> Session<H> {
             describe(&durable),
             describe(&submitted)
         );
-        self.failure(sentence, found)
+        self.check.failure(sentence, found)
     }
 }
 

@@ -43,7 +43,7 @@ fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
     let known = found.iter().all(|entry| all.contains(entry));
     let ids: Vec<_> = found.iter().map(|entry| entry.id.to_string()).collect();
     let holds = format!("the answer holds entries {ids:?}");
-    session.require(found.len() >= 5 && contiguous && known, LogSentence::Reads, holds)?;
+    session.check.require(found.len() >= 5 && contiguous && known, LogSentence::Reads, holds)?;
     session.settle()?;
     session.expect_contents()?;
     session.expect_read(6, 9, usize::MAX)

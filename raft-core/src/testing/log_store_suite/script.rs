@@ -2,6 +2,7 @@
 
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::storage::Write;
+use crate::testing::block_of_one;
 use crate::testing::draw::{draw, draw_below};
 use crate::testing::suite::configuration_payload;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term};
@@ -144,7 +145,7 @@ pub(super) fn fill(blocks: impl IntoIterator<Item = Block>) -> Write {
 
 /// The entries `from..=through` of `term`, in one block. Their payloads are all different, and some are
 /// longer than a page.
-pub(super) fn block(term: u64, from: u64, through: u64) -> Block {
+pub(in crate::testing) fn block(term: u64, from: u64, through: u64) -> Block {
     let mut builder = BlockBuilder::new();
     for index in from..=through {
         if index % 7 == 3 {
@@ -180,7 +181,6 @@ pub(super) fn payload(term: u64, index: u64) -> Vec<u8> {
 }
 
 pub(super) fn configuration_block(term: u64, index: u64, voters: u64) -> Block {
-    let mut builder = BlockBuilder::new();
-    builder.push(EntryKind::Configuration, &[&configuration_payload(voters)]);
-    builder.finish(LogIndex(index), Term(term)).expect("one entry")
+    let id = EntryId::new(Term(term), LogIndex(index));
+    block_of_one(id, EntryKind::Configuration, &configuration_payload(voters))
 }

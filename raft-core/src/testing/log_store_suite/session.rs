@@ -2,16 +2,16 @@
 
 use std::collections::VecDeque;
 
-use super::{Checked, LogHarness, LogSentence, SuiteFailure};
+use super::{Checked, LogHarness, LogSentence};
 use crate::block::Block;
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{LogEvent, LogStore, ReadFailure, ReadRequest, Recovered, Write};
 use crate::testing::sim_log::LogImage;
-use crate::testing::suite::{Crash, snapshot};
+use crate::testing::suite::{Check, Crash, snapshot};
 use crate::types::{EntryId, LogIndex, WriteId};
 
 pub(super) struct Session<H: LogHarness> {
-    name: String,
+    pub(super) check: Check,
     pub(super) harness: H,
     store: Option<H::Store>,
     /// The log after all writes that the store has reported as durable.
@@ -37,7 +37,7 @@ impl<H: LogHarness> Session<H> {
     /// Opens a store on an empty medium.
     pub(super) fn open(name: impl Into<String>, harness: H) -> Checked<Self> {
         let mut session = Self {
-            name: name.into(),
+            check: Check(name.into()),
             harness,
             store: None,
             durable: LogImage::default(),
@@ -54,18 +54,6 @@ impl<H: LogHarness> Session<H> {
         let recovered = session.open_again(LogSentence::Recovered)?;
         session.expect_recovered(&recovered)?;
         Ok(session)
-    }
-
-    pub(super) fn failure(
-        &self,
-        sentence: LogSentence,
-        found: impl Into<String>,
-    ) -> SuiteFailure<LogSentence> {
-        SuiteFailure { sentence, check: self.name.clone(), found: found.into() }
-    }
-
-    pub(super) fn require(&self, is_kept: bool, sentence: LogSentence, found: impl Into<String>) -> Checked {
-        if is_kept { Ok(()) } else { Err(self.failure(sentence, found)) }
     }
 
     pub(super) fn store(&mut self) -> &mut H::Store {
@@ -112,11 +100,11 @@ impl<H: LogHarness> Session<H> {
                 LogEvent::Failed(_) => LogSentence::Poisoned,
                 _ => LogSentence::Reads,
             };
-            return Err(self.failure(sentence, format!("the store reports {event:?} without a cause")));
+            return Err(self.check.failure(sentence, format!("the store reports {event:?} without a cause")));
         }
         let Some(write) = self.queued.front() else { return Ok(()) };
         let found = format!("the idle store never reports write {:?} durable", write.id);
-        Err(self.failure(LogSentence::Cumulative, found))
+        Err(self.check.failure(LogSentence::Cumulative, found))
     }
 
     fn book(&mut self, events: Vec<LogEvent>) -> Checked<Vec<LogEvent>> {
@@ -127,7 +115,7 @@ impl<H: LogHarness> Session<H> {
                     let (last, durable) = (self.last_id, self.last_durable);
                     let found =
                         format!("{id:?} is reported after {durable:?}, with {last:?} the last submitted");
-                    return Err(self.failure(LogSentence::Cumulative, found));
+                    return Err(self.check.failure(LogSentence::Cumulative, found));
                 }
                 LogEvent::Durable(id) => {
                     self.last_durable = id;
@@ -164,7 +152,7 @@ impl<H: LogHarness> Session<H> {
             (Some(LogEvent::Read { id, answer }), true) if id == request.id => Ok(answer),
             (event, _) => {
                 let found = format!("read {request:?} ends with {event:?} after {events:?}");
-                Err(self.failure(LogSentence::Reads, found))
+                Err(self.check.failure(LogSentence::Reads, found))
             }
         }
     }
@@ -175,7 +163,7 @@ impl<H: LogHarness> Session<H> {
         let answer = self.answer(&request)?;
         let blocks = answer.map_err(|failure| {
             let found = format!("read {request:?} of durable entries is answered by {failure:?}");
-            self.failure(LogSentence::Reads, found)
+            self.check.failure(LogSentence::Reads, found)
         })?;
         let mut expected: Vec<_> = self.durable.entries().collect();
         expected.retain(|entry| (request.from..=request.through).contains(&entry.id.index));
@@ -187,14 +175,14 @@ impl<H: LogHarness> Session<H> {
             let found = format!(
                 "entry {same} of the answer to {request:?} is {found:?}, expected {expected:?} as it was written"
             );
-            return Err(self.failure(LogSentence::Reads, found));
+            return Err(self.check.failure(LogSentence::Reads, found));
         }
         let bytes: usize = blocks.iter().map(Block::encoded_bytes).sum();
         let complete = found.len() == expected.len();
         let fits = bytes <= max_bytes || blocks.len() == 1;
         let sizes = format!("{} blocks, {bytes} bytes answer read {request:?}", blocks.len());
-        self.require(fits && (complete || !found.is_empty()), LogSentence::MaxBytes, &sizes)?;
-        self.require(complete || max_bytes < usize::MAX, LogSentence::Reads, sizes)
+        self.check.require(fits && (complete || !found.is_empty()), LogSentence::MaxBytes, &sizes)?;
+        self.check.require(complete || max_bytes < usize::MAX, LogSentence::Reads, sizes)
     }
 
     /// Compares the whole log of the store with the durable log. Also checks that a read before the start of
@@ -226,7 +214,7 @@ impl<H: LogHarness> Session<H> {
                 "it says Compacted with first entry {now}, where only entries through {} may be gone",
                 self.may_drop
             );
-            self.durable = shorter.ok_or_else(|| self.failure(LogSentence::Compaction, found))?;
+            self.durable = shorter.ok_or_else(|| self.check.failure(LogSentence::Compaction, found))?;
         }
         Ok(())
     }
@@ -238,7 +226,7 @@ impl<H: LogHarness> Session<H> {
         let answer = self.answer(&request)?;
         let is_compacted = matches!(answer, Err(ReadFailure::Compacted { first: found }) if found == first);
         let found = format!("{answer:?} answers a read at {index}, where {first} is the first entry there");
-        self.require(is_compacted, LogSentence::Compacted, found)
+        self.check.require(is_compacted, LogSentence::Compacted, found)
     }
 
     /// Completes all writes, closes the store and opens it again. The store must still have the same log.
@@ -259,7 +247,7 @@ impl<H: LogHarness> Session<H> {
     pub(super) fn open_again(&mut self, sentence: LogSentence) -> Checked<Recovered> {
         let opened = self.harness.open(&self.floor);
         let (store, recovered) =
-            opened.map_err(|error| self.failure(sentence, format!("opening fails: {error}")))?;
+            opened.map_err(|error| self.check.failure(sentence, format!("opening fails: {error}")))?;
         self.store = Some(store);
         (self.last_id, self.last_durable, self.reports_full) = (WriteId(0), WriteId(0), false);
         Ok(recovered)

@@ -3,7 +3,7 @@
 use super::script::{append, block, configuration_block, fill, reset, truncate, vote, with_vote};
 use super::session::Session;
 use super::{Checked, LogHarness};
-use crate::block::BlockBuilder;
+use crate::testing::block_of_one;
 use crate::testing::draw::Dice;
 use crate::testing::suite::{Crash, Leaves};
 use crate::types::{EntryId, LogIndex, Term};
@@ -92,10 +92,7 @@ impl<H: LogHarness> Walk<H> {
             return;
         }
         let entry = self.dice.pick(&entries);
-        let mut builder = BlockBuilder::new();
-        builder.push(entry.kind, &[entry.payload]);
-        let block = builder.finish(entry.id.index, entry.id.term);
-        self.session.submit(fill(block));
+        self.session.submit(fill([block_of_one(entry.id, entry.kind, entry.payload)]));
     }
 
     fn read(&mut self) -> Checked {

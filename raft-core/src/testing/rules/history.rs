@@ -28,11 +28,10 @@ impl History {
         let (term, id) = (leader.hard_state().current_term, leader.id());
         match self.leaders.binary_search_by_key(&term, |(term, _)| *term) {
             Err(place) => self.leaders.insert(place, (term, id)),
-            Ok(place) if self.leaders[place].1 == id => {}
             Ok(place) => {
                 let first = self.leaders[place].1;
-                let what = format!("{} leads term {term}, which {} already led", name(id), name(first));
-                return Err(Violation::new(Rule::ElectionSafety, what));
+                let what = || format!("{} leads term {term}, which {} already led", name(id), name(first));
+                Rule::ElectionSafety.require(first == id, what)?;
             }
         }
         self.check_complete(leader)

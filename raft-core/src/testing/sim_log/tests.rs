@@ -1,13 +1,8 @@
 use super::*;
-use crate::block::{Block, BlockBuilder, EntryKind};
+use crate::block::Block;
 use crate::storage::{ReadFailure, VoteFloor};
+use crate::testing::log_store_suite::script::block;
 use crate::types::{EntryId, HardState, Term};
-
-fn block(term: u64, from: u64, through: u64) -> Block {
-    let mut builder = BlockBuilder::new();
-    (from..=through).for_each(|index| builder.push(EntryKind::Normal, &[&index.to_le_bytes()]));
-    builder.finish(LogIndex(from), Term(term)).unwrap()
-}
 
 fn write(id: u64, term: u64, append: Vec<Block>) -> Write {
     let hard_state = Some(HardState { current_term: Term(term), ..HardState::default() });

@@ -52,7 +52,7 @@ fn crash_and_go_on<H: SnapshotHarness>(
     let latest = session.store().latest();
     let is_new = latest.as_ref() == Some(&shipment.info);
     let found = format!("the new snapshot was reported, but after the crash the newest is {latest:?}");
-    session.require(is_new || !reported, SnapshotSentence::DurableFirst, found)?;
+    session.check.require(is_new || !reported, SnapshotSentence::DurableFirst, found)?;
     if is_new {
         session.newest = latest;
     }

@@ -13,10 +13,10 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checke
 }
 
 fn one_by_one<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
-    session.reopen()?;
+    session.reopen(SnapshotSentence::Served)?;
     for index in [5, 17, 40, 41] {
         session.create(index)?;
-        session.reopen()?;
+        session.reopen(SnapshotSentence::Served)?;
     }
     Ok(())
 }
@@ -28,7 +28,7 @@ fn in_turn<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     let events = session.events();
     let [first, second] = &events[..] else {
         let found = format!("two snapshots are created, and {events:?} reported");
-        return Err(session.failure(SnapshotSentence::Reported, found));
+        return Err(session.check.failure(SnapshotSentence::Reported, found));
     };
     session.expect_created(first, 3)?;
     session.expect_created(second, 8)?;
@@ -42,5 +42,5 @@ fn the_same_everywhere<H: SnapshotHarness>(mut one: Session<H>, mut other: Sessi
     other.create(12)?;
     let (one, another) = (one.shipment()?, other.shipment()?);
     let found = format!("two nodes make {:?} and {:?} of one state", one.info, another.info);
-    other.require(one == another, SnapshotSentence::Canonical, found)
+    other.check.require(one == another, SnapshotSentence::Canonical, found)
 }

@@ -27,7 +27,7 @@ fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_s
     let event = session.event()?;
     let fails = matches!(event, SnapshotEvent::Failed { last, received: false, .. } if last.index.0 == index);
     let found = format!("a snapshot that cannot be made ends with {event:?}");
-    session.require(fails, SnapshotSentence::NothingLost, found)?;
+    session.check.require(fails, SnapshotSentence::NothingLost, found)?;
     session.expect_serves(SnapshotSentence::NothingLost)
 }
 
@@ -35,8 +35,7 @@ fn failing_state<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     expect_failed(&mut session, 5, true)?;
     session.create(6)?;
     expect_failed(&mut session, 7, true)?;
-    session.reopen_damaged(None)?;
-    session.expect_serves(SnapshotSentence::NothingLost)?;
+    session.reopen(SnapshotSentence::NothingLost)?;
     session.create(8)
 }
 
@@ -46,8 +45,7 @@ fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> Checked<bool> {
         return Ok(false);
     }
     expect_failed(&mut session, 6, false)?;
-    session.reopen_damaged(None)?;
-    session.expect_serves(SnapshotSentence::NothingLost)?;
+    session.reopen(SnapshotSentence::NothingLost)?;
     session.create(7)?;
     Ok(true)
 }
@@ -58,7 +56,7 @@ fn rot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(6)?;
     expect_after_rot(&mut session, older)?;
     session.create(7)?;
-    session.reopen()
+    session.reopen(SnapshotSentence::Served)
 }
 
 /// The store must keep the newest two of three snapshots. The suite damages the newest one, so the store must

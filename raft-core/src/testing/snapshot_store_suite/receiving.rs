@@ -17,10 +17,10 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H, shipment:
 fn whole<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> Checked {
     session.create(20)?;
     session.receive(shipment)?;
-    session.reopen()?;
+    session.reopen(SnapshotSentence::Served)?;
     let sent_on = session.shipment()?;
     let found = "a received snapshot is sent on with other bytes";
-    session.require(sent_on == *shipment, SnapshotSentence::Canonical, found)?;
+    session.check.require(sent_on == *shipment, SnapshotSentence::Canonical, found)?;
     session.create(31)
 }
 
@@ -30,12 +30,11 @@ fn unfinished<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) 
     session.send(shipment, Some(2))?;
     session.expect_no_publish(&shipment.info)?;
     session.send(shipment, Some(1))?;
-    session.reopen()?;
+    session.reopen(SnapshotSentence::Served)?;
     // Transfer the whole snapshot without calling `publish`. The store must keep serving the old snapshot.
     session.send(shipment, None)?;
     session.expect_serves(SnapshotSentence::Ignored)?;
-    session.reopen_damaged(None)?;
-    session.expect_serves(SnapshotSentence::Ignored)
+    session.reopen(SnapshotSentence::Ignored)
 }
 
 fn refused<T>(result: io::Result<T>) -> bool {
@@ -50,15 +49,15 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment
         && refused(sink.write_chunk(0, &[&shipment.chunks[0][..], &[0]].concat()))
         && refused(sink.write_chunk(shipment.info.chunk_count(), &shipment.chunks[0]))
         && refused(sink.write_chunk(u64::MAX, &[]));
-    session.require(refused_all, SnapshotSentence::ChunkRefused, "one of them is taken")?;
+    session.check.require(refused_all, SnapshotSentence::ChunkRefused, "one of them is taken")?;
     for number in 1..shipment.info.chunk_count() {
         sink.write_chunk(number, &shipment.chunks[number as usize]).map_err(|error| {
             let found = format!("after wrong chunks, right ones fail too: {error}");
-            session.failure(SnapshotSentence::ChunkRefused, found)
+            session.check.failure(SnapshotSentence::ChunkRefused, found)
         })?;
     }
     let found = "finish takes a file without chunk 0";
-    session.require(refused(sink.finish()), SnapshotSentence::FinishRefused, found)?;
+    session.check.require(refused(sink.finish()), SnapshotSentence::FinishRefused, found)?;
     drop(sink);
     session.expect_no_publish(&shipment.info)?;
     session.receive(shipment)
@@ -73,9 +72,10 @@ fn wrong_bytes<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment)
     mislabelled.info.digest[31] ^= 1;
     for wrong in [damaged, mislabelled] {
         let is_refused = refused(wrong.send(session.store(), None));
-        session.require(is_refused, SnapshotSentence::FinishRefused, "finish accepts a wrong digest")?;
+        let found = "finish accepts a wrong digest";
+        session.check.require(is_refused, SnapshotSentence::FinishRefused, found)?;
         session.expect_no_publish(&wrong.info)?;
-        session.reopen()?;
+        session.reopen(SnapshotSentence::Served)?;
     }
     session.receive(shipment)
 }
@@ -85,8 +85,9 @@ fn resume<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> C
     session.send(shipment, Some(2))?;
     let have = session.store().sink(&shipment.offer()).have();
     let has_both = have.is_ok_and(|have| have.contains(0) && have.contains(1));
-    session.require(has_both, SnapshotSentence::Resumed, "the second sink lacks the chunks of the first")?;
+    let found = "the second sink lacks the chunks of the first";
+    session.check.require(has_both, SnapshotSentence::Resumed, found)?;
     session.send(shipment, Some(1))?;
     session.receive(shipment)?;
-    session.reopen()
+    session.reopen(SnapshotSentence::Served)
 }

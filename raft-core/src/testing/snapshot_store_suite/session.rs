@@ -2,11 +2,11 @@
 
 use std::io::{self, Read, Write};
 
-use super::{Checked, SnapshotHarness, SnapshotSentence, SuiteFailure};
+use super::{Checked, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{SnapshotEvent, SnapshotStore};
 use crate::testing::draw::draw;
-use crate::testing::suite::{Crash, snapshot};
+use crate::testing::suite::{Check, Crash, snapshot};
 use crate::types::{EntryId, LogIndex, Term};
 
 /// The state of a state machine, for a snapshot. If `fails` is set, `write_to` fails after half of the bytes.
@@ -66,7 +66,7 @@ impl Shipment {
 }
 
 pub(super) struct Session<H: SnapshotHarness> {
-    name: String,
+    pub(super) check: Check,
     harness: H,
     store: Option<H::Store>,
     /// The snapshot that the store must serve.
@@ -76,27 +76,10 @@ pub(super) struct Session<H: SnapshotHarness> {
 impl<H: SnapshotHarness> Session<H> {
     /// Opens a store on an empty medium.
     pub(super) fn open(name: impl Into<String>, harness: H) -> Checked<Self> {
-        let mut session = Self { name: name.into(), harness, store: None, newest: None };
+        let mut session = Self { check: Check(name.into()), harness, store: None, newest: None };
         session.open_again()?;
         session.expect_serves(SnapshotSentence::Served)?;
         Ok(session)
-    }
-
-    pub(super) fn failure(
-        &self,
-        sentence: SnapshotSentence,
-        found: String,
-    ) -> SuiteFailure<SnapshotSentence> {
-        SuiteFailure { sentence, check: self.name.clone(), found }
-    }
-
-    pub(super) fn require(
-        &self,
-        is_kept: bool,
-        sentence: SnapshotSentence,
-        found: impl Into<String>,
-    ) -> Checked {
-        if is_kept { Ok(()) } else { Err(self.failure(sentence, found.into())) }
     }
 
     pub(super) fn store(&mut self) -> &mut H::Store {
@@ -105,7 +88,8 @@ impl<H: SnapshotHarness> Session<H> {
 
     fn open_again(&mut self) -> Checked {
         let opened = self.harness.open();
-        let refused = |error| self.failure(SnapshotSentence::NothingLost, format!("opening fails: {error}"));
+        let refused =
+            |error| self.check.failure(SnapshotSentence::NothingLost, format!("opening fails: {error}"));
         self.store = Some(opened.map_err(refused)?);
         Ok(())
     }
@@ -114,7 +98,7 @@ impl<H: SnapshotHarness> Session<H> {
     pub(super) fn event(&mut self) -> Checked<SnapshotEvent> {
         let mut events = self.events();
         let found = format!("one job is followed by {events:?}");
-        self.require(events.len() == 1, SnapshotSentence::Reported, found)?;
+        self.check.require(events.len() == 1, SnapshotSentence::Reported, found)?;
         Ok(events.remove(0))
     }
 
@@ -149,7 +133,7 @@ impl<H: SnapshotHarness> Session<H> {
             }
             other => {
                 let found = format!("creating the snapshot of {index} ends with {other:?}");
-                Err(self.failure(SnapshotSentence::Reported, found))
+                Err(self.check.failure(SnapshotSentence::Reported, found))
             }
         }
     }
@@ -161,7 +145,7 @@ impl<H: SnapshotHarness> Session<H> {
         let event = self.event()?;
         let is_published = matches!(&event, SnapshotEvent::Published(info) if *info == shipment.info);
         let found = format!("publishing {:?} ends with {event:?}", shipment.info);
-        self.require(is_published, SnapshotSentence::Reported, found)?;
+        self.check.require(is_published, SnapshotSentence::Reported, found)?;
         self.newest = Some(shipment.info.clone());
         self.expect_serves(SnapshotSentence::Served)
     }
@@ -170,7 +154,7 @@ impl<H: SnapshotHarness> Session<H> {
     pub(super) fn send(&mut self, shipment: &Shipment, only: Option<usize>) -> Checked {
         shipment.send(self.store(), only).map_err(|error| {
             let found = format!("a sound transfer is refused: {error}");
-            self.failure(SnapshotSentence::Resumed, found)
+            self.check.failure(SnapshotSentence::Resumed, found)
         })
     }
 
@@ -182,13 +166,13 @@ impl<H: SnapshotHarness> Session<H> {
         let fails =
             matches!(event, SnapshotEvent::Failed { last, received: true, .. } if last == info.meta.last);
         let found = format!("publishing an incomplete snapshot ends with {event:?}");
-        self.require(fails, SnapshotSentence::Ignored, found)?;
+        self.check.require(fails, SnapshotSentence::Ignored, found)?;
         self.expect_serves(SnapshotSentence::NothingLost)
     }
 
     /// Checks that the store serves the newest published snapshot. If not, reports a violation of `sentence`.
     pub(super) fn expect_serves(&mut self, sentence: SnapshotSentence) -> Checked {
-        self.compare().map_err(|found| self.failure(sentence, found))
+        self.compare().map_err(|found| self.check.failure(sentence, found))
     }
 
     fn compare(&mut self) -> Result<(), String> {
@@ -211,15 +195,16 @@ impl<H: SnapshotHarness> Session<H> {
 
     /// The newest snapshot, read in chunks through [`SnapshotStore::source`].
     pub(super) fn shipment(&mut self) -> Checked<Shipment> {
-        let shipment = ship(self.store()).map_err(|found| self.failure(SnapshotSentence::Served, found))?;
+        let shipment =
+            ship(self.store()).map_err(|found| self.check.failure(SnapshotSentence::Served, found))?;
         assert!(shipment.chunks.len() > 3, "the suite needs a store with chunks of at most 2 KiB");
         Ok(shipment)
     }
 
-    /// Closes the store and opens it again. The store must serve the same snapshot as before.
-    pub(super) fn reopen(&mut self) -> Checked {
+    /// Closes the store and opens it again. The store violates `sentence` if it then serves another snapshot.
+    pub(super) fn reopen(&mut self, sentence: SnapshotSentence) -> Checked {
         self.reopen_damaged(None)?;
-        self.expect_serves(SnapshotSentence::Served)
+        self.expect_serves(sentence)
     }
 
     /// Closes the store, damages the snapshot at `index` if one is given, and opens the store again.
@@ -228,7 +213,8 @@ impl<H: SnapshotHarness> Session<H> {
         self.harness.close(store);
         if let Some(index) = index {
             let copies = self.harness.damage(&state(index)[1000..1016]).unwrap_or(0);
-            self.require(copies > 0, SnapshotSentence::Retention, "the medium lacks a published snapshot")?;
+            let found = "the medium lacks a published snapshot";
+            self.check.require(copies > 0, SnapshotSentence::Retention, found)?;
         }
         self.open_again()
     }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use super::TransportSentence as Sentence;
-use super::{CLUSTER, Checked, OTHER_CLUSTER, Session, TransportHarness, append, heartbeat, id, messages};
+use super::{
+    CLUSTER, Check, Checked, OTHER_CLUSTER, Session, TransportHarness, append, heartbeat, id, messages,
+};
 use crate::raft::message::{
     AppendEntriesResponse, AppendOutcome, Committed, Message, ReadIndex, ReadIndexResponse, ReadProof,
     RequestVote, RequestVoteResponse, TimeoutNow,
@@ -23,7 +25,7 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
         fresh(),
         &[CLUSTER, CLUSTER, OTHER_CLUSTER],
     ))?;
-    greeting(Session { name: "a node that belongs to no cluster yet", harness: fresh() })?;
+    greeting(Session { check: Check("a node that belongs to no cluster yet".into()), harness: fresh() })?;
     unknown(Session::cluster("peers that no configuration lists", fresh(), 3))?;
     flood(Session::cluster("more messages than fit", fresh(), 2))?;
     lost(Session::cluster("a connection that breaks", fresh(), 2))
@@ -68,13 +70,13 @@ fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
         for (from, message) in &got {
             let link = links.into_iter().find(|&(from, to)| sent(from, to).contains(message));
             let found = format!("node {receiver} got {message:?} from node {from}, sent on link {link:?}");
-            session.require(link.is_some(), Sentence::Unaltered, &found)?;
-            session.require(link == Some((*from, receiver)), Sentence::Sender, found)?;
+            session.check.require(link.is_some(), Sentence::Unaltered, &found)?;
+            session.check.require(link == Some((*from, receiver)), Sentence::Sender, found)?;
         }
         for (from, to) in links.into_iter().filter(|(_, to)| *to == receiver) {
             let missing = sent(from, to).into_iter().find(|message| !got.contains(&(from, message.clone())));
             let found = format!("node {to} never got from node {from}: {missing:?}");
-            session.require(missing.is_none(), Sentence::Arrives, found)?;
+            session.check.require(missing.is_none(), Sentence::Arrives, found)?;
         }
     }
     Ok(())
@@ -92,7 +94,8 @@ fn strangers<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.harness.run();
     for number in 1..=3 {
         let got = messages(&session.harness.events(number));
-        session.require(got.is_empty(), Sentence::OtherCluster, format!("node {number} got {got:?}"))?;
+        let found = format!("node {number} got {got:?}");
+        session.check.require(got.is_empty(), Sentence::OtherCluster, found)?;
     }
     session.talks(1, 2, 1)
 }
@@ -114,7 +117,7 @@ fn greeting<H: TransportHarness>(mut session: Session<H>) -> Checked {
         .position(|event| matches!(event, TransportEvent::Greeted { cluster_id } if *cluster_id == CLUSTER));
     let first = told.iter().position(|event| matches!(event, TransportEvent::Message { .. }));
     let is_greeted_first = greeted.is_some() && greeted < first;
-    session.require(is_greeted_first, Sentence::Greeted, format!("it was told {told:?}"))?;
+    session.check.require(is_greeted_first, Sentence::Greeted, format!("it was told {told:?}"))?;
     session.harness.transport(2).set_cluster(CLUSTER);
     session.configure(2, 1..=2);
     session.quiet();
@@ -125,7 +128,8 @@ fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let expect = |session: &mut Session<H>, to: u64| {
         let found = session.send(1, to, heartbeat(1));
         let is_refused = matches!(found, Err(SendError::UnknownPeer { to: named }) if named == id(to));
-        session.require(is_refused, Sentence::UnknownPeer, format!("sending to node {to} gives {found:?}"))
+        let found = format!("sending to node {to} gives {found:?}");
+        session.check.require(is_refused, Sentence::UnknownPeer, found)
     };
     expect(&mut session, 9)?;
     // Also remove node 1 from node 3's configuration, or node 3 would open a connection that node 1 can use.
@@ -146,17 +150,18 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let (most, bytes) = FLOOD;
     let Some(refused) = (0..most).find_map(|number| session.send(1, 2, append(number, bytes)).err()) else {
         let found = format!("{most} messages of {bytes} bytes and more are queued at a time");
-        return Err(session.failure(Sentence::Bounded, found));
+        return Err(session.check.failure(Sentence::Bounded, found));
     };
     let found = format!("a full queue is told as {refused:?}");
     let is_unavailable = matches!(refused, SendError::Unavailable { to } if to == id(2));
-    session.require(is_unavailable, Sentence::Told, found)?;
+    session.check.require(is_unavailable, Sentence::Told, found)?;
     let sent = session.send(1, 2, heartbeat(1));
-    session.require(sent.is_ok(), Sentence::Lanes, format!("a heartbeat after the entries gets {sent:?}"))?;
+    let found = format!("a heartbeat after the entries gets {sent:?}");
+    session.check.require(sent.is_ok(), Sentence::Lanes, found)?;
     let got = messages(&session.told(2));
     let heartbeat_at = got.iter().position(|(_, message)| *message == heartbeat(1));
     let found = format!("of a full queue {} messages arrive, the heartbeat at {heartbeat_at:?}", got.len());
-    session.require(heartbeat_at.is_some() && got.len() >= 2, Sentence::Arrives, found)
+    session.check.require(heartbeat_at.is_some() && got.len() >= 2, Sentence::Arrives, found)
 }
 
 /// Sends messages over a broken link. The transport must report that they are lost.
@@ -173,9 +178,10 @@ fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
         .into_iter()
         .any(|event| matches!(event, TransportEvent::Unreachable { peer } if peer == id(2)));
     let got = messages(&session.harness.events(2));
-    session.require(got.is_empty(), Sentence::Told, format!("the link is cut, but node 2 got {got:?}"))?;
+    let found = format!("the link is cut, but node 2 got {got:?}");
+    session.check.require(got.is_empty(), Sentence::Told, found)?;
     let found = "twenty messages to an unreachable peer are lost without a report";
-    session.require(!told.is_empty() || unreachable, Sentence::Told, found)?;
+    session.check.require(!told.is_empty() || unreachable, Sentence::Told, found)?;
     session.harness.set_link(1, 2, true);
     session.quiet();
     session.talks(1, 2, 99)

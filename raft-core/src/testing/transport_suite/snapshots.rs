@@ -42,7 +42,7 @@ impl<H: TransportHarness> Session<H> {
             [(1, transfer, offer)] if offer == expected => Ok(transfer),
             ref other => {
                 let found = format!("node 2 was offered {other:?}, not {expected:?}");
-                Err(self.failure(Sentence::FileArrives, found))
+                Err(self.check.failure(Sentence::FileArrives, found))
             }
         }
     }
@@ -54,13 +54,13 @@ impl<H: TransportHarness> Session<H> {
         let (sent, received) = (ends(&self.told(1), 2, offer), ends(&self.told(2), 1, offer));
         let found = format!("the sender was told of ends {sent:?}, the receiver of {received:?}");
         let is_once = sent.len() == 1 && received.len() == usize::from(look.is_some());
-        self.require(is_once, Sentence::EndsOnce, found)?;
+        self.check.require(is_once, Sentence::EndsOnce, found)?;
         let finished = look.is_some_and(|look| lock(look).finished);
         let claims_complete = received.contains(&true) || sent[0];
         let found = format!("complete is {sent:?} and {received:?}, but the sink has not finished");
-        self.require(finished || !claims_complete, Sentence::TruthfulEnd, found)?;
+        self.check.require(finished || !claims_complete, Sentence::TruthfulEnd, found)?;
         let more = ends(&self.told(1), 2, offer).len() + ends(&self.told(2), 1, offer).len();
-        self.require(more == 0, Sentence::EndsOnce, format!("{more} more ends are told later"))?;
+        self.check.require(more == 0, Sentence::EndsOnce, format!("{more} more ends are told later"))?;
         Ok(sent[0] && received.iter().all(|complete| *complete))
     }
 }
@@ -90,7 +90,7 @@ fn expect_whole<H: TransportHarness>(
     let complete = session.ends(offer, Some(&look))?;
     let written = lock(&look).written.clone();
     let found = format!("the transfer of {} bytes fails after the chunks {written:?}", offer.info.length);
-    session.require(complete, Sentence::FileArrives, found)?;
+    session.check.require(complete, Sentence::FileArrives, found)?;
     Ok(written)
 }
 
@@ -106,7 +106,7 @@ fn resumed<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let mut written = expect_whole(&mut session, &offer, &[0, 3, 4, 12])?;
     written.sort_unstable();
     let found = format!("the sink had chunks 0, 3, 4 and 12 of 13, and got {written:?}");
-    session.require(written == [1, 2, 5, 6, 7, 8, 9, 10, 11], Sentence::FileArrives, found)
+    session.check.require(written == [1, 2, 5, 6, 7, 8, 9, 10, 11], Sentence::FileArrives, found)
 }
 
 fn refused<H: TransportHarness>(mut session: Session<H>) -> Checked {
@@ -129,7 +129,7 @@ fn failing<H: TransportHarness>(
     let (sink, look) = Sink::new(&offer.info, &[], fails);
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.ends(&offer, Some(&look))?;
-    session.require(!complete, Sentence::TruthfulEnd, "a failed transfer is reported as complete")?;
+    session.check.require(!complete, Sentence::TruthfulEnd, "a failed transfer is reported as complete")?;
     expect_whole(&mut session, &offer, &[])?;
     session.talks(1, 2, 1)
 }
@@ -144,11 +144,11 @@ fn second<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let other = !ends(&told, 2, &first).is_empty();
     let found =
         format!("the second ends with {ended:?}, was offered: {offered}, and the first ended by it: {other}");
-    session.require(ended == [false] && !offered && !other, Sentence::OneAtATime, found)?;
+    session.check.require(ended == [false] && !offered && !other, Sentence::OneAtATime, found)?;
     let (sink, look) = Sink::new(&first.info, &[], None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.ends(&first, Some(&look))?;
-    session.require(complete, Sentence::OneAtATime, "the second transfer has broken the first one")?;
+    session.check.require(complete, Sentence::OneAtATime, "the second transfer has broken the first one")?;
     expect_whole(&mut session, &second, &[]).map(drop)
 }
 
@@ -156,7 +156,7 @@ fn unknown_peer<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offer = offer(20, 9_000);
     session.offer(9, &offer, None);
     let ends = ends(&session.told(1), 9, &offer);
-    session.require(ends == [false], Sentence::EndsOnce, format!("its ends are {ends:?}"))
+    session.check.require(ends == [false], Sentence::EndsOnce, format!("its ends are {ends:?}"))
 }
 
 /// The link breaks twice: first before the offer arrives, and then before the receiver accepts an offer.
@@ -174,7 +174,7 @@ fn cut<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.ends(&offer, Some(&look))?;
     let found = "an interrupted transfer is reported as complete";
-    session.require(!complete, Sentence::TruthfulEnd, found)?;
+    session.check.require(!complete, Sentence::TruthfulEnd, found)?;
     session.harness.set_link(1, 2, true);
     session.quiet();
     expect_whole(&mut session, &offer, &[]).map(drop)

@@ -232,7 +232,7 @@ impl World {
     /// progress, and every member has applied all entries whose results a client may have seen.
     fn unsettled(&self) -> Option<&'static str> {
         let checker = &self.cluster.checker;
-        let (index, acknowledged) = (checker.last_applied(), checker.acknowledged_through);
+        let (index, acknowledged) = (checker.apply_history().last_applied(), checker.acknowledged_through);
         let has_applied_all = |place: usize| {
             let node = self.cluster.node(place);
             node.is_gone || node.applied() == Some(index)

@@ -61,15 +61,11 @@ pub(super) fn check_match_indexes(leader: &Raft, nodes: &[SimNode]) -> Result<()
         let Some(entry) = leader.term_at(index).map(|term| EntryId::new(term, index)) else { continue };
         let Some(peer) = nodes.get(place_of(id)) else { continue };
         let is_in_term = peer.disk_hard_state().current_term == leader.hard_state().current_term;
-        if is_in_term && !peer.counts_for(entry) {
-            let what = format!(
-                "{} counts on entry {entry} at {}, whose disk holds {}",
-                name(leader.id()),
-                name(id),
-                peer.describe_disk()
-            );
-            return Err(Violation::new(Rule::MatchIndex, what));
-        }
+        let what = || {
+            let disk = peer.describe_disk();
+            format!("{} counts on entry {entry} at {}, whose disk holds {disk}", name(leader.id()), name(id))
+        };
+        Rule::MatchIndex.require(!is_in_term || peer.counts_for(entry), what)?;
     }
     Ok(())
 }
