@@ -6,15 +6,23 @@
 //! creation, renaming or removal of a file is durable after [`Fs::sync_dir`] of its folder. These two methods
 //! are `#[track_caller]`, so that a test can identify one call site and skip all its syncs. If a simulated
 //! crash then causes a failure, the test has shown that the skipped sync is necessary.
+//!
+//! The module also has the helpers that both crates use for folders, little-endian numbers and checksums.
 
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 
+mod fields;
 #[cfg(feature = "fs")]
 mod std_fs;
+
+pub use fields::{WrongChecksum, bytes_at, check_checksum, put_checksum, put_u32, put_u64, u32_at, u64_at};
 #[cfg(feature = "fs")]
 pub use std_fs::{StdFs, StdLock};
+
+/// The name of the file that a store [locks](Fs::lock) in its folder.
+pub const LOCK_FILE: &str = "lock";
 
 /// A file system.
 ///
@@ -105,24 +113,6 @@ pub fn is_full(error: &io::Error) -> bool {
 pub fn folder_above(path: &Path) -> Option<&Path> {
     let above = path.parent()?;
     Some(if above.as_os_str().is_empty() { Path::new(".") } else { above })
-}
-
-/// Reads a little-endian number of 32 bits at the offset `at`.
-///
-/// # Panics
-/// Panics if the number is not inside `bytes`.
-#[must_use]
-pub fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(*bytes[at..].first_chunk().expect("the caller checked the length"))
-}
-
-/// Reads a little-endian number of 64 bits at the offset `at`.
-///
-/// # Panics
-/// Panics if the number is not inside `bytes`.
-#[must_use]
-pub fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(*bytes[at..].first_chunk().expect("the caller checked the length"))
 }
 
 /// An open file. Each read and write gets its offset as an argument.

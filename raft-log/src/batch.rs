@@ -37,7 +37,7 @@ mod tests;
 use std::ops::Range;
 
 use raft_core::block::{Block, BlockError, BlockHeader, ROW_BYTES};
-use raft_core::fs::{u32_at, u64_at};
+use raft_core::fs::{bytes_at, put_u32, u32_at, u64_at};
 use raft_core::{EntryId, EntryKind, LogIndex, NodeId, Term};
 
 use crate::page::page_multiple;
@@ -342,7 +342,7 @@ impl BatchHeader {
         put(66, &self.before_term.0.to_le_bytes());
         put(68, &self.before_term.1.to_le_bytes());
         let crc = place.header_crc(out);
-        out[4..8].copy_from_slice(&crc.to_le_bytes());
+        put_u32(out, 4, crc);
         crc
     }
 
@@ -365,7 +365,7 @@ impl BatchHeader {
             sequence: u64_at(bytes, 8),
             durable: u64_at(bytes, 16),
             base: EntryId::new(Term(u64_at(bytes, 24)), LogIndex(u64_at(bytes, 32))),
-            before_term: (u16::from_le_bytes([bytes[66], bytes[67]]), u32_at(bytes, 68)),
+            before_term: (u16::from_le_bytes(bytes_at(bytes, 66)), u32_at(bytes, 68)),
             table_bytes: u64_at(bytes, 40),
             payload_bytes: u64_at(bytes, 48),
             table_crc: u32_at(bytes, 56),

@@ -3,11 +3,10 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use raft_core::fs::{File, Fs, folder_above};
+use raft_core::fs::{File, Fs, LOCK_FILE, folder_above};
 
 use crate::error::{Action, IoFailure, OpenError};
 
-const LOCK: &str = "lock";
 const METADATA: &str = "meta";
 const SEGMENT_SUFFIX: &str = ".seg";
 const SPARE: &str = "spare";
@@ -95,7 +94,7 @@ impl<F: Fs> Folder<F> {
     }
 
     pub(crate) fn lock(&self) -> Result<F::Lock, OpenError> {
-        let path = self.path.join(LOCK);
+        let path = self.path.join(LOCK_FILE);
         self.fs.lock(&path).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => OpenError::InUse { dir: self.path.clone() },
             _ => IoFailure::on(Action::Lock, &path)(error).into(),

@@ -10,7 +10,9 @@
 
 use std::fmt;
 
-use raft_core::fs::{u32_at, u64_at};
+use raft_core::fs::{
+    WrongChecksum, bytes_at, check_checksum, put_checksum, put_u32, put_u64, u32_at, u64_at,
+};
 
 /// Page size in bytes. Every batch is page-aligned, so that no write touches a page that holds durable bytes.
 pub(crate) const PAGE: usize = 4096;
@@ -97,12 +99,11 @@ impl Page {
     /// Checks that `bytes` are an intact page of this kind, in a format that this program reads.
     pub(crate) fn check(bytes: [u8; PAGE], magic: Magic) -> Result<Self, PageFault> {
         let page = Self(bytes);
-        let found = Magic(*page.0.first_chunk().expect("a page is longer than its magic"));
+        let found = Magic(bytes_at(&page.0, 0));
         if found != magic {
             return Err(PageFault::Magic { found, expected: magic });
         }
-        let (found, expected) = (crc32fast::hash(&page.0[..CRC_AT]), page.u32(CRC_AT));
-        if found != expected {
+        if let Err(WrongChecksum { found, expected }) = check_checksum(&page.0, CRC_AT) {
             return Err(PageFault::Checksum { found, expected });
         }
         match page.u32(VERSION_AT) {
@@ -113,8 +114,7 @@ impl Page {
 
     /// The bytes to write, with the checksum.
     pub(crate) fn stamp(mut self) -> [u8; PAGE] {
-        let crc = crc32fast::hash(&self.0[..CRC_AT]);
-        self.put_u32(CRC_AT, crc);
+        put_checksum(&mut self.0, CRC_AT);
         self.0
     }
 
@@ -127,15 +127,15 @@ impl Page {
     }
 
     pub(crate) fn u128(&self, at: usize) -> u128 {
-        u128::from(self.u64(at)) | u128::from(self.u64(at + 8)) << 64
+        u128::from_le_bytes(bytes_at(&self.0, at))
     }
 
     pub(crate) fn put_u32(&mut self, at: usize, value: u32) {
-        self.0[at..at + 4].copy_from_slice(&value.to_le_bytes());
+        put_u32(&mut self.0, at, value);
     }
 
     pub(crate) fn put_u64(&mut self, at: usize, value: u64) {
-        self.0[at..at + 8].copy_from_slice(&value.to_le_bytes());
+        put_u64(&mut self.0, at, value);
     }
 
     pub(crate) fn put_u128(&mut self, at: usize, value: u128) {

@@ -11,11 +11,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use raft_core::fs::{File, Fs, folder_above};
+use raft_core::fs::{File, Fs, LOCK_FILE, folder_above};
 use raft_core::storage::StoreError;
 
 use crate::error::{FsError, OpenError, SyncFailedBefore};
-use crate::name::{LOCK, Name};
+use crate::name::Name;
 
 /// A locked folder.
 pub(crate) struct Folder<F: Fs> {
@@ -35,7 +35,7 @@ impl<F: Fs> Folder<F> {
         if let Some(above) = folder_above(path) {
             fs.sync_dir(above).map_err(failed("sync the folder", above))?;
         }
-        let lock_path = path.join(LOCK);
+        let lock_path = path.join(LOCK_FILE);
         let lock = match fs.lock(&lock_path) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 return Err(OpenError::Locked { path: lock_path });

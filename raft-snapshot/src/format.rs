@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use raft_core::configuration::Configuration;
-use raft_core::fs::{u32_at, u64_at};
+use raft_core::fs::{WrongChecksum, bytes_at, check_checksum, put_checksum, put_u64, u32_at, u64_at};
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::types::{EntryId, LogIndex, Term};
 
@@ -55,14 +55,14 @@ impl Preamble {
         out.extend_from_slice(&self.last.index.0.to_le_bytes());
         out.extend_from_slice(&self.last.term.0.to_le_bytes());
         out.extend_from_slice(&self.state_version.to_le_bytes());
-        let checksum = crc32fast::hash(&out[start..]);
-        out.extend_from_slice(&checksum.to_le_bytes());
+        out.resize(start + PREAMBLE_BYTES, 0);
+        put_checksum(&mut out[start..], 44);
     }
 
     /// Decodes a preamble. `newest_state` is the newest state version that this program supports.
     pub(crate) fn decode(bytes: &[u8; PREAMBLE_BYTES], newest_state: u32) -> Result<Self, Flaw> {
         check_magic(bytes, 0, 0, MAGIC)?;
-        check_checksum(bytes, 44, Part::Preamble, 0)?;
+        check_checksum(bytes, 44).map_err(damaged(Part::Preamble, 0))?;
         for (field, at, supported) in [
             ("snapshot format version", 8, FORMAT_VERSION),
             ("snapshot feature set", 12, FEATURES),
@@ -131,11 +131,10 @@ pub(crate) struct Trailer {
 impl Trailer {
     pub(crate) fn encode(self) -> [u8; TRAILER_BYTES] {
         let mut bytes = [0; TRAILER_BYTES];
-        bytes[..8].copy_from_slice(&self.body_bytes.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.pages.to_le_bytes());
+        put_u64(&mut bytes, 0, self.body_bytes);
+        put_u64(&mut bytes, 8, self.pages);
         bytes[16..48].copy_from_slice(&self.digest);
-        let checksum = crc32fast::hash(&bytes[..48]);
-        bytes[48..52].copy_from_slice(&checksum.to_le_bytes());
+        put_checksum(&mut bytes, 48);
         bytes[52..].copy_from_slice(&END_MAGIC);
         bytes
     }
@@ -144,12 +143,9 @@ impl Trailer {
     pub(crate) fn decode(bytes: &[u8; TRAILER_BYTES], pages: &Pages) -> Result<Self, Flaw> {
         let offset = pages.end();
         check_magic(bytes, 52, offset, END_MAGIC)?;
-        check_checksum(bytes, 48, Part::Trailer, offset)?;
-        let trailer = Self {
-            body_bytes: u64_at(bytes, 0),
-            pages: u64_at(bytes, 8),
-            digest: *bytes[16..].first_chunk().expect("the digest lies inside the trailer"),
-        };
+        check_checksum(bytes, 48).map_err(damaged(Part::Trailer, offset))?;
+        let trailer =
+            Self { body_bytes: u64_at(bytes, 0), pages: u64_at(bytes, 8), digest: bytes_at(bytes, 16) };
         check("page count", offset + 8, trailer.pages, pages.count())?;
         Ok(trailer)
     }
@@ -161,13 +157,12 @@ pub(crate) const fn check(field: &'static str, offset: u64, found: u64, expected
 }
 
 fn check_magic(bytes: &[u8], at: usize, offset: u64, expected: [u8; 8]) -> Result<(), Flaw> {
-    let found = *bytes[at..].first_chunk().expect("inside the layout");
+    let found = bytes_at(bytes, at);
     let offset = offset + at as u64;
     if found == expected { Ok(()) } else { Err(Flaw::Magic { offset, found, expected }) }
 }
 
-/// Checks the CRC-32 of `bytes[..at]`, which is stored at `at`.
-fn check_checksum(bytes: &[u8], at: usize, part: Part, offset: u64) -> Result<(), Flaw> {
-    let (found, expected) = (crc32fast::hash(&bytes[..at]), u32_at(bytes, at));
-    if found == expected { Ok(()) } else { Err(Flaw::Checksum { part, offset, found, expected }) }
+/// Adds the part of the file and its offset to a wrong checksum.
+fn damaged(part: Part, offset: u64) -> impl FnOnce(WrongChecksum) -> Flaw {
+    move |WrongChecksum { found, expected }| Flaw::Checksum { part, offset, found, expected }
 }

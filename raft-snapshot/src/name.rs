@@ -13,9 +13,6 @@ use std::str::FromStr;
 
 use raft_core::types::{EntryId, LogIndex, Term};
 
-/// The lock file.
-pub(crate) const LOCK: &str = "lock";
-
 /// A name of a snapshot file or a partial file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Name {
