@@ -291,6 +291,9 @@ impl Leader {
     /// and `sent_at` are the values that the peer has echoed from the leader's message.
     pub(super) fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64, sent_at: Time) {
         let Some(progress) = self.progress.get_mut(from) else { return };
+        if !progress.is_heard(server) {
+            progress.end_snapshot_backoff(server.now);
+        }
         (progress.heard_at, progress.was_heard) = (server.now, true);
         // A correct peer never echoes a `read_seq` that the leader has not sent yet, or a send time in the
         // future. The leader ignores such values.

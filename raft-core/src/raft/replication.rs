@@ -188,7 +188,7 @@ impl Leader {
         if is_stale || prev_index == LogIndex::ZERO {
             return;
         }
-        // The peer has refused the current probe at an entry that it had acknowledged, so it has lost entries.
+        // The peer refuses the current probe at an entry that it had acknowledged, so it has lost entries.
         if prev_index <= progress.match_index {
             // If the peer reports lost entries up to here, `on_hole` resends them.
             if hole.is_some_and(|hole| hole <= prev_index) {

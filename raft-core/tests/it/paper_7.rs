@@ -356,3 +356,22 @@ fn offers_to_a_peer_that_refuses_them_become_rare() {
     }
     assert!((4..=7).contains(&offers), "{offers} offers in 40 election timeouts");
 }
+
+/// Offers to a follower that is down become rare too. The follower does not have to wait for the next one
+/// when it returns.
+#[test]
+fn a_peer_that_returns_gets_a_snapshot_at_the_next_heartbeat() {
+    let mut net = net_with_an_outdated_follower();
+    net.heartbeats(1, 2);
+    net.isolate(3);
+    for _ in 0..100 {
+        if !net.node(1).wants_to_send_snapshots_to().is_empty() {
+            net.node(1).step(Input::SnapshotSent { to: id(3), complete: false });
+        }
+        net.heartbeats(1, 1);
+    }
+    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [0; 0]);
+    net.heal();
+    net.heartbeats(1, 2);
+    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
+}

@@ -95,7 +95,7 @@ pub(crate) struct Progress {
     /// The last entry of the newest snapshot that the peer has received. The peer may still be installing
     /// this snapshot.
     pub(crate) received: LogIndex,
-    /// The number of snapshot transfers to the peer that have failed since the last success.
+    /// The number of snapshot transfers to the peer that have failed since the last success or outage.
     pub(crate) failed_snapshots: u32,
     /// The id of the pending log read, while the leader loads entries for the peer from its disk.
     pub(crate) fetching: Option<u64>,
@@ -211,6 +211,18 @@ impl Progress {
             self.next_index = self.next_index.next();
             self.state = ProgressState::Probe { retry_at: None };
             self.fetching = None;
+        }
+    }
+
+    /// Ends the pause after failed snapshot transfers, so that the next heartbeat repeats the offer. The
+    /// leader calls this when a silent peer answers again, because the outage may have caused the failures.
+    pub(crate) fn end_snapshot_backoff(&mut self, now: Time) {
+        let has_failed = std::mem::take(&mut self.failed_snapshots) > 0;
+        if let ProgressState::Snapshot { retry_at, .. } = &mut self.state
+            && has_failed
+            && *retry_at != Time::MAX
+        {
+            *retry_at = now;
         }
     }
 
