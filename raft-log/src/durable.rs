@@ -46,10 +46,10 @@ impl<F: Fs> Durable<F> {
         Found::At(segment.clone(), position)
     }
 
-    /// The total size in bytes of the batch that contains the entry at `index` and of all later batches.
+    /// The total size in bytes of the batch that first contained entry `index`, and of all later batches.
     pub(crate) fn bytes_from(&self, index: LogIndex) -> u64 {
         let state = self.state();
-        let Some(first) = state.index.find(index) else { return 0 };
+        let Some(first) = state.index.original(index) else { return 0 };
         let segments = state.segments.iter().filter(|segment| segment.sequence >= first.segment);
         let bytes: u64 = segments.map(|segment| segment.durable_end() - FIRST_BATCH).sum();
         bytes - (first.offset - FIRST_BATCH)

@@ -97,12 +97,17 @@ impl Index {
         self.fills.iter_mut().for_each(|fill| fill.last = fill.last.min(base));
     }
 
+    /// Finds the batch that first contained entry `index`, even if a fill has replaced the entry since.
+    pub(crate) fn original(&self, index: LogIndex) -> Option<&Position> {
+        let at = self.positions.partition_point(|position| position.last < index);
+        self.positions.get(at).filter(|position| position.first <= index)
+    }
+
     /// Finds the newest batch that contains entry `index`. In the returned position, `last` is the last entry
     /// to read from this batch. `last` is before the end of the batch if a repair (one of `fills`) has
     /// replaced the next entry. Returns `None` if the entry is not in the log.
     pub(crate) fn find(&self, index: LogIndex) -> Option<Position> {
-        let at = self.positions.partition_point(|position| position.last < index);
-        let original = self.positions.get(at).filter(|position| position.first <= index)?;
+        let original = self.original(index)?;
         let fill = self.fills.iter().rev().find(|fill| (fill.first..=fill.last).contains(&index));
         let found = fill.unwrap_or(original);
         let next_fill = self.fills.iter().map(|fill| fill.first).filter(|first| *first > index).min();
