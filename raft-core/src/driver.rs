@@ -39,16 +39,19 @@ use proposals::Proposals;
 use turns::Turns;
 use unreadable::Unreadable;
 
-/// Determines when a node takes snapshots. Members with the same policy take their snapshots at the same log
-/// indexes, so their snapshot files are identical. A new leader can therefore resume sending a file that the
-/// previous leader has partly sent. The indexes can diverge once a member takes an extra snapshot: on
-/// request, to repair damage, or because of the bytes that its log store has written (see below).
+/// Determines when a node takes snapshots.
 ///
-/// A snapshot is due when the size of the entries applied since the newest snapshot reaches a limit. The
-/// limit is `every_bytes`, or half the size of the newest snapshot if that is larger. So the snapshot I/O
-/// stays proportional to the new data, even for a large state. A snapshot is also due when the log store has
-/// written twice the limit to disk since the last snapshot. This second rule matters for small writes,
-/// because each write takes a whole page of the disk.
+/// A snapshot is due when the entries applied since the newest snapshot reach a size limit. The limit is
+/// `every_bytes`, or the size of the newest snapshot if that is larger. So a large state that does not grow
+/// needs about one byte of snapshots for each byte of entries. `[Ongaro §5.1.2]`
+///
+/// A snapshot is also due when the log store has written twice the limit to disk since the newest snapshot.
+/// This rule matters for small writes, because each write takes a whole page of the disk.
+///
+/// Members with the same policy take their snapshots at the same log indexes, so their snapshot files are
+/// identical. A new leader can therefore resume sending a file that the previous leader has partly sent. The
+/// indexes can differ after a member has taken an extra snapshot: on request, to repair damage, or because of
+/// small writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
     /// The minimum number of bytes of entries to apply before the next snapshot is due.
@@ -175,8 +178,6 @@ pub struct Driver<L, T, S, M: StateMachine> {
     /// The entry before the first one of the recovered log. The state is before this entry only if the node
     /// has lost its snapshot.
     base_at_start: LogIndex,
-    /// The last entry of the recovered log.
-    last_at_start: LogIndex,
     proposals: Proposals,
     /// The proposals of the current batch.
     gathering: BlockBuilder,
@@ -238,16 +239,17 @@ where
         }
         let applied = snapshot.last;
         let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
+        let mut applier = Applier::new(state_machine, applied, policy, snapshot_bytes);
+        applier.log_has_written(log.written_bytes(), recovered.last.index);
         let healing_pause = options.election_timeout.saturating_mul(HEALING_PAUSE);
         let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         Ok(Self {
             base_at_start: recovered.base.index,
-            last_at_start: recovered.last.index,
             raft: Raft::new(id, options, seed, now, recovered, snapshot)?,
             log,
             transport,
             snapshots,
-            applier: Applier::new(state_machine, applied, policy, snapshot_bytes),
+            applier,
             proposals: Proposals::default(),
             gathering: BlockBuilder::with_capacity(GATHERED_ENTRIES, GATHERED_BYTES),
             tickets: Vec::new(),

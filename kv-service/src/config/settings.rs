@@ -87,7 +87,7 @@ pub struct Settings {
     /// accepts only deletes. Use the same value on all members.
     #[arg(long, env = "KV_QUOTA", value_name = "SIZE", default_value = "8GiB")]
     pub quota: ByteSize,
-    /// Take a snapshot after this many bytes of log entries, or after half the size of the newest
+    /// Take a snapshot after this many bytes of log entries, or after the size of the newest
     /// snapshot, whichever is larger.
     #[arg(long, env = "KV_SNAPSHOT_BYTES", value_name = "SIZE", default_value = "256MiB")]
     pub snapshot_bytes: ByteSize,

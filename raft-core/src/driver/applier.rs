@@ -40,6 +40,8 @@ pub(super) struct Applier<M: StateMachine> {
     /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
     written_bytes: u64,
     written_before: u64,
+    /// The last entry that the log contained at the start of the node, and has not truncated since.
+    last_recovered: LogIndex,
     /// The bytes of entries that the current call of `Driver::flush` may still apply.
     budget: usize,
     /// The total cost of entries that the current call of `Driver::flush` may still apply.
@@ -138,6 +140,7 @@ impl<M: StateMachine> Applier<M> {
             unsaved_bytes: 0,
             written_bytes: 0,
             written_before: 0,
+            last_recovered: LogIndex(u64::MAX),
             budget: 0,
             cost_left: 0,
             wanted: false,
@@ -171,8 +174,11 @@ impl<M: StateMachine> Applier<M> {
         self.snapshot_bytes + self.unsaved_bytes + self.applied_bytes
     }
 
-    pub(super) const fn log_has_written(&mut self, bytes: u64) {
+    /// Records the total bytes that the log store has written, and the last entry of the log. The driver
+    /// first calls this method with the recovered log.
+    pub(super) fn log_has_written(&mut self, bytes: u64, last: LogIndex) {
         self.written_bytes = bytes;
+        self.last_recovered = self.last_recovered.min(last);
     }
 
     /// Resets the *budget*: the bytes and the cost of the entries that one flush may apply.
@@ -246,9 +252,11 @@ impl<M: StateMachine> Applier<M> {
 
     /// Whether a snapshot is due after `bytes` more bytes are applied. See [`SnapshotPolicy`].
     fn has_grown_by(&self, bytes: u64) -> bool {
-        let enough = (self.policy.every_bytes as u64).max(self.snapshot_bytes / 2);
+        let enough = (self.policy.every_bytes as u64).max(self.snapshot_bytes);
         let written = self.written_bytes - self.written_before;
-        self.applied_bytes + bytes >= enough || written / 2 >= enough
+        // `written` includes the recovered entries. A snapshot frees their disk space only if it covers them.
+        let has_replayed = self.applied.index >= self.last_recovered;
+        self.applied_bytes + bytes >= enough || (has_replayed && written / 2 >= enough)
     }
 
     /// Whether a snapshot is possible and useful now. A new snapshot is not useful if a snapshot from a

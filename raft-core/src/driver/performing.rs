@@ -225,10 +225,7 @@ where
         // is unreadable, subtracting 1 lets the applier replace it without waiting for new entries.
         let covered = self.raft.snapshot().last.index;
         applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
-        // The count includes the recovered entries. A snapshot frees their disk space only after they are applied.
-        if applier.applied().index >= self.last_at_start {
-            applier.log_has_written(self.log.written_bytes());
-        }
+        applier.log_has_written(self.log.written_bytes(), self.raft.last_entry().index);
         let applied = applier.run(|blocks, replies| answer(proposals, outcomes, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
         if let Some((at, view)) = self.applier.freeze_if_due() {

@@ -231,9 +231,9 @@ fn the_members_write_their_snapshots_one_after_the_other() {
 }
 
 #[test]
-fn a_large_state_gets_a_snapshot_after_half_of_its_size() {
+fn a_large_state_gets_a_snapshot_after_entries_of_its_own_size() {
     let mut cluster = Network::alone(snapshots_every(500, 1));
-    for (bytes, covered) in [(10_000, 3), (4_000, 3), (1_200, 5)] {
+    for (bytes, covered) in [(10_000, 3), (9_000, 3), (1_200, 5)] {
         cluster.node(1).proposes(&"x".repeat(bytes));
         cluster.deliver();
         assert_eq!(cluster.node(1).driver.raft().snapshot().last.index, LogIndex(covered));
