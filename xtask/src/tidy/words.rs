@@ -4,8 +4,8 @@ use super::tokens::{self, Token};
 use super::tree::{Rust, SourceFile};
 use super::{Finding, Tree};
 
-/// The only file that may contain unsafe code.
-const UNSAFE_FILE: &str = "raft-log/src/map.rs";
+/// The only files that may contain unsafe code.
+const UNSAFE_FILES: [&str; 2] = ["raft-log/src/map.rs", "kv-service/src/bin/kvd/allocator.rs"];
 
 /// One ban: the token sequences that it forbids, where it applies, and what to do instead.
 struct BannedCode {
@@ -78,15 +78,18 @@ const BANNED_TEXT: [(&str, &str); 9] = [
 /// The only source of packages that Cargo.lock may contain.
 const PACKAGE_SOURCE: &str = "source = \"registry+https://github.com/rust-lang/crates.io-index\"";
 
-/// Only [`UNSAFE_FILE`] contains `unsafe`.
+/// Only the [`UNSAFE_FILES`] contain `unsafe`.
 pub(crate) fn unsafe_code(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (file, rust) in tree.rust().filter(|(file, _)| file.path != UNSAFE_FILE) {
+    for (file, rust) in tree.rust().filter(|(file, _)| !UNSAFE_FILES.contains(&file.path.as_str())) {
         for line in tokens::find(&rust.tokens, &["unsafe"]) {
             findings.push(Finding::new(
                 &file.path,
                 line,
-                format!("unsafe code; write it safely, or move it to {UNSAFE_FILE}"),
+                format!(
+                    "unsafe code; write it safely, because only {} may contain it",
+                    UNSAFE_FILES.join(" and ")
+                ),
             ));
         }
     }
