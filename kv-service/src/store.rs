@@ -43,7 +43,9 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
+use kv_client::command::{
+    Command, CommandError, ENVELOPE_BYTES, Envelope, KeyValue, Operation, Outcome, Transaction,
+};
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
@@ -301,7 +303,7 @@ impl Store {
 
 /// Returns the key of an entry whose transaction starts with a put.
 fn key_of_put<'a>(entry: &EntryRef<'a>) -> Option<&'a [u8]> {
-    let (_, command) = Envelope::split(entry.payload).ok()?;
+    let command = entry.payload.get(ENVELOPE_BYTES..)?;
     let Ok(Command::Transaction(transaction)) = Command::parse(command) else { return None };
     if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
 }

@@ -292,6 +292,12 @@ impl Keys {
         self.changes_from(self.oldest_revision() + 1, &[])
     }
 
+    /// Returns the version that `change` has replaced, if the key had this version at the oldest readable
+    /// revision. The call does not load the version from memory.
+    pub(super) fn base_of<'a>(&self, change: &'a Change) -> Option<&'a Version> {
+        change.old.as_ref().filter(|_| self.changes.is_first_of_its_key(change))
+    }
+
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
     /// only those whose keys are greater than `after`.
     pub(super) fn changes_from(&self, revision: u64, after: &[u8]) -> impl Iterator<Item = &Change> {

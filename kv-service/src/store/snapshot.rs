@@ -23,7 +23,7 @@ use kv_client::layout::Reader;
 use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
 
-use super::keys::{Change, Draft, Keys, Version, prefetch};
+use super::keys::{Draft, Keys, Version, prefetch};
 use super::record;
 use super::state::State;
 use super::{Applied, Lease};
@@ -75,12 +75,10 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
             base += 1;
         }
     }
-    for group in prefetch::groups(keys.history()) {
-        let old = group.iter().filter_map(|change| change.old.as_ref());
-        prefetch::metadata(old.clone());
-        prefetch::values(old.filter(is_before_history).chain(group.iter().map(|change| &change.new)));
-        for Change { new, old, .. } in group {
-            if let Some(old) = old.as_ref().filter(is_before_history) {
+    for group in prefetch::groups(keys.history().map(|change| (keys.base_of(change), &change.new))) {
+        prefetch::values(group.iter().flat_map(|&(old, new)| old.into_iter().chain([new])));
+        for (old, new) in group {
+            if let Some(old) = old {
                 record::write_pair(out, record::REPLACED, &old.pair())?;
                 base += 1;
             }

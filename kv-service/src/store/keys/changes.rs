@@ -212,6 +212,11 @@ impl Changes {
         }
     }
 
+    /// Whether no readable change of the same key precedes `change`.
+    pub(super) fn is_first_of_its_key(&self, change: &Change) -> bool {
+        change.previous < self.end_of(self.oldest)
+    }
+
     fn get(&self, position: u64) -> Option<&Change> {
         self.changes.get(position)?.as_ref()
     }
