@@ -260,7 +260,7 @@ impl Service {
     /// Refuses a request that this node must neither perform nor forward.
     fn check(&self, request: &Request) -> Result<(), Refusal> {
         let observation = self.observed.borrow();
-        let Observation { role, lacks_room, state_is_lost, .. } = *observation;
+        let Observation { role, state_is_lost, .. } = *observation;
         let version = observation.configuration.as_ref().map(|configuration| configuration.cluster_version());
         drop(observation);
         if state_is_lost && !matches!(request.body, Body::Status) {
@@ -268,7 +268,7 @@ impl Service {
         }
         self.admit(request.terms.caller.user, &request.body).map_err(Refusal::Access)?;
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);
-        if grows && role == RoleName::Leader && (lacks_room || self.parts.shared.quota.is_reached()) {
+        if grows && role == RoleName::Leader && self.lacks_room() {
             return Err(Refusal::NoRoom);
         }
         // Refuses a request that needs a newer cluster version, see `crate::upgrade`. A node

@@ -172,7 +172,7 @@ pub enum ReadError {
         leader: Option<NodeId>,
     },
     /// The leader did not confirm that it still leads. Retry.
-    #[error("read: no answer from the leader (node {leader}) within an election timeout")]
+    #[error("read: the leader (node {leader}) has not confirmed that it still leads; retry")]
     Unconfirmed {
         /// The leader that this node asked.
         leader: NodeId,
