@@ -19,7 +19,8 @@
 //!
 //! The simulation does not cover sparse files, `..` in paths, and moved or removed folders. After two
 //! unsynced writes to the same sector, a real disk may keep the first write and lose the second. The
-//! simulation does not model that case. A move to another folder is durable when both folders are synced.
+//! simulation does not model that case. A move to another folder is durable when both folders are synced. A
+//! removed file frees its space once the removal is durable, even if the file is still open.
 
 mod disk;
 mod faults;
@@ -280,6 +281,10 @@ impl Fs for SimFs {
         let path = absolute(path)?;
         let names = disk.names.below(&path)?.filter(|(path, _)| path.components().count() == 1);
         Ok(names.map(|(path, _)| path.display().to_string()).collect())
+    }
+
+    fn available(&self, _: &Path) -> io::Result<u64> {
+        Ok(self.live_disk()?.available().map_or(u64::MAX, |bytes| bytes as u64))
     }
 
     fn create_new(&self, path: &Path) -> io::Result<SimFile> {

@@ -246,20 +246,41 @@ fn a_full_disk_fails_the_job_and_its_file_is_removed() {
     store.create(20);
 }
 
-/// The simulated disk reports unlimited free space, so the store keeps two snapshots. But writes fail beyond
-/// the disk's capacity, and a third snapshot does not fit.
+/// A third snapshot does not fit, although the disk has room for two snapshots of the previous size.
 #[test]
 fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
     let fs = disk();
     let mut store = Store::open(&fs);
     store.create(10);
-    store.create(20);
+    let newest = store.create(20);
     let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
-    fs.set_capacity(Some(used + 500));
-    store.files.create(meta_at(30), Box::new(State(vec![7; 700])));
+    let free = 2 * newest.length as usize;
+    fs.set_capacity(Some(used + free));
+    store.files.create(meta_at(30), Box::new(State(vec![7; free])));
     let event = only(store.run());
     assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
-    assert_eq!(snapshots(&fs), [file_name(20), file_name(30)]);
+    assert_eq!(snapshots(&fs), [file_name(30)]);
+}
+
+#[test]
+fn on_a_small_disk_the_older_snapshot_is_removed_before_the_next_one_is_written() {
+    struct Looking(SimFs);
+    impl SnapshotView for Looking {
+        fn write_to(&self, _: &mut dyn io::Write) -> io::Result<()> {
+            let names = snapshots(&self.0);
+            assert!(names.contains(&file_name(20)) && !names.contains(&file_name(10)), "{names:?}");
+            Ok(())
+        }
+    }
+    let fs = disk();
+    let mut store = Store::open(&fs);
+    store.create(10);
+    let newest = store.create(20);
+    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
+    fs.set_capacity(Some(used + newest.length as usize));
+    store.files.create(meta_at(30), Box::new(Looking(fs.clone())));
+    let event = only(store.run());
+    assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
 }
 
 /// A removed file occupies disk space while a source has it open.

@@ -85,10 +85,14 @@ impl Disk {
         self.named_files().map(|(_, file)| file.cached().len()).sum()
     }
 
+    /// The free space in bytes, or `None` if the disk has no limit.
+    pub(super) fn available(&self) -> Option<usize> {
+        self.faults.capacity.map(|capacity| capacity.saturating_sub(self.used()))
+    }
+
     /// The length in bytes to which the file `node` can grow before the disk is full.
     pub(super) fn room_for(&self, node: Node) -> usize {
-        let Some(capacity) = self.faults.capacity else { return usize::MAX };
-        self.files[&node].cached().len() + capacity.saturating_sub(self.used())
+        self.available().map_or(usize::MAX, |free| self.files[&node].cached().len() + free)
     }
 
     pub(super) fn find_file(&self, path: &Path) -> io::Result<Node> {
