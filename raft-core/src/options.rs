@@ -38,7 +38,8 @@ pub struct Options {
     /// The approximate maximum number of bytes in committed entries that wait for the state machine.
     pub max_applying_bytes: usize,
     /// The number of entries that compaction keeps in the log although the newest snapshot covers them. A
-    /// peer that is at most this many entries behind the snapshot can catch up from the log.
+    /// peer that is at most this many entries behind the snapshot can catch up from the log. If these entries
+    /// take more than `max_lag_bytes`, compaction keeps fewer.
     pub retained_entries: u64,
     /// A leader keeps the entries that a reachable peer still needs, as long as the peer is at most this many
     /// bytes behind. For example, while a peer installs a snapshot, the leader keeps the entries after that

@@ -87,15 +87,15 @@ pub struct Settings {
     /// accepts only deletes. Use the same value on all members.
     #[arg(long, env = "KV_QUOTA", value_name = "SIZE", default_value = "8GiB")]
     pub quota: ByteSize,
-    /// Take a snapshot after this many bytes of log entries, or after the size of the newest
+    /// Take a snapshot when the log has grown by this many bytes or by the size of the newest
     /// snapshot, whichever is larger.
     #[arg(long, env = "KV_SNAPSHOT_BYTES", value_name = "SIZE", default_value = "256MiB")]
     pub snapshot_bytes: ByteSize,
     /// Take snapshots only at multiples of this log index. Use the same value on all members.
     #[arg(long, env = "KV_SNAPSHOT_EVERY", value_name = "ENTRIES", default_value_t = 1024)]
     pub snapshot_every: u64,
-    /// Minimum number of log entries to keep before the newest snapshot, for members that are
-    /// slightly behind.
+    /// Number of log entries to keep before the newest snapshot, for members that are slightly
+    /// behind. The node keeps at most about 1 GiB of them.
     #[arg(long, env = "KV_LOG_RETAIN", value_name = "ENTRIES", default_value_t = 8192)]
     pub log_retain: u64,
     /// Size of one file of the replicated log.

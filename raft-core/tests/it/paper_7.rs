@@ -294,6 +294,19 @@ fn a_leader_keeps_at_most_max_lag_bytes_for_a_transfer() {
     assert_eq!(net.node(1).raft.status().base, entry(2, 6));
 }
 
+#[test]
+fn the_retained_entries_take_at_most_about_max_lag_bytes() {
+    let options = Options { retained_entries: 100, max_lag_bytes: 3 << 20, ..options() };
+    let mut net = Network::with_options(&options, &[&[1]]);
+    net.elect(1);
+    for _ in 3..=12 {
+        net.node(1).proposes(&"a".repeat(1 << 20)).unwrap();
+        net.deliver();
+    }
+    net.node(1).takes_snapshot();
+    assert_eq!(net.node(1).raft.status().base, entry(2, 9));
+}
+
 /// If a follower stops answering during a snapshot transfer, the leader keeps the entries after the snapshot
 /// until the transfer fails. The transport may still resume the transfer after a short outage.
 #[test]

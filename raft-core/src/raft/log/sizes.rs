@@ -49,6 +49,16 @@ impl LogSizes {
         let before = after.checked_sub(1).map_or(0, |at| self.marks[at].1);
         self.total - before
     }
+
+    /// The earliest index after which the entries through `through` take at most `bytes`. The entries can
+    /// take up to [`MARK_BYTES`] more.
+    pub(crate) fn earliest_within(&self, through: LogIndex, bytes: u64) -> LogIndex {
+        let end = self.total - self.bytes_after(through);
+        match end.checked_sub(bytes.saturating_add(MARK_BYTES)) {
+            Some(start) => self.marks[self.marks.partition_point(|(_, total)| *total < start)].0,
+            None => LogIndex::ZERO,
+        }
+    }
 }
 
 #[cfg(test)]

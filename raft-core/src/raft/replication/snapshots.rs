@@ -110,6 +110,7 @@ impl Server {
         let covered = self.snapshot.last.index;
         let retained = if self.disk_is_full { 0 } else { self.options.retained_entries };
         let unneeded = LogIndex(covered.0.saturating_sub(retained));
+        let unneeded = unneeded.max(self.sizes.earliest_within(covered, self.options.max_lag_bytes));
         let unneeded = needed_after.map_or(unneeded, |needed| unneeded.min(needed));
         // If the snapshot covers a damaged entry, compaction removes that entry and all before it, regardless
         // of `retained` and `needed_after`. A peer that needs the removed entries gets the snapshot.
