@@ -46,7 +46,11 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
                     true => RESERVE_FOR_REPLACEMENT,
                     false => status.next_snapshot_bytes.saturating_sub(reusable),
                 });
-                room.measured(free + reusable, status.next_snapshot_bytes);
+                let (free, needed) = (free + reusable, status.next_snapshot_bytes);
+                if room.is_tight_at_halfway(free, needed, status.snapshot_bytes) {
+                    node.trigger_snapshot().await;
+                }
+                room.measured(free, needed);
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
@@ -97,6 +101,17 @@ impl Room {
         self.margin.is_some()
     }
 
+    /// Whether the node should take its next snapshot now, so that it does not become low on space first.
+    /// `newest` is the size of the newest snapshot, and the other arguments are those of `measured`.
+    ///
+    /// A regular snapshot is due when the log has grown by `newest`. The node decides once, at half of this
+    /// growth. In the second half, the log can take up to `newest` more bytes, and `needed` grows to twice
+    /// `newest`.
+    const fn is_tight_at_halfway(&self, free: u64, needed: u64, newest: u64) -> bool {
+        let halfway = newest + newest / 2;
+        self.needed < halfway && halfway <= needed && free < 3 * newest
+    }
+
     /// Decides whether disk space is low, given the `free` bytes and the bytes `needed` for the
     /// next snapshot.
     ///
@@ -141,6 +156,19 @@ mod tests {
     fn a_node_is_low_before_the_next_snapshot_does_not_fit() {
         assert_eq!(lows(&[(900, 400), (800, 400), (400, 400), (399, 400)]), [false, false, false, true]);
         assert_eq!(lows(&[(900, 400), (800, 440), (700, 480), (600, 520)]), [false, false, false, true]);
+    }
+
+    #[test]
+    fn a_node_with_a_small_disk_takes_one_early_snapshot() {
+        for (free, expected) in [(1100, [false, true, false]), (1200, [false; 3])] {
+            let mut room = Room::default();
+            let early = [590, 610, 630].map(|needed| {
+                let is_tight = room.is_tight_at_halfway(free, needed, 400);
+                room.measured(free, needed);
+                is_tight
+            });
+            assert_eq!((early, room.is_low()), (expected, false));
+        }
     }
 
     #[tokio::test]

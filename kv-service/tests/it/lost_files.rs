@@ -28,7 +28,7 @@ async fn stopped_with_snapshots() -> Cluster {
         // another write to start the next snapshot.
         client.put(b"more", VALUE).await.expect("one node is a cluster");
         let compacted = !node.dir.join("log/0000000000000001.seg").exists();
-        let taken = node.status().await?.log.snapshot_index >= 384;
+        let taken = node.status().await?.log.snapshot_index >= 256;
         (compacted && taken && snapshots(node).len() == 2).then_some(())
     })
     .await;

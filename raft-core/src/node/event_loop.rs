@@ -261,7 +261,8 @@ where
             Request::Status(asker) => {
                 let (raft, applied) = (self.driver.raft().status(), self.driver.applied());
                 let next_snapshot_bytes = self.driver.next_snapshot_bytes();
-                answer(asker, NodeStatus { raft, applied, next_snapshot_bytes });
+                let snapshot_bytes = self.driver.snapshots().latest().map_or(0, |info| info.length);
+                answer(asker, NodeStatus { raft, applied, snapshot_bytes, next_snapshot_bytes });
             }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),
             Request::SetLowOnRoom(is_low) => self.driver.set_low_on_room(now, is_low),

@@ -109,6 +109,8 @@ pub struct NodeStatus {
     pub raft: Status,
     /// The last applied entry.
     pub applied: EntryId,
+    /// The size of the newest snapshot in bytes, or 0 if there is none.
+    pub snapshot_bytes: u64,
     /// The expected size of the next snapshot in bytes.
     pub next_snapshot_bytes: u64,
 }
