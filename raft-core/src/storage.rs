@@ -13,7 +13,11 @@
 //!    `check_log_store`. If the harness implements `crash`, the suite also tests recovery from a crash at
 //!    each operation. `Passed::skipped` lists the checks that did not run. `testing::snapshot_store_suite`
 //!    tests a [`SnapshotStore`] in the same way.
-//! 3. Create the channels of the node, open the stores and the transport with them, and start the node:
+//! 3. Create the channels of the node, open the stores and the transport with them, and start the node, as in
+//!    the example below.
+//! 4. To create a new cluster, call `NodeHandle::initialize` on one of its nodes.
+//!
+//! `testing/sim_log.rs` is a complete log store in memory that you can read as a model.
 //!
 //! ```
 //! # use std::{error::Error, io, path::Path};

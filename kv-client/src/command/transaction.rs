@@ -175,7 +175,11 @@ impl<'a> Transaction<'a> {
                     ranges.push(KeyRange { start, end });
                 }
                 Operation::Transaction(nested) => ranges.extend(nested.ranges()),
-                _ => {}
+                Operation::Delete(_)
+                | Operation::Read(_)
+                | Operation::Put(_)
+                | Operation::Append { .. }
+                | Operation::Increment { .. } => {}
             }
         }
         ranges

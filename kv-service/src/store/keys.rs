@@ -293,7 +293,7 @@ impl Keys {
     }
 
     /// Returns the version that `change` has replaced, if the key had this version at the oldest readable
-    /// revision. The call does not load the version from memory.
+    /// revision. The call does not access the version's memory, which may be outside the cache.
     pub(super) fn base_of<'a>(&self, change: &'a Change) -> Option<&'a Version> {
         change.old.as_ref().filter(|_| self.changes.is_first_of_its_key(change))
     }
