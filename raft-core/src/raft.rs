@@ -354,21 +354,21 @@ impl Raft {
     /// is committed when the commit index has reached this index.
     #[must_use]
     pub fn configuration_index(&self) -> LogIndex {
-        self.server.configurations.latest_index()
+        self.server.history.latest_index()
     }
 
     /// The configuration that lists all nodes to which the transport must connect. A member that is being
     /// removed stays in the result until its removal is committed.
     #[must_use]
     pub fn configuration_to_reach(&self) -> Option<&Arc<Configuration>> {
-        self.server.configurations.to_reach(self.server.commit_index)
+        self.server.history.to_reach(self.server.commit_index)
     }
 
     /// Returns the metadata for a snapshot whose last entry is `applied`. That entry must not be before the
     /// last entry of the newest snapshot.
     #[must_use]
     pub fn snapshot_meta(&self, applied: EntryId) -> SnapshotMeta {
-        let (configuration_index, configuration) = self.server.configurations.at(applied.index);
+        let (configuration_index, configuration) = self.server.history.at(applied.index);
         SnapshotMeta { last: applied, configuration_index, configuration }
     }
 

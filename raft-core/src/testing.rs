@@ -22,7 +22,7 @@ macro_rules! sentences {
 
 pub mod chart;
 pub mod cluster;
-pub mod draw;
+pub mod dice;
 pub mod explore;
 mod fuse;
 pub mod hash;

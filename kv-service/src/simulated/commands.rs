@@ -5,7 +5,7 @@ use kv_client::command::{
     SessionTag, Target, Transaction,
 };
 use raft_core::testing::cluster::Command as Drawn;
-use raft_core::testing::draw::Dice;
+use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
 /// The keys that contain the balances of accounts. Transfers move amounts between these accounts.

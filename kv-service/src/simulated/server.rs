@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kv_client::command::Command;
 use raft_core::testing::cluster::{Command as Drawn, Request, Service, View};
-use raft_core::testing::draw::Dice;
+use raft_core::testing::dice::Dice;
 use raft_core::time::Time;
 use raft_core::types::{LogIndex, Term};
 

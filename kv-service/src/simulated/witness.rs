@@ -9,7 +9,7 @@ use kv_client::command::{ChangeRecord, Command, Envelope, KeyRange, KeyValue, Ou
 use kv_client::model::{Model, Reply};
 use kv_client::protocol::WatchQuery;
 use raft_core::block::{EntryKind, EntryRef};
-use raft_core::testing::draw::Dice;
+use raft_core::testing::dice::Dice;
 use raft_core::time::Time;
 
 use super::lock::Lock;

@@ -10,7 +10,7 @@ use raft_core::testing::chart::draw;
 use raft_core::testing::cluster::{Setup, Violation};
 use raft_core::testing::replay::{Diverged, retrace};
 use raft_core::testing::shrink::{Shrunk, length, search, shrink};
-use raft_core::testing::world::{Plan, Recorded, Recording, record_seed};
+use raft_core::testing::world::{Plan, RecordedRun, Recording, record_seed};
 
 use crate::args::{Args, Trace};
 use crate::describe;
@@ -41,7 +41,7 @@ pub(crate) enum NotRepeated {
 /// Runs a seed and reports the result. Returns `false` if the run has violated a rule.
 pub(crate) fn look(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     let began = Instant::now();
-    let (plan, Recorded { outcome, recording }) = record(args, seed)?;
+    let (plan, RecordedRun { outcome, recording }) = record(args, seed)?;
     let (trace, elapsed) = (recording.trace_hash(), began.elapsed());
     let violation = match &outcome {
         Ok(report) => {
@@ -63,7 +63,7 @@ pub(crate) fn look(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
 /// Reduces the failing run of a seed to a few steps. Returns `true` if the run has not violated a rule.
 pub(crate) fn shorten(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
     let began = Instant::now();
-    let (plan, Recorded { outcome, recording }) = record(args, seed)?;
+    let (plan, RecordedRun { outcome, recording }) = record(args, seed)?;
     let Err(violation) = outcome else {
         println!("seed {seed}: passed; there is nothing to shorten");
         return Ok(true);
@@ -96,7 +96,7 @@ pub(crate) fn shorten(args: &Args, seed: u64) -> Result<bool, NotRepeated> {
 }
 
 /// Runs a seed, and records the run.
-fn record(args: &Args, seed: u64) -> Result<(Plan, Recorded), NotRepeated> {
+fn record(args: &Args, seed: u64) -> Result<(Plan, RecordedRun), NotRepeated> {
     let plan = args.plan(seed);
     let recorded = record_seed(seed, &plan);
     let found = recorded.recording.trace_hash();

@@ -13,9 +13,9 @@ use crate::types::LogIndex;
 /// Invariant (configurations): the indexes ascend. The first element is the configuration at the last entry
 /// of the newest snapshot. If there is no snapshot, the first element is `None` with index 0.
 #[derive(Clone, Debug)]
-pub(crate) struct Configurations(Vec<(LogIndex, Option<Arc<Configuration>>)>);
+pub(crate) struct ConfigurationHistory(Vec<(LogIndex, Option<Arc<Configuration>>)>);
 
-impl Configurations {
+impl ConfigurationHistory {
     /// Starts with the configuration of the newest snapshot. `set_at` is the index of the entry that contains
     /// this configuration.
     pub(crate) fn new(set_at: LogIndex, configuration: Option<Arc<Configuration>>) -> Self {

@@ -296,7 +296,7 @@ impl Server {
     /// A voter that is being removed may campaign until its removal is committed. Before that commit, this
     /// voter can be the only node whose log is long enough to win. `[Ongaro §4.2.2]`
     pub(super) fn may_campaign(&self) -> bool {
-        let before = self.configurations.before_uncommitted(self.commit_index);
+        let before = self.history.before_uncommitted(self.commit_index);
         let is_still_needed = before.is_some_and(|members| members.quorum().contains(self.id));
         // Enforces invariant `no-ack-over-hole`: a node that has lost entries does not campaign.
         (self.is_voter() || is_still_needed) && !self.disk_hangs() && self.damage.is_whole(self.terms.last())

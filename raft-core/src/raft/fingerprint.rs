@@ -61,7 +61,7 @@ impl Raft {
             writes,
             damage,
             held,
-            configurations,
+            history,
             commit_index,
             applying,
             fetches: _,
@@ -88,7 +88,7 @@ impl Raft {
         writes.mix(mixer, moment);
         damage.mix(mixer, |write| writes.age(write));
         held.mix(mixer, |write| writes.age(write));
-        configurations.mix(mixer);
+        history.mix(mixer);
         mixer.index(*commit_index);
         applying.mix(mixer);
         self.mix_fetches(mixer);
@@ -166,7 +166,7 @@ impl Leader {
             term_start,
             progress,
             reads,
-            uncommitted,
+            admission,
             heartbeat_at,
             transfer,
             lease_is_off,
@@ -180,7 +180,7 @@ impl Leader {
             progress.mix(mixer, moment);
         });
         reads.mix(mixer);
-        uncommitted.mix(mixer);
+        admission.mix(mixer);
         mixer.flag(moment.is_past(*heartbeat_at));
         mixer.option(*transfer, |mixer, Transfer { to, until, lapses_at, ordered }| {
             mixer.node(to);

@@ -245,7 +245,7 @@ impl Server {
         self.cache.truncate(from);
         self.sizes.truncate(from);
         self.writes.truncate(from);
-        self.configurations.truncate(from);
+        self.history.truncate(from);
         self.damage.truncate(from);
     }
 

@@ -14,8 +14,8 @@ use crate::error::{ProposeError, ReadError};
 use crate::membership::quorum::VoteResult;
 use crate::raft::election::transfer::Transfer;
 use crate::raft::message::{Committed, Heartbeat, HeartbeatResponse, Message};
-use crate::raft::reads::rounds::Reads;
-use crate::raft::replication::admission::Uncommitted;
+use crate::raft::reads::rounds::ReadRounds;
+use crate::raft::replication::admission::Admission;
 use crate::raft::replication::progress::{Peers, Progress, ProgressState};
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
@@ -31,8 +31,8 @@ pub(super) struct Leader {
     pub(super) term_start: LogIndex,
     /// The state of replication to each other member.
     pub(super) progress: Peers,
-    pub(super) reads: Reads,
-    pub(super) uncommitted: Uncommitted,
+    pub(super) reads: ReadRounds,
+    pub(super) admission: Admission,
     pub(super) heartbeat_at: Time,
     pub(super) transfer: Option<Transfer>,
     /// Whether lease reads are disabled for the rest of this term. The leader disables them when it sends
@@ -54,15 +54,15 @@ impl Leader {
     /// The first entry is a no-op. Entries of earlier terms commit only together with an entry of this term
     /// (`[Raft §5.4.2]`), and reads wait for that commit (`[Raft §8]`).
     pub(super) fn elected(server: &mut Server) -> Self {
-        let mut uncommitted = Uncommitted::default();
+        let mut admission = Admission::default();
         for (last, bytes) in server.cache.sizes_after(server.commit_index) {
-            uncommitted.push(last, bytes);
+            admission.push(last, bytes);
         }
         let mut leader = Self {
             term_start: server.terms.last().index.next(),
             progress: Peers::default(),
-            reads: Reads::default(),
-            uncommitted,
+            reads: ReadRounds::default(),
+            admission,
             heartbeat_at: server.now + server.options.heartbeat_interval,
             transfer: None,
             lease_is_off: false,
@@ -98,7 +98,7 @@ impl Leader {
         if let Some(Transfer { to, lapses_at: Some(_), .. }) = self.transfer {
             return Err(ProposeError::HandingOver { to });
         }
-        let (uncommitted, limit) = (self.uncommitted.bytes(), server.options.max_uncommitted_bytes);
+        let (uncommitted, limit) = (self.admission.bytes(), server.options.max_uncommitted_bytes);
         if uncommitted > 0 && uncommitted + entries.encoded_bytes() > limit {
             return Err(ProposeError::Busy { uncommitted, limit });
         }
@@ -116,7 +116,7 @@ impl Leader {
     fn append(&mut self, server: &mut Server, entries: BlockBuilder) -> EntryId {
         let first = EntryId::new(server.hard_state.current_term, server.terms.last().index.next());
         let Some(block) = entries.finish(first.index, first.term) else { return first };
-        self.uncommitted.push(block.last_index(), block.encoded_bytes());
+        self.admission.push(block.last_index(), block.encoded_bytes());
         server.append_to_log(block);
         first
     }
@@ -164,14 +164,14 @@ impl Leader {
         }
         // Followers can form a quorum before an entry is durable on the leader. Such a committed entry must
         // stay in the leader's memory, so it still counts towards `max_uncommitted_bytes`.
-        self.uncommitted.committed(server.commit_index.min(server.writes.durable_last()));
+        self.admission.committed(server.commit_index.min(server.writes.durable_last()));
     }
 
     /// Raises the commit index to `index`.
     pub(super) fn commit_through(&mut self, server: &mut Server, index: LogIndex) {
         let before = std::mem::replace(&mut server.commit_index, index);
         self.progress.iter_mut().for_each(|(_, progress)| progress.knows_commit = false);
-        if (before.next()..=index).contains(&server.configurations.latest_index()) {
+        if (before.next()..=index).contains(&server.history.latest_index()) {
             self.configuration_is_committed(server);
         }
     }

@@ -29,8 +29,8 @@ impl Leader {
             return Err(ProposeError::HandingOver { to: transfer.to });
         }
         let too_early = ProposeError::Change(ChangeError::TooEarly);
-        let Some(latest) = server.configurations.latest() else { return Err(too_early) };
-        let index = server.configurations.latest_index();
+        let Some(latest) = server.history.latest() else { return Err(too_early) };
+        let index = server.history.latest_index();
         // Enforces invariant `one-change`: an entry of this leader's term is committed.
         if server.commit_index < self.term_start {
             return Err(too_early);
@@ -49,7 +49,7 @@ impl Leader {
 
     fn append_configuration(&mut self, server: &mut Server, configuration: Configuration) -> EntryId {
         let id = self.append_one(server, EntryKind::Configuration, &configuration.encoded());
-        server.configurations.push(id.index, Arc::new(configuration));
+        server.history.push(id.index, Arc::new(configuration));
         self.follow_configuration(server);
         id
     }
@@ -58,7 +58,7 @@ impl Leader {
     /// committed, the leader also replicates to the members that the configuration removes. The leader
     /// replicates to no other nodes.
     pub(super) fn follow_configuration(&mut self, server: &Server) {
-        let Some(configuration) = server.configurations.to_reach(server.commit_index) else { return };
+        let Some(configuration) = server.history.to_reach(server.commit_index) else { return };
         self.progress.retain(|id| configuration.member(id).is_some());
         let last = server.terms.last().index;
         for member in configuration.members().iter().filter(|member| member.id != server.id) {
@@ -73,7 +73,7 @@ impl Leader {
     /// Handles the commit of the newest configuration. The leader sends a last heartbeat to the removed
     /// members, so that they learn that their removal is committed.
     pub(super) fn configuration_is_committed(&mut self, server: &mut Server) {
-        let Some(latest) = server.configurations.latest() else { return };
+        let Some(latest) = server.history.latest() else { return };
         let leaving: Vec<NodeId> = self.progress.ids().filter(|id| latest.member(*id).is_none()).collect();
         for to in leaving {
             server.send(to, self.heartbeat(server));
@@ -84,8 +84,8 @@ impl Leader {
     /// Takes the next step of a membership change when the newest configuration is committed. The leader ends
     /// joint consensus, transfers leadership if it is no longer a voter, or promotes a learner.
     pub(super) fn advance_configuration(&mut self, server: &mut Server) {
-        let Some(latest) = server.configurations.latest() else { return };
-        let is_committed = server.configurations.latest_index() <= server.commit_index;
+        let Some(latest) = server.history.latest() else { return };
+        let is_committed = server.history.latest_index() <= server.commit_index;
         // Enforces invariant `one-change`: the newest configuration and an entry of this leader's term must
         // be committed.
         if !is_committed || server.commit_index < self.term_start {
@@ -118,7 +118,7 @@ impl Leader {
             }
             *round = CatchUp { target: last, began: server.now };
         }
-        let latest = server.configurations.latest().zip(caught_up);
+        let latest = server.history.latest().zip(caught_up);
         let Some((latest, member)) = latest.and_then(|(latest, id)| Some((latest, latest.member(id)?)))
         else {
             return;

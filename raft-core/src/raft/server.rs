@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::block::{Block, EntryKind};
 use crate::error::Halt;
 use crate::membership::configuration::Configuration;
-use crate::membership::history::Configurations;
+use crate::membership::history::ConfigurationHistory;
 use crate::options::Options;
 use crate::raft::effect::Effect;
 use crate::raft::election::held::Held;
@@ -45,7 +45,7 @@ pub(super) struct Server {
     pub(super) damage: Damage,
     /// Messages that wait until a vote is durable.
     pub(super) held: Held,
-    pub(super) configurations: Configurations,
+    pub(super) history: ConfigurationHistory,
     /// The highest index that is known to be committed. It never decreases.
     pub(super) commit_index: LogIndex,
     pub(super) applying: Applying,
@@ -100,7 +100,7 @@ impl Server {
         for entry in block.entries().filter(|entry| entry.kind == EntryKind::Configuration) {
             let configuration = Configuration::decode(entry.payload)
                 .map_err(|source| Halt::Configuration { id: entry.id, source })?;
-            self.configurations.insert(entry.id.index, Arc::new(configuration));
+            self.history.insert(entry.id.index, Arc::new(configuration));
         }
         Ok(())
     }
@@ -124,7 +124,7 @@ impl Server {
 
     /// The configuration in effect: the newest one in the log, committed or not.
     pub(super) fn configuration(&self) -> Option<&Arc<Configuration>> {
-        self.configurations.latest()
+        self.history.latest()
     }
 
     pub(super) fn is_lone_voter(&self) -> bool {

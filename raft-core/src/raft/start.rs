@@ -9,7 +9,7 @@ use super::{Raft, Server};
 use crate::block::{BlockBuilder, EntryKind};
 use crate::error::{ProposeError, StartError};
 use crate::membership::configuration::Configuration;
-use crate::membership::history::Configurations;
+use crate::membership::history::ConfigurationHistory;
 use crate::options::Options;
 use crate::raft::election::held::Held;
 use crate::raft::election::timer::ElectionTimer;
@@ -52,7 +52,7 @@ impl Raft {
         // If entries are missing between the snapshot and the log, they may have changed the configuration.
         // The node then ignores the snapshot's configuration, which may be outdated.
         let known = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
-        let configurations = configurations(known, recovered.configurations);
+        let history = configuration_history(known, recovered.configurations);
         let hard_state = unless_half_founded(recovered.hard_state, terms.last(), recovered.floor);
         // Enforces invariant `promise-kept`: before restarting, this node may have promised a leader to vote
         // for no other candidate. Promises are not stored, so it refuses votes for one election timeout.
@@ -75,7 +75,7 @@ impl Raft {
             cache: Cache::default(),
             sizes: LogSizes::default(),
             held: Held::default(),
-            configurations,
+            history,
             applying: Applying::new(snapshot.last.index),
             fetches: BTreeMap::new(),
             next_fetch: 1,
@@ -133,7 +133,7 @@ impl Raft {
         entries.push(EntryKind::Configuration, &[&payload]);
         let block = entries.finish(LogIndex(1), Term(1)).expect("the builder holds one entry");
         server.append_to_log(block);
-        server.configurations.push(LogIndex(1), Arc::new(configuration));
+        server.history.push(LogIndex(1), Arc::new(configuration));
         server.election_timer = ElectionTimer::at(server.now);
         Ok(server.terms.last())
     }
@@ -144,13 +144,16 @@ impl Server {
     /// possible if the former leader has removed itself from the voters. If the cluster still has its first
     /// configuration (index 1), no other node has ever been a voter, so no such leader exists.
     fn may_have_followed(&self) -> bool {
-        self.now < self.bound_until && self.configurations.latest_index() > LogIndex(1)
+        self.now < self.bound_until && self.history.latest_index() > LogIndex(1)
     }
 }
 
 /// Returns the configuration of the snapshot, followed by the later ones of the log.
-fn configurations(snapshot: &SnapshotMeta, in_log: Vec<(LogIndex, Configuration)>) -> Configurations {
-    let mut all = Configurations::new(snapshot.configuration_index, snapshot.configuration.clone());
+fn configuration_history(
+    snapshot: &SnapshotMeta,
+    in_log: Vec<(LogIndex, Configuration)>,
+) -> ConfigurationHistory {
+    let mut all = ConfigurationHistory::new(snapshot.configuration_index, snapshot.configuration.clone());
     for (index, configuration) in in_log {
         if index > snapshot.configuration_index {
             all.push(index, Arc::new(configuration));

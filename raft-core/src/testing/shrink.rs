@@ -10,9 +10,9 @@
 use std::mem::{Discriminant, discriminant};
 
 use super::cluster::{Action, Delivery, Setup, Violation};
-use super::draw::draw;
+use super::dice::draw;
 use super::replay::{Diverged, Replayed, replay, retrace};
-use super::world::{Plan, Recorded, Recording, Step, record_faults};
+use super::world::{Plan, RecordedRun, Recording, Step, record_faults};
 
 /// A short failing run.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ pub fn search(
     for attempt in 0..attempts {
         let seed = draw(seed, STREAM, attempt);
         let plan = Plan::draw(seed).tiny(60 + attempt % 8 * 40);
-        let Recorded { outcome: Err(found), recording } = record_faults(seed, &plan) else { continue };
+        let RecordedRun { outcome: Err(found), recording } = record_faults(seed, &plan) else { continue };
         if found.rule != violation.rule {
             continue;
         }

@@ -14,7 +14,7 @@ use std::collections::vec_deque::{Iter, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use crate::storage::{LogEvent, LogStore, ReadRequest, Recovered, Sink, StoreError, Write};
-use crate::testing::draw::{draw, draw_below};
+use crate::testing::dice::{draw, draw_below};
 use crate::testing::fuse::Fuse;
 use crate::testing::lock;
 use crate::types::{EntryId, LogIndex, WriteId};

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::io;
 
-use super::draw::draw_below;
+use super::dice::draw_below;
 use super::suite::{self, Check, SuiteFailure};
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::state_machine::StateMachine;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::draw::draw;
+use super::dice::draw;
 use super::sim_fs::PowerLoss;
 use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::snapshot::SnapshotMeta;

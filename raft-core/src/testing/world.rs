@@ -1,7 +1,7 @@
 //! Runs a simulated cluster with random requests, delays and faults.
 //!
 //! A queue orders the future events by their simulated time. All random choices depend only on the seed (see
-//! [`super::draw`]), so a seed determines the whole run. A run has three phases:
+//! [`super::dice`]), so a seed determines the whole run. A run has three phases:
 //!
 //! 1. Faults occur.
 //! 2. A random quorum is repaired, and each other node gets a lasting fault. The quorum must serve requests
@@ -24,12 +24,12 @@ use std::time::Duration;
 
 pub use plan::Plan;
 pub(super) use recording::record_faults;
-pub use recording::{Recorded, Recording, Step, record_seed, run_seed};
+pub use recording::{RecordedRun, Recording, Step, record_seed, run_seed};
 
 use crate::testing::cluster::{
     Action, Cluster, Delivery, Sent, Tally, TransferState, TransferStep, Violation,
 };
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 use crate::time::Time;
 use clients::Client;
 use network::Network;

@@ -8,14 +8,14 @@ use raft_core::transport::TransportEvent;
 use raft_core::{Block, LogIndex, Options, OptionsError, RoleName};
 
 use crate::support::ledger::COSTLY;
-use crate::support::{Disk, ELECTION_TIMEOUT, Machine, Network, Settings, entry, id, options, voters};
+use crate::support::{Disk, DriverNode, ELECTION_TIMEOUT, Network, Settings, entry, id, options, voters};
 
 // The following tests check proposals.
 
 /// The caller of a proposal gets the reply of the state machine once the entry is committed and applied.
 #[test]
 fn a_proposal_returns_the_reply_of_the_state_machine() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     let [a, b] = ["a", "b"].map(|command| cluster.node(1).proposes(command));
     cluster.node(1).settles();
@@ -73,7 +73,7 @@ fn a_batch_is_cut_at_the_size_of_a_message() {
 /// A follower refuses proposals, and names the leader if it knows one.
 #[test]
 fn a_proposal_that_reaches_a_follower_names_the_leader() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     let early = cluster.node(2).proposes("early");
     cluster.deliver();
     assert_eq!(cluster.node(2).outcome(early), Some(Err(ProposeError::NotLeader { leader: None })));
@@ -112,7 +112,7 @@ fn proposals_beyond_the_limit_are_refused_as_busy() {
 /// never will be.
 #[test]
 fn an_overwritten_proposal_ends_as_not_applied() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(1);
     let lost: Vec<_> = ["lost", "lost too"].map(|command| cluster.node(1).proposes(command)).to_vec();
@@ -135,7 +135,7 @@ fn an_overwritten_proposal_ends_as_not_applied() {
 /// proposal's. Terms never decrease within a log, so the proposal can never follow that entry.
 #[test]
 fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(1);
     let lost: Vec<_> = (0..9).map(|_| cluster.node(1).proposes("lost")).collect();
@@ -153,7 +153,7 @@ fn an_overwritten_proposal_ends_also_if_the_new_log_is_shorter() {
 /// its reply.
 #[test]
 fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     let ticket = cluster.node(1).proposes("kept");
     cluster.node(1).settles();
@@ -174,7 +174,7 @@ fn a_proposal_that_the_next_leader_commits_gets_its_reply() {
 /// proposal, it cannot tell whether the command was applied. The caller gets an unknown outcome.
 #[test]
 fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(1);
     let ticket = cluster.node(1).proposes("lost");
@@ -207,7 +207,7 @@ fn a_proposal_that_a_snapshot_covers_has_an_unknown_outcome() {
 /// reply if and only if the state machine has applied the command.
 #[test]
 fn every_proposal_ends_exactly_once_with_its_true_outcome() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     let mut asked = Vec::new();
     cluster.elect(1);
     for round in 0..12_u64 {
@@ -251,7 +251,7 @@ fn every_proposal_ends_exactly_once_with_its_true_outcome() {
 #[test]
 fn creating_a_cluster_ends_when_the_configuration_is_applied() {
     let blank = Disk::blank();
-    let mut node = Machine::start(1, &Settings::default(), blank.log, SnapshotImage::default());
+    let mut node = DriverNode::start(1, &Settings::default(), blank.log, SnapshotImage::default());
     node.settles();
     assert_eq!(node.told(), (None, None));
     let founding = voters([1]);
@@ -271,7 +271,7 @@ fn creating_a_cluster_ends_when_the_configuration_is_applied() {
 /// If a proposal and the creation of a cluster arrive in one batch, each caller gets its own outcome.
 #[test]
 fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes() {
-    let mut node = Machine::start(1, &Settings::default(), Disk::blank().log, SnapshotImage::default());
+    let mut node = DriverNode::start(1, &Settings::default(), Disk::blank().log, SnapshotImage::default());
     let early = node.proposes("early");
     let founding = node.founds(voters([1]));
     node.settles();
@@ -286,7 +286,7 @@ fn a_proposal_and_the_creation_of_a_cluster_in_one_batch_have_separate_outcomes(
 /// leader has applied all entries through the read index.
 #[test]
 fn a_read_is_served_only_after_its_index_is_applied() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.node(1).log_stalls = true;
     let write = cluster.node(1).proposes("x");
@@ -311,7 +311,7 @@ fn a_read_is_served_only_after_its_index_is_applied() {
 /// When all entries are applied, a read needs only one round trip to a quorum.
 #[test]
 fn a_read_on_an_idle_cluster_costs_one_round() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     let read = cluster.node(1).is_asked_to_read();
     cluster.node(1).settles();
@@ -323,7 +323,7 @@ fn a_read_on_an_idle_cluster_costs_one_round() {
 /// A node without a leader refuses reads. A deposed leader fails its pending reads.
 #[test]
 fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     let without_leader = cluster.node(2).is_asked_to_read();
     cluster.elect(1);
     cluster.isolate(1);
@@ -341,7 +341,7 @@ fn reads_are_refused_without_a_leader_and_after_the_leader_is_replaced() {
 /// through that index.
 #[test]
 fn a_follower_serves_a_read_after_it_has_applied_the_read_index() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     cluster.isolate(2);
@@ -361,7 +361,7 @@ fn invalid_options_are_refused() {
     let refused = [no_room, too_slow].map(|options| {
         let settings = Settings { options, ..Settings::default() };
         let log = Disk::with_log(&voters([1]), &[1]).log;
-        Machine::try_start(1, &settings, log, SnapshotImage::default()).err()
+        DriverNode::try_start(1, &settings, log, SnapshotImage::default()).err()
     });
     assert!(matches!(
         refused[0],
@@ -376,7 +376,7 @@ fn invalid_options_are_refused() {
 /// next heartbeats.
 #[test]
 fn entries_that_could_not_be_queued_are_sent_again() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.node(1).cannot_queue_for([2, 3]);
     let ticket = cluster.node(1).proposes("x");
@@ -390,7 +390,7 @@ fn entries_that_could_not_be_queued_are_sent_again() {
 /// If the transport reports a broken connection, the leader sends the lost entries again.
 #[test]
 fn messages_lost_with_a_connection_are_sent_again() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     let ticket = cluster.node(1).proposes("x");
     cluster.node(1).settles();
@@ -467,7 +467,7 @@ fn one_step_applies_fewer_entries_if_they_cost_more() {
 /// unknown outcome for its pending proposals, so that the callers can ask another node.
 #[test]
 fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     cluster.isolate(1);
@@ -483,7 +483,7 @@ fn proposals_of_a_leader_without_quorum_end_with_an_unknown_outcome() {
 /// these proposals, so their callers get an unknown outcome after an election timeout.
 #[test]
 fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 2);
     cluster.node(1).log_stalls = true;

@@ -10,9 +10,9 @@ use raft_core::transport::TransportEvent;
 use raft_core::{LogIndex, Message};
 
 use crate::support::ledger::{MUTE, POISON};
-use crate::support::{Machine, Network, Settings, append, entry, heartbeat, id};
+use crate::support::{DriverNode, Network, Settings, append, entry, heartbeat, id};
 
-fn hears(node: &mut Machine, from: u64, message: Message) {
+fn hears(node: &mut DriverNode, from: u64, message: Message) {
     node.takes(Event::Transport(TransportEvent::Message { from: id(from), message }));
 }
 
@@ -33,7 +33,7 @@ fn a_missing_reply_stops_the_node() {
 /// sends nothing.
 #[test]
 fn an_entry_that_cannot_be_applied_stops_the_node() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     let before = cluster.node(1).proposes("before");
     cluster.deliver();
@@ -72,7 +72,7 @@ fn an_entry_that_cannot_be_applied_stops_the_node() {
 /// nothing to the log and acknowledges no entries.
 #[test]
 fn a_failed_log_stops_the_node() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     let node = cluster.node(2);
@@ -95,7 +95,7 @@ fn a_failed_log_stops_the_node() {
 /// If `Raft` halts because a leader contradicts a committed entry, the driver stops too.
 #[test]
 fn a_halt_of_the_core_stops_the_driver() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.heartbeats(1, 1);
     let node = cluster.node(2);

@@ -7,7 +7,7 @@ use raft_core::LogIndex;
 use raft_core::driver::SnapshotPolicy;
 use raft_core::testing::sim_log::LogImage;
 
-use crate::support::{Disk, Machine, Network, Settings, entry, voters};
+use crate::support::{Disk, DriverNode, Network, Settings, entry, voters};
 
 // The following tests check snapshots that a node takes of its own state.
 
@@ -124,7 +124,7 @@ fn a_snapshot_that_is_triggered_while_another_is_written_is_not_forgotten() {
 fn a_snapshot_that_fails_is_reported_and_tried_again() {
     let mut cluster = Network::alone(snapshots_every(200, 4));
     cluster.node(1).snapshots_stall = true;
-    let propose = |cluster: &mut Network<Machine>| {
+    let propose = |cluster: &mut Network<DriverNode>| {
         for n in 0..20 {
             cluster.node(1).proposes(&format!("command {n}"));
             cluster.deliver();
@@ -258,8 +258,8 @@ fn the_log_is_compacted_even_if_each_process_takes_only_one_snapshot() {
 // The following tests check snapshots that a leader sends.
 
 /// Creates a cluster in which node 3 lacks entries that the leader has removed from its log.
-fn cluster_with_an_outdated_node() -> Network<Machine> {
-    let mut cluster = Network::of_machines(3);
+fn cluster_with_an_outdated_node() -> Network<DriverNode> {
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(3);
     for n in 0..40 {
@@ -343,7 +343,7 @@ fn a_snapshot_that_cannot_be_stored_is_sent_again() {
 /// entries without the state in the snapshot.
 #[test]
 fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
-    let mut cluster = Network::of_machines(3);
+    let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(3);
     cluster.node(1).proposes("unloadable");
@@ -356,7 +356,7 @@ fn a_snapshot_that_cannot_be_loaded_stops_the_node() {
     assert_eq!(halt.as_deref(), Some("state machine failed at entry 3@2: not a ledger"));
     let log = Disk::with_log(&voters(1..=3), &[1]).log;
     let (_, snapshots) = cluster.node(1).crashes();
-    let refused = Machine::try_start(1, &Settings::default(), log, snapshots).err();
+    let refused = DriverNode::try_start(1, &Settings::default(), log, snapshots).err();
     let refused = refused.map(|error| error.to_string());
     assert_eq!(
         refused.as_deref(),

@@ -5,13 +5,13 @@ use raft_core::message::AppendOutcome;
 use raft_core::{Effect, Input, LogIndex, Message, Options, RoleName};
 
 use crate::support::{
-    ELECTION_TIMEOUT, HEARTBEAT, Machine, Network, Peer, Settings, append_answer, entry, id, matched, offer,
-    options,
+    DriverNode, ELECTION_TIMEOUT, HEARTBEAT, Network, Peer, Settings, append_answer, entry, id, matched,
+    offer, options,
 };
 
 /// Creates a cluster that node 1 leads, with the last command in entry 5. Node 3 has two snapshots, which end
 /// at entries 4 and 5, and has removed the entries through 4 from its log. The other nodes have no snapshots.
-fn with_snapshots_on_3() -> Network<Machine> {
+fn with_snapshots_on_3() -> Network<DriverNode> {
     let options = Options { retained_entries: 0, ..options() };
     let mut cluster = Network::with_settings(3, Settings { options, ..Settings::default() });
     cluster.elect(1);
@@ -23,20 +23,20 @@ fn with_snapshots_on_3() -> Network<Machine> {
     cluster
 }
 
-fn commit(cluster: &mut Network<Machine>, command: &str) {
+fn commit(cluster: &mut Network<DriverNode>, command: &str) {
     cluster.node(1).proposes(command);
     cluster.deliver();
     cluster.heartbeats(1, 1);
 }
 
-fn take_snapshot(cluster: &mut Network<Machine>, node: u64) {
+fn take_snapshot(cluster: &mut Network<DriverNode>, node: u64) {
     cluster.node(node).driver.trigger_snapshot();
     cluster.deliver();
 }
 
 /// Restarts node 3 without its snapshots.
 #[track_caller]
-fn lose_snapshots(cluster: &mut Network<Machine>) {
+fn lose_snapshots(cluster: &mut Network<DriverNode>) {
     cluster.restart_without_snapshots(3, 2);
     let status = cluster.node(3).driver.raft().status();
     assert!(status.has_lost_snapshot() && status.base.index == LogIndex(4), "{status:?}");

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use raft_core::testing::cluster::{Action, Delivery};
 use raft_core::testing::replay::{replay, retrace};
-use raft_core::testing::world::{Plan, Recorded, Step, record_seed, run_seed};
+use raft_core::testing::world::{Plan, RecordedRun, Step, record_seed, run_seed};
 
 /// The seeds that the tests run. These runs take a few seconds in a debug build. CI runs more seeds in a
 /// release build.
@@ -68,7 +68,7 @@ fn a_seed_repeats_its_run_in_another_process() {
 fn a_recorded_run_replays_to_the_last_message() {
     for seed in 1_020..1_024 {
         let plan = short(seed);
-        let Recorded { outcome, recording } = record_seed(seed, &plan);
+        let RecordedRun { outcome, recording } = record_seed(seed, &plan);
         let report = outcome.unwrap();
         assert_eq!(report, run_seed(seed, &plan).unwrap(), "to record it changes nothing");
         assert_eq!(report.tally.trace_hash, recording.trace_hash());

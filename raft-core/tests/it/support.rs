@@ -6,19 +6,19 @@
 //! and messages arrive only when a test calls the method for it.
 //!
 //! [`Network`] connects nodes of one of two kinds. A [`Peer`] is a bare `Raft` value: a test sees every effect,
-//! and can clone the whole cluster. A [`Machine`] is a driver with its stores, for tests of what the driver
+//! and can clone the whole cluster. A [`DriverNode`] is a driver with its stores, for tests of what the driver
 //! adds to `Raft`.
 
 mod disk;
+mod driver_node;
 pub(crate) mod ledger;
-mod machine;
 mod network;
 mod peer;
 pub(crate) mod prompt;
 pub(crate) mod wire;
 
 pub(crate) use disk::Disk;
-pub(crate) use machine::{Machine, Settings};
+pub(crate) use driver_node::{DriverNode, Settings};
 pub(crate) use network::Network;
 pub(crate) use peer::Peer;
 

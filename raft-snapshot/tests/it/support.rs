@@ -9,7 +9,7 @@ use raft_core::fs::Fs;
 use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore};
 use raft_core::testing::SimFs;
-use raft_core::testing::draw::draw;
+use raft_core::testing::dice::draw;
 use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use raft_snapshot::{OpenError, OpenReport, Options, SnapshotFiles};
 

@@ -66,7 +66,7 @@ impl Leader {
     /// disk space are preferred. A voter that cannot win is never chosen: its campaign would raise the term
     /// and make this leader step down, and the cluster would have no leader.
     fn best_successor(&self, server: &Server, is_welcome: impl Fn(&Progress) -> bool) -> Option<NodeId> {
-        let voters = &server.configurations.latest()?.quorum().incoming;
+        let voters = &server.history.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
         let able = candidates.filter(|(progress, _)| {
             progress.can_lead
@@ -87,7 +87,7 @@ impl Leader {
             None => id == server.id && server.votes_from().is_some_and(|least| last >= least),
         };
         // The successor counts votes according to the newest configuration in its own log.
-        let (_, members) = server.configurations.at(last.index);
+        let (_, members) = server.history.at(last.index);
         members.is_some_and(|members| members.quorum().vote(|id| Some(votes(id))) == VoteResult::Won)
     }
 
@@ -176,7 +176,7 @@ impl Leader {
         // process was suspended, a finished write still looks pending until its completion event is handled.
         let disk_hangs = self.disk_hung && server.disk_hangs();
         let is_whole = server.damage.is_whole(server.terms.last());
-        let is_removed = server.configurations.latest_index() <= server.commit_index && !server.is_voter();
+        let is_removed = server.history.latest_index() <= server.commit_index && !server.is_voter();
         disk_hangs || !is_whole || is_removed
     }
 }

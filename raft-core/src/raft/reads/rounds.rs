@@ -35,7 +35,7 @@ pub(crate) enum Reader {
 
 /// The reads that wait at a leader.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reads {
+pub(crate) struct ReadRounds {
     /// Reads that have no read index yet, because no entry of the leader's term is committed.
     parked: Vec<Reader>,
     /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a heartbeat
@@ -54,7 +54,7 @@ struct Waiting {
     index: LogIndex,
 }
 
-impl Reads {
+impl ReadRounds {
     /// The number of the newest heartbeat round that has begun. Each heartbeat and AppendEntries contains
     /// this number.
     pub(crate) const fn round(&self) -> u64 {
@@ -121,7 +121,7 @@ mod tests {
         Reader::Local(Ticket(number))
     }
 
-    fn confirmed(reads: &mut Reads, round: u64) -> Vec<(u64, u64)> {
+    fn confirmed(reads: &mut ReadRounds, round: u64) -> Vec<(u64, u64)> {
         let number = |reader| match reader {
             Reader::Local(Ticket(number)) => number,
             Reader::Follower { request, .. } => request,
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_read_is_confirmed_only_by_a_round_that_began_after_it() {
-        let mut reads = Reads::default();
+        let mut reads = ReadRounds::default();
         reads.push(read(1), Some(LogIndex(5)));
         assert!(reads.begin_round());
         reads.push(read(2), Some(LogIndex(6)));
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn an_answer_to_a_round_that_never_began_confirms_nothing() {
-        let mut reads = Reads::default();
+        let mut reads = ReadRounds::default();
         reads.push(read(1), Some(LogIndex(5)));
         assert_eq!(confirmed(&mut reads, 99), []);
         assert!(reads.begin_round());
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_parked_read_gets_the_commit_index_of_the_own_term() {
-        let mut reads = Reads::default();
+        let mut reads = ReadRounds::default();
         reads.push(read(1), None);
         assert!(!reads.begin_round());
         reads.unpark(LogIndex(8));

@@ -9,13 +9,13 @@ use crate::types::LogIndex;
 
 /// The uncommitted blocks of a leader, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Uncommitted {
+pub(crate) struct Admission {
     /// The last index and the encoded bytes of each block.
     blocks: VecDeque<(LogIndex, usize)>,
     bytes: usize,
 }
 
-impl Uncommitted {
+impl Admission {
     /// Adds a block that ends at `last`.
     pub(crate) fn push(&mut self, last: LogIndex, bytes: usize) {
         self.blocks.push_back((last, bytes));

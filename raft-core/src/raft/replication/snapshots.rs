@@ -11,7 +11,7 @@ mod fingerprint;
 
 use std::sync::Arc;
 
-use crate::membership::history::Configurations;
+use crate::membership::history::ConfigurationHistory;
 use crate::raft::effect::Effect;
 use crate::raft::log::cache::Cache;
 use crate::raft::log::sizes::LogSizes;
@@ -127,7 +127,7 @@ impl Server {
             self.sizes.compact(through);
             self.effects.push(Effect::Compact { through });
         }
-        self.configurations.compact(covered);
+        self.history.compact(covered);
     }
 
     /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost.
@@ -188,7 +188,7 @@ impl Server {
         }
         if let Some(configuration) = &meta.configuration {
             // Takes the configuration from the snapshot, because its log entry may be among the damaged ones.
-            self.configurations.insert(meta.configuration_index, Arc::clone(configuration));
+            self.history.insert(meta.configuration_index, Arc::clone(configuration));
         }
     }
 
@@ -218,7 +218,7 @@ impl Server {
         self.sizes = LogSizes::default();
         self.writes.reset(meta.last);
         self.damage.covered(LogIndex(u64::MAX));
-        self.configurations = Configurations::new(meta.configuration_index, meta.configuration.clone());
+        self.history = ConfigurationHistory::new(meta.configuration_index, meta.configuration.clone());
         self.commit_index = meta.last.index;
         self.applying = Applying::new(meta.last.index);
         self.fetches.clear();

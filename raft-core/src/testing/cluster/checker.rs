@@ -23,7 +23,7 @@ use crate::snapshot::SnapshotInfo;
 use crate::storage::{Recovered, SnapshotStore as _, VoteFloor, Write};
 use crate::testing::lock;
 use crate::testing::rules::durability::{Sender as _, not_durable};
-use crate::testing::rules::history::History;
+use crate::testing::rules::history::SafetyHistory;
 use crate::testing::rules::quorum::{check_commit, is_quorum};
 use crate::testing::rules::{Content, Rule, Violation, check_matching, name};
 use crate::testing::sim_log::LogImage;
@@ -33,10 +33,10 @@ use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteI
 #[derive(Default)]
 pub(in crate::testing) struct Checker {
     /// The leaders and the committed entries.
-    pub(super) history: History,
+    pub(super) history: SafetyHistory,
     /// Every entry that any node has written to its log.
     entries: BTreeMap<EntryId, Content>,
-    views: Vec<View>,
+    views: Vec<CheckerView>,
     /// The candidate for which each node voted in each term.
     votes: BTreeMap<(NodeId, Term), NodeId>,
     /// The nodes to which a leader has sent `TimeoutNow`, each with the term of that leader.
@@ -57,7 +57,7 @@ pub(in crate::testing) struct Checker {
 }
 
 /// The state of a node at its last check.
-struct View {
+struct CheckerView {
     /// The checker's copy of the node's log, built from the node's writes. The checker never compacts it.
     log: LogTerms,
     last_write: WriteId,
@@ -82,7 +82,7 @@ impl Checker {
         lock(&self.apply_history)
     }
 
-    /// Checks the disk of a node that has just started, and rebuilds the node's [`View`] from the disk.
+    /// Checks the disk of a node that has just started, and rebuilds the node's [`CheckerView`] from the disk.
     pub(super) fn started(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
         let Some(running) = &node.running else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
@@ -113,7 +113,7 @@ impl Checker {
         let written = self.configurations.iter().filter(|(id, _)| log.contains(**id) || is_covered(**id));
         let written = written.map(|(id, members)| (id.index, Arc::clone(members)));
         let configurations = members::recovered(running.driver.raft().snapshot(), written);
-        let view = View {
+        let view = CheckerView {
             log,
             last_write: WriteId(0),
             commit: running.driver.raft().commit_index(),
@@ -208,7 +208,7 @@ impl Checker {
         write: &Write,
         committed: Option<LogIndex>,
     ) -> Result<(), Violation> {
-        let View { log, configurations, last_write, .. } = &mut self.views[place];
+        let CheckerView { log, configurations, last_write, .. } = &mut self.views[place];
         *last_write = write.id;
         if let Some(base) = write.reset {
             mark!(LogResetBySnapshot);
@@ -330,7 +330,7 @@ impl Checker {
         };
         // If the leader has appended a configuration after `entry` in this step, it may have committed
         // `entry` with a quorum of the previous configuration.
-        let View { configurations, replaced, .. } = &self.views[place];
+        let CheckerView { configurations, replaced, .. } = &self.views[place];
         let is_later = configurations.last().is_some_and(|(set_at, _)| *set_at > entry.index);
         let before = replaced.as_deref().filter(|_| is_later);
         // If a power failure has prevented the write of the newest configuration, a quorum of the last

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use super::action::{Action, Loss};
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{LogEvent, LogStore, Recovered, Sink, SnapshotEvent, SnapshotStore, StoreError, Write};
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 use crate::testing::lock;
 use crate::testing::sim_fs::{PowerLoss, SimFs};
 use crate::testing::sim_log::{LogImage, SimLog, Survivors};

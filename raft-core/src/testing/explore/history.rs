@@ -10,14 +10,14 @@ use crate::types::{EntryId, LogIndex, NodeId, Term};
 
 /// The leaders and committed entries so far, and the counts of crashes, reads and duplicated messages.
 #[derive(Clone, Debug, Default)]
-pub(super) struct History {
-    pub(super) permanent: history::History,
+pub(super) struct PathHistory {
+    pub(super) permanent: history::SafetyHistory,
     pub(super) crashes: u8,
     pub(super) reads: u8,
     pub(super) repeats: u8,
 }
 
-impl History {
+impl PathHistory {
     /// Checks a node, given its states `before` and `after` an event. `members` is either `before` or
     /// `after`: the state whose configuration the node used to commit entries during the event.
     pub(super) fn observe<'a>(

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::action::{Action, Event};
 use super::bounds::Bounds;
-use super::history::History;
+use super::history::PathHistory;
 use super::node::{Envelope, Node};
 use super::state::State;
 use super::symmetry::{Renaming, renamings};
@@ -26,7 +26,7 @@ type Sent = SmallVec<[u32; 4]>;
 struct Reaction {
     node: u32,
     sent: Sent,
-    /// Whether the node has changed in a way that [`History`] must check.
+    /// Whether the node has changed in a way that [`PathHistory`] must check.
     is_relevant: bool,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Model {
     bounds: Bounds,
     pub(super) nodes: Interned<Node>,
     pub(super) messages: Interned<Envelope>,
-    histories: Interned<History>,
+    histories: Interned<PathHistory>,
     reactions: foldhash::HashMap<(u32, Event), Reaction>,
     renamings: Vec<Renaming>,
     /// The changes of the members that an operator can request.
@@ -51,7 +51,7 @@ impl Model {
         Self {
             nodes: Interned::new(count, Node::fingerprint_as),
             messages: Interned::new(count, Envelope::fingerprint_as),
-            histories: Interned::new(count, History::fingerprint_as),
+            histories: Interned::new(count, PathHistory::fingerprint_as),
             reactions: foldhash::HashMap::default(),
             renamings,
             changes: if spare > 0 { changes(usize::from(bounds.nodes)) } else { Vec::new() },
@@ -80,7 +80,7 @@ impl Model {
             let node = Node::start(node_id(place), disk, !self.bounds.slow_disks)?;
             nodes.push(self.nodes.number(node, &self.renamings));
         }
-        let history = self.histories.number(History::default(), &self.renamings);
+        let history = self.histories.number(PathHistory::default(), &self.renamings);
         Ok(State::new(&nodes, history))
     }
 
@@ -104,7 +104,7 @@ impl Model {
     }
 
     /// Calls `add` with each possible event on a node, other than the arrival of a message.
-    fn events_at(&self, node: u32, history: &History, mut add: impl FnMut(Event)) {
+    fn events_at(&self, node: u32, history: &PathHistory, mut add: impl FnMut(Event)) {
         let (bounds, node) = (&self.bounds, self.nodes.get(node));
         if node.raft().is_none() {
             return add(Event::Restart);
@@ -256,7 +256,7 @@ impl Model {
         Ok(Reaction { node, sent, is_relevant })
     }
 
-    fn count(&mut self, state: &mut State, change: impl FnOnce(&mut History)) {
+    fn count(&mut self, state: &mut State, change: impl FnOnce(&mut PathHistory)) {
         let mut history = self.histories.get(state.history).clone();
         change(&mut history);
         state.history = self.histories.number(history, &self.renamings);

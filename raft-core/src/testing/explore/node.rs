@@ -97,7 +97,7 @@ impl Node {
     /// The node after an event, and the messages that it sends.
     ///
     /// # Errors
-    /// The rule that the node breaks. `History` checks the rules that concern several nodes.
+    /// The rule that the node breaks. `PathHistory` checks the rules that concern several nodes.
     pub(super) fn react(
         &self,
         event: Event,

@@ -3,7 +3,7 @@
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::storage::Write;
 use crate::testing::block_of_one;
-use crate::testing::draw::{draw, draw_below};
+use crate::testing::dice::{draw, draw_below};
 use crate::testing::suite::configuration_payload;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term};
 

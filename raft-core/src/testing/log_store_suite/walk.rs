@@ -4,7 +4,7 @@ use super::script::{append, block, configuration_block, fill, reset, truncate, v
 use super::session::Session;
 use super::{Checked, LogHarness};
 use crate::testing::block_of_one;
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 use crate::testing::suite::{Crash, Leaves};
 use crate::types::{EntryId, LogIndex, Term};
 

@@ -5,14 +5,14 @@ use crate::raft::{Raft, RoleName};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::testing) struct History {
+pub(in crate::testing) struct SafetyHistory {
     /// The leader of each term, ascending by term.
     pub(in crate::testing) leaders: Vec<(Term, NodeId)>,
     /// Every committed entry from index 1 on, and the term of the node that committed it first.
     pub(in crate::testing) committed: Vec<(EntryId, Term)>,
 }
 
-impl History {
+impl SafetyHistory {
     /// The last entry that any node has committed.
     pub(in crate::testing) const fn commit_index(&self) -> LogIndex {
         LogIndex(self.committed.len() as u64)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::testing::draw::draw_below;
+use crate::testing::dice::draw_below;
 
 /// The kind of an operation that changes the disk. Reads are not operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

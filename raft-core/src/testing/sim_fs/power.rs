@@ -1,7 +1,7 @@
 //! Chooses which unsynced effects survive a power failure.
 
 use super::file_data::SECTOR_BYTES;
-use crate::testing::draw::{draw, draw_below};
+use crate::testing::dice::{draw, draw_below};
 
 /// The unsynced effects that survive a power failure. An effect is a changed file length, sector or name.
 /// Effects are numbered from 0: first the length and the sectors of each file, then the name changes, oldest

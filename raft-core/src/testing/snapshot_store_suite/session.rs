@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use super::{Checked, SnapshotHarness, SnapshotSentence};
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
 use crate::storage::{SnapshotEvent, SnapshotStore};
-use crate::testing::draw::draw;
+use crate::testing::dice::draw;
 use crate::testing::suite::{Check, Crash, snapshot};
 use crate::types::{EntryId, LogIndex, Term};
 

@@ -7,7 +7,7 @@ use super::queue::Event;
 use crate::raft::input::Ticket;
 use crate::raft::message::ReadProof;
 use crate::testing::cluster::{Action, Answer, Command, Violation, place_of};
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 
 const STREAM: u64 = 2 << 32;
 

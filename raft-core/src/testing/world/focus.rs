@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::nemesis::{Fault, FaultPlan};
 use super::plan::{DRIFT_PERMILLE, Plan, Range};
 use crate::options::Lease;
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 
 impl Plan {
     /// Adapts the plan to a combination of faults, which `focus` selects. The caller draws `focus` from

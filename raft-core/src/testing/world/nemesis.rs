@@ -6,7 +6,7 @@ use super::World;
 use super::plan::{DRIFT_PERMILLE, Range};
 use super::queue::Event;
 use crate::testing::cluster::{Action, Loss, Violation};
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 use crate::testing::sim_log::Survivors;
 use crate::types::LogIndex;
 

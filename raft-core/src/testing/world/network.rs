@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::plan::NetworkPlan;
 use super::queue::{Event, Queue};
 use crate::testing::cluster::Sent;
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 use crate::time::Time;
 
 pub(super) const MAX_NODES: usize = 16;

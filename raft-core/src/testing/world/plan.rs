@@ -10,7 +10,7 @@ use super::nemesis::{Fault, FaultPlan};
 use crate::driver::SnapshotPolicy;
 use crate::options::{Lease, Options};
 use crate::testing::cluster::Setup;
-use crate::testing::draw::Dice;
+use crate::testing::dice::Dice;
 
 /// A range of durations. Both ends are inclusive.
 #[derive(Clone, Copy, Debug)]

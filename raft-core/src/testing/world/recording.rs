@@ -52,7 +52,7 @@ impl Recording {
 
 /// A recorded run.
 #[derive(Clone, Debug)]
-pub struct Recorded {
+pub struct RecordedRun {
     /// The result of the run.
     pub outcome: Result<Report, Violation>,
     /// The actions of the run.
@@ -69,16 +69,16 @@ pub fn run_seed(seed: u64, plan: &Plan) -> Result<Report, Violation> {
 
 /// The same as [`run_seed`], but also records the run.
 #[must_use]
-pub fn record_seed(seed: u64, plan: &Plan) -> Recorded {
+pub fn record_seed(seed: u64, plan: &Plan) -> RecordedRun {
     record(seed, plan, World::run)
 }
 
 /// The same as [`record_seed`], but the run ends after the fault injection phase.
-pub(in crate::testing) fn record_faults(seed: u64, plan: &Plan) -> Recorded {
+pub(in crate::testing) fn record_faults(seed: u64, plan: &Plan) -> RecordedRun {
     record(seed, plan, |world| world.run_faults().map(|()| world.report(None)))
 }
 
-fn record(seed: u64, plan: &Plan, run: impl FnOnce(&mut World) -> Result<Report, Violation>) -> Recorded {
+fn record(seed: u64, plan: &Plan, run: impl FnOnce(&mut World) -> Result<Report, Violation>) -> RecordedRun {
     match guarded(|| World::new(seed, plan.clone())) {
         Ok(mut world) => {
             world.recording = Some(Recording::default());
@@ -86,8 +86,8 @@ fn record(seed: u64, plan: &Plan, run: impl FnOnce(&mut World) -> Result<Report,
             let mut recording = world.recording.unwrap_or_default();
             // A violation interrupts the last action, so this action has no trace hash yet.
             recording.traces.resize(recording.steps.len(), world.cluster.tally().trace_hash);
-            Recorded { outcome, recording }
+            RecordedRun { outcome, recording }
         }
-        Err(violation) => Recorded { outcome: Err(violation), recording: Recording::default() },
+        Err(violation) => RecordedRun { outcome: Err(violation), recording: Recording::default() },
     }
 }

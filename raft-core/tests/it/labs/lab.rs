@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_core::testing::draw::Dice;
+use raft_core::testing::dice::Dice;
 use raft_core::{EntryId, LogIndex, RoleName};
 
 use crate::support::Network;

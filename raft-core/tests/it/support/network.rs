@@ -3,7 +3,7 @@
 //! The basic operations work for every [`Node`]. Only a network of [`Peer`]s can deliver single messages, cut
 //! a link in one direction, or keep a node down.
 
-mod machines;
+mod driver_nodes;
 mod node;
 
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Adds reads that wait for a quorum to the node's fingerprint (the hash of its state).
 
-use super::{Reader, Reads, Waiting};
+use super::{ReadRounds, Reader, Waiting};
 use crate::fingerprint::Mixer;
 use crate::raft::input::Ticket;
 
@@ -20,7 +20,7 @@ impl Reader {
     }
 }
 
-impl Reads {
+impl ReadRounds {
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         let Self { parked, waiting, round, confirmed } = self;
         mixer.list(parked, |mixer, reader| reader.mix(mixer));

@@ -1,9 +1,9 @@
 //! Adds the sizes of a leader's uncommitted entries to the node's fingerprint (the hash of its state).
 
-use super::Uncommitted;
+use super::Admission;
 use crate::fingerprint::Mixer;
 
-impl Uncommitted {
+impl Admission {
     pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
         let Self { blocks, bytes: _ } = self;
         mixer.list(blocks, |mixer, (last, bytes)| {

@@ -1,4 +1,4 @@
-//! What a [`Network`] needs from its nodes, and how a [`Peer`] and a [`Machine`] differ in this.
+//! What a [`Network`] needs from its nodes, and how a [`Peer`] and a [`DriverNode`] differ in this.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use raft_core::{Input, RoleName};
 
 use super::Network;
 use crate::support::wire::Connections;
-use crate::support::{Machine, Peer, id};
+use crate::support::{DriverNode, Peer, id};
 
 /// A node of a [`Network`].
 pub(crate) trait Node: Sized {
@@ -85,7 +85,7 @@ impl Node for Peer {
     }
 }
 
-impl Node for Machine {
+impl Node for DriverNode {
     type Links = Connections;
 
     const HAS_TRANSPORT: bool = true;

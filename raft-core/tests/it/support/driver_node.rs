@@ -20,7 +20,7 @@ use super::{HEARTBEAT, id, options};
 type Events = Arc<Mutex<VecDeque<Event<Ledger>>>>;
 
 /// A driver, its stores, and the outcome of each request.
-pub(crate) struct Machine {
+pub(crate) struct DriverNode {
     pub(crate) driver: Driver<SimLog, Wire, SimSnapshots, Ledger>,
     pub(crate) log: SimLog,
     pub(crate) snapshots: SimSnapshots,
@@ -39,7 +39,7 @@ pub(crate) struct Machine {
     reads: BTreeMap<Ticket, Result<LogIndex, ReadError>>,
 }
 
-impl Machine {
+impl DriverNode {
     /// Starts node `number`.
     #[track_caller]
     pub(crate) fn start(number: u64, settings: &Settings, log: LogImage, snapshots: SnapshotImage) -> Self {

@@ -1,14 +1,14 @@
-//! Creates networks of [`Machine`]s, and restarts their nodes with changed disks.
+//! Creates networks of [`DriverNode`]s, and restarts their nodes with changed disks.
 
 use raft_core::testing::sim_log::LogImage;
 use raft_core::testing::sim_snapshots::SnapshotImage;
 
 use super::Network;
-use crate::support::{Disk, Machine, Settings, voters};
+use crate::support::{Disk, DriverNode, Settings, voters};
 
-impl Network<Machine> {
+impl Network<DriverNode> {
     /// Like [`of`](Network::of), but each node has a driver and stores.
-    pub(crate) fn of_machines(count: u64) -> Self {
+    pub(crate) fn of_driver_nodes(count: u64) -> Self {
         Self::with_settings(count, Settings::default())
     }
 
@@ -23,7 +23,7 @@ impl Network<Machine> {
         let configuration = voters(1..=count);
         let start = move |number| {
             let disk = Disk::with_log(&configuration, &[1]);
-            Machine::start(number, &settings, disk.log, SnapshotImage::default())
+            DriverNode::start(number, &settings, disk.log, SnapshotImage::default())
         };
         Self::new((1..=count).map(start).collect())
     }
