@@ -237,7 +237,7 @@ impl Daemon {
             never = attendance => match never {},
         }
         tokio::select! {
-            () = hand_over(&self.node, patience) => {}
+            () = transfer_leadership(&self.node, patience) => {}
             never = self.server.accept(&mut *self.clients) => match never {},
         }
         drop(self.clients);
@@ -287,7 +287,7 @@ fn attend(node: NodeHandle<Store>, duties: Duties) -> impl Future<Output = Infal
 
 /// If this node leads, transfers leadership to another member before the node stops. The cluster
 /// then has a new leader without waiting for an election timeout.
-async fn hand_over(node: &NodeHandle<Store>, patience: Duration) {
+async fn transfer_leadership(node: &NodeHandle<Store>, patience: Duration) {
     if node.observe().borrow().role != RoleName::Leader {
         return;
     }

@@ -190,7 +190,7 @@ impl DataFolder {
             }
         };
         let lost_through = recovered.starts_after(newest.last).then_some(recovered.base);
-        let (snapshots, found) = looked.mend(sinks.snapshots.clone());
+        let (snapshots, found) = looked.repair(sinks.snapshots.clone());
         let findings = Findings { log: report, snapshots: found, lost_through };
         Ok(Opened { node_id, recovered, findings, is_fresh, newest_snapshot: newest, log, snapshots })
     }

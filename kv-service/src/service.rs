@@ -379,7 +379,7 @@ impl Service {
         match error {
             ProposeError::NotLeader { leader } => self.not_leader(leader),
             ProposeError::Busy { .. } => Refusal::Busy,
-            ProposeError::HandingOver { .. } => Refusal::NotApplied(Reason::HandingOver),
+            ProposeError::Transferring { .. } => Refusal::NotApplied(Reason::Transferring),
             ProposeError::NotApplied { .. } => Refusal::NotApplied(Reason::LeadershipLost),
             ProposeError::Stopped => Refusal::NotApplied(Reason::Stopping),
             _ if *self.parts.stopping.borrow() => Refusal::Unknown(Reason::Stopping),

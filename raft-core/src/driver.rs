@@ -161,7 +161,7 @@ const MAX_WAITING_READS: usize = 1 << 16;
 /// The node repairs damaged log entries or an unreadable snapshot by taking a new snapshot. This is the
 /// minimum time between two attempts, in election timeouts. It is short, because the cluster may have no
 /// leader until the node is repaired.
-const HEALING_PAUSE: u32 = 4;
+const REPAIR_PAUSE: u32 = 4;
 
 /// The initial capacity of the buffer that collects the proposals of a batch, in entries and in bytes.
 const GATHERED_ENTRIES: usize = 1 << 10;
@@ -207,9 +207,9 @@ pub struct Driver<L, T, S, M: StateMachine> {
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
     peer_losses: BTreeMap<NodeId, LogIndex>,
-    /// The earliest time at which `heal_by_snapshot` may request another snapshot.
-    heals_from: Time,
-    healing_pause: Duration,
+    /// The earliest time at which `repair_by_snapshot` may request another snapshot.
+    next_repair_at: Time,
+    repair_pause: Duration,
     /// Whether the driver has just reported a failed send to `Raft`. The report can cause new effects, so
     /// `flush` must drain `Raft` again.
     has_new_input: bool,
@@ -241,7 +241,7 @@ where
         let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
         let mut applier = Applier::new(state_machine, applied, policy, snapshot_bytes);
         applier.log_has_written(log.written_bytes(), recovered.last.index);
-        let healing_pause = options.election_timeout.saturating_mul(HEALING_PAUSE);
+        let repair_pause = options.election_timeout.saturating_mul(REPAIR_PAUSE);
         let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         Ok(Self {
             base_at_start: recovered.base.index,
@@ -270,8 +270,8 @@ where
             snapshot_failure: None,
             log_damage: None,
             peer_losses: BTreeMap::new(),
-            heals_from: Time::ZERO,
-            healing_pause,
+            next_repair_at: Time::ZERO,
+            repair_pause,
             has_new_input: false,
             halt: None,
         })
@@ -282,7 +282,7 @@ where
         match event {
             Event::Tick => {
                 self.raft.step(now, Input::Tick);
-                self.heal_by_snapshot(now);
+                self.repair_by_snapshot(now);
             }
             Event::Log(event) => self.on_log(now, event),
             Event::Snapshot(event) => self.on_snapshot(now, event),
@@ -345,12 +345,12 @@ where
     /// Takes a snapshot if an applied entry is damaged in the log. The log can then remove the entry, and
     /// peers that lack the entry receive the snapshot. The driver also takes a new snapshot if the transport
     /// failed to read the current one, or if a peer needs a newer one. If the snapshot fails, the driver tries
-    /// again after `HEALING_PAUSE`.
-    fn heal_by_snapshot(&mut self, now: Time) {
+    /// again after `REPAIR_PAUSE`.
+    fn repair_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
         let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
-        if now >= self.heals_from && (is_damaged || self.applier.could_cover(self.peer_needs)) {
-            (self.heals_from, self.peer_needs) = (now + self.healing_pause, LogIndex::ZERO);
+        if now >= self.next_repair_at && (is_damaged || self.applier.could_cover(self.peer_needs)) {
+            (self.next_repair_at, self.peer_needs) = (now + self.repair_pause, LogIndex::ZERO);
             self.applier.want_snapshot();
         }
     }
@@ -404,14 +404,14 @@ where
         }
         if self.halt.is_none() {
             self.release_reads();
-            self.give_up_proposals(now);
+            self.expire_proposals(now);
         }
     }
 
     /// If this node has lost leadership: the time at which its pending proposals fail with
     /// [`ProposeError::Unknown`].
-    fn proposals_lapse_at(&self) -> Option<Time> {
-        if self.proposals.is_empty() { None } else { self.raft.outcomes_lapse_at() }
+    fn proposals_expire_at(&self) -> Option<Time> {
+        if self.proposals.is_empty() { None } else { self.raft.outcomes_expire_at() }
     }
 
     fn submit_batch(&mut self, now: Time) {
@@ -454,7 +454,7 @@ where
             return Time::ZERO;
         }
         let deadline = self.raft.next_deadline();
-        self.proposals_lapse_at().map_or(deadline, |at| at.min(deadline))
+        self.proposals_expire_at().map_or(deadline, |at| at.min(deadline))
     }
 
     /// The state machine. `None` while a [`StateJob`] owns it, or if it [is lost](Self::state_is_lost).

@@ -79,7 +79,7 @@ pub enum ProposeError {
     /// The proposal was not applied, because this node is transferring leadership. Retry after a short pause,
     /// on the node `to` or on this node.
     #[error("propose: the leader is transferring leadership to node {to}")]
-    HandingOver {
+    Transferring {
         /// The node that is to become the next leader.
         to: NodeId,
     },

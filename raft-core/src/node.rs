@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 pub use clock::Clock;
-pub use handle::{Command, Consistency, HandOverError, NodeHandle, NodeStatus, Observation};
+pub use handle::{Command, Consistency, NodeHandle, NodeStatus, Observation, TransferLeadershipError};
 pub use metrics::Metrics;
 pub use submitted::Submitted;
 

@@ -218,7 +218,7 @@ impl Raft {
                     // The leader has lost its quorum. A partition can last for hours, so the node does not
                     // wait to learn whether its pending proposals commit. Their outcomes become `Unknown` at
                     // once.
-                    self.server.outcomes_lapse_at = Some(self.server.now);
+                    self.server.outcomes_expire_at = Some(self.server.now);
                 }
                 return;
             }
@@ -226,7 +226,7 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
         let Server { now, options, election_timer, .. } = &mut self.server;
-        if election_timer.has_run_out(*now, options.heartbeat_interval) {
+        if election_timer.has_expired(*now, options.heartbeat_interval) {
             self.election_timeout();
         }
         if let Some(campaign) = self.role.campaign_mut() {

@@ -41,7 +41,7 @@
 //! # Guarantees
 //!
 //! * **If opening the store fails, nothing changes.** To keep this guarantee if you also open a log, call
-//!   [`SnapshotFiles::look`], then open the log, and then call [`Findings::mend`].
+//!   [`SnapshotFiles::look`], then open the log, and then call [`Findings::repair`].
 //! * **Publication is atomic.** Before the store reports a snapshot as published, it reads the file back from
 //!   the disk and verifies it. The store also syncs the file and its folder first. See `worker`.
 //! * **Data is verified before it is used**: at opening, before publication, while a state is restored, and

@@ -4,7 +4,7 @@
 //! The first step syncs the newest snapshot and the folder, then reads and verifies the whole file. If the
 //! snapshot is damaged, the store tries the next older one, and stops at the first intact snapshot.
 //!
-//! Invariant (look, then mend): the first step changes nothing. The caller starts the second step only after
+//! Invariant (look, then repair): the first step changes nothing. The caller starts the second step only after
 //! it has opened its other storage, such as the log. So if opening fails, the folder is unchanged. If the
 //! process crashes while opening the store, the next attempt finds the same snapshots.
 
@@ -77,7 +77,7 @@ impl fmt::Display for Damaged {
 }
 
 /// The result of [`SnapshotFiles::look`](crate::SnapshotFiles::look). The folder stays locked and unchanged
-/// until [`mend`](Self::mend) is called. Dropping the findings unlocks the folder.
+/// until [`repair`](Self::repair) is called. Dropping the findings unlocks the folder.
 pub struct Findings<F: Fs> {
     folder: Folder<F>,
     options: Options,
@@ -126,7 +126,7 @@ impl<F: Fs> Findings<F> {
     }
 
     /// Like [`damaged`](Self::damaged), but consumes the findings. Use it if you will not call
-    /// [`mend`](Self::mend).
+    /// [`repair`](Self::repair).
     #[must_use]
     pub fn into_damaged(self) -> Vec<Damaged> {
         self.damaged
@@ -135,7 +135,7 @@ impl<F: Fs> Findings<F> {
     /// Renames damaged snapshots, removes partial files that no transfer can resume, and returns the open
     /// store. The store reports the result of each job to `events`. The returned [`OpenReport`] lists the
     /// files that could not be renamed or removed.
-    pub fn mend(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
+    pub fn repair(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
         let Self { folder, options, names, latest, published, damaged } = self;
         let found = latest.as_ref().map(|snapshot| snapshot.info.clone());
         let mut report = OpenReport { latest: found, ..OpenReport::default() };

@@ -48,11 +48,11 @@ impl<F: Fs> SnapshotFiles<F> {
         options: Options,
         events: Sink<SnapshotEvent>,
     ) -> Result<(Self, OpenReport), OpenError> {
-        Ok(Self::look(dir, fs, options)?.mend(events))
+        Ok(Self::look(dir, fs, options)?.repair(events))
     }
 
     /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This function
-    /// creates only the folder and its lock file. Call [`Findings::mend`] after you have opened your other
+    /// creates only the folder and its lock file. Call [`Findings::repair`] after you have opened your other
     /// storage, such as the log.
     ///
     /// # Errors

@@ -230,7 +230,7 @@ pub enum Reason {
     /// The node is transferring leadership, and does not know yet whether the successor has become
     /// the leader.
     #[error("the node is handing leadership over")]
-    HandingOver,
+    Transferring,
     /// The newest configuration in the node's log does not contain the node. The node was removed
     /// from the cluster, or was not added yet, so its data may be outdated.
     #[error("the node is not a member of its cluster: ask a member (see kvctl status)")]

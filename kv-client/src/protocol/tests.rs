@@ -161,7 +161,7 @@ fn the_format_of_replies_has_not_changed() {
         (Err(Refusal::Unknown(Reason::Stopping)), "010402"),
         (Err(Refusal::NotApplied(Reason::NoCluster)), "010303"),
         (Err(Refusal::NotApplied(Reason::NothingApplied)), "010304"),
-        (Err(Refusal::NotApplied(Reason::HandingOver)), "010305"),
+        (Err(Refusal::NotApplied(Reason::Transferring)), "010305"),
         (Err(Refusal::NotApplied(Reason::NoMember)), "010306"),
         (Err(Refusal::RevisionNotReached { wanted: 9, found: 8 }), "01050908"),
         (Err(Refusal::Compacted { wanted: 3, oldest: 4 }), "01060304"),

@@ -76,9 +76,9 @@ async fn a_change_that_is_refused_at_once_is_not_tried_again() {
 #[tokio::test(start_paused = true)]
 async fn a_change_waits_for_an_earlier_one_and_for_a_leader() {
     let fake = Fake::three();
-    let handing_over = Action::Refuse(Refusal::NotApplied(Reason::HandingOver));
+    let transferring = Action::Refuse(Refusal::NotApplied(Reason::Transferring));
     let in_progress = unchanged(ChangeRefusal::InProgress { index: 9 });
-    one_by_one(&fake, [in_progress, unchanged(ChangeRefusal::TooEarly), handing_over]);
+    one_by_one(&fake, [in_progress, unchanged(ChangeRefusal::TooEarly), transferring]);
     assert!(fake.client(&["n0"]).change_members(remove(), false).await.unwrap().is_some());
 }
 

@@ -51,11 +51,11 @@ pub(super) fn refused(refusal: &Refusal) -> Status {
         Refusal::NotApplied(reason) | Refusal::Unknown(reason) => match reason {
             Reason::DeadlinePassed => Status::new(Code::Unavailable, "etcdserver: request timed out"),
             Reason::Stopping => stopped(),
-            Reason::LeadershipLost | Reason::HandingOver if refusal.may_be_applied() => Status::new(
+            Reason::LeadershipLost | Reason::Transferring if refusal.may_be_applied() => Status::new(
                 Code::Unavailable,
                 "etcdserver: request timed out, possibly due to previous leader failure",
             ),
-            Reason::LeadershipLost | Reason::HandingOver => {
+            Reason::LeadershipLost | Reason::Transferring => {
                 Status::new(Code::Unavailable, "etcdserver: leader changed")
             }
             _ => Status::new(Code::Unavailable, refusal.to_string()),

@@ -16,7 +16,7 @@ use kv_client::protocol::{
 use raft_core::RoleName;
 use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
 use raft_core::error::{ProposeError, TransferError};
-use raft_core::node::{Consistency, HandOverError, Observation};
+use raft_core::node::{Consistency, Observation, TransferLeadershipError};
 use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
@@ -140,7 +140,7 @@ impl Service {
         };
         let refusal = match self.parts.node.transfer_leadership(to).await {
             Ok(leader) => return Ok(Answer::LeaderMoved { to: leader.get() }),
-            Err(HandOverError::Refused(error)) => match error {
+            Err(TransferLeadershipError::Refused(error)) => match error {
                 TransferError::NotLeader { leader } => return Err(self.not_leader(leader)),
                 TransferError::NotVoter { to } => MoveRefusal::NotVoter { id: to.get() },
                 TransferError::LeadsAlready { id } => MoveRefusal::LeadsAlready { id: id.get() },
@@ -148,7 +148,7 @@ impl Service {
                 _ if self.votes_alone() => MoveRefusal::OnlyVoter,
                 _ => MoveRefusal::NoSuccessor,
             },
-            Err(HandOverError::NotElected { to, .. }) => MoveRefusal::NotTaken { to: to.get() },
+            Err(TransferLeadershipError::NotElected { to, .. }) => MoveRefusal::NotTaken { to: to.get() },
             Err(_) => return Err(Refusal::Unknown(Reason::Stopping)),
         };
         Err(not_moved(refusal))

@@ -40,7 +40,7 @@ pub(crate) fn open(
         opened => opened,
     };
     let (log, found) = opened.map_err(|error| Arc::new(error) as StoreError)?;
-    let (snapshots, _) = looked.mend(snapshot_events);
+    let (snapshots, _) = looked.repair(snapshot_events);
     let (log, snapshots) = (Box::new(Log(log)), Box::new(Snapshots(snapshots)));
     Ok(OpenedStores { log, recovered: found.recovered, snapshots })
 }

@@ -90,11 +90,11 @@ fn a_block_that_breaks_the_invariant_is_refused_with_the_place() {
 }
 
 #[test]
-fn verify_names_the_entry_whose_payload_rotted() {
+fn verify_names_the_entry_whose_payload_is_damaged() {
     let block = two_terms();
     let mut payload = block.payload().to_vec();
     payload[7] ^= 1;
-    let rotten = Block::from_parts(block.header(), block.table().clone(), payload.into()).unwrap();
-    let Err(BlockError::PayloadChecksum { id, .. }) = rotten.verify() else { panic!("rot went unseen") };
+    let damaged = Block::from_parts(block.header(), block.table().clone(), payload.into()).unwrap();
+    let Err(BlockError::PayloadChecksum { id, .. }) = damaged.verify() else { panic!("damage not detected") };
     assert_eq!(id, EntryId::new(Term(5), LogIndex(12)));
 }

@@ -25,8 +25,8 @@ where
     S: SnapshotStore,
     M: StateMachine,
 {
-    pub(super) fn give_up_proposals(&mut self, now: Time) {
-        if self.proposals_lapse_at().is_some_and(|at| now >= at) {
+    pub(super) fn expire_proposals(&mut self, now: Time) {
+        if self.proposals_expire_at().is_some_and(|at| now >= at) {
             self.lose_track_through(LogIndex(u64::MAX));
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! The next leader may commit the proposals of a former leader, so the former leader keeps waiting for their
 //! outcomes. The wait has a time limit, because the node may be partitioned, or its disk may hang. See
-//! [`Raft::outcomes_lapse_at`](crate::Raft::outcomes_lapse_at).
+//! [`Raft::outcomes_expire_at`](crate::Raft::outcomes_expire_at).
 //!
 //! The queue of proposals needs no size limit of its own, because `Raft` limits a leader's uncommitted
 //! entries. Proposals of earlier terms leave the queue once the node applies an entry of a later term.

@@ -381,7 +381,7 @@ where
         role: raft.role(),
         term,
         leader: raft.leader_id(),
-        handing_over_to: raft.handing_over_to(),
+        transferring_to: raft.transferring_to(),
         cluster_id: raft.hard_state().cluster_id,
         configuration: raft.configuration().cloned(),
         configuration_index: raft.configuration_index(),

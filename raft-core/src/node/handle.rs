@@ -71,7 +71,7 @@ pub struct Observation {
     /// the previous one can take effect again.
     pub configuration_committed: bool,
     /// On a leader: the node to which it transfers leadership.
-    pub handing_over_to: Option<NodeId>,
+    pub transferring_to: Option<NodeId>,
     /// On a leader: whether an entry of its own term is committed.
     pub own_term_committed: bool,
     /// On a leader: whether too few voters have enough disk space for new entries.
@@ -83,7 +83,7 @@ pub struct Observation {
 /// Why a transfer of leadership has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum HandOverError {
+pub enum TransferLeadershipError {
     /// The transfer did not start.
     #[error(transparent)]
     Refused(#[from] TransferError),
@@ -213,20 +213,23 @@ impl<M: StateMachine> NodeHandle<M> {
     /// log. Returns the id of the new leader, as soon as this node has become its follower.
     ///
     /// # Errors
-    /// [`HandOverError`]: the transfer failed. [`observe`](Self::observe) reports the current leader.
-    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, HandOverError> {
+    /// [`TransferLeadershipError`]: the transfer failed. [`observe`](Self::observe) reports the current leader.
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferLeadershipError> {
         let (answer, begun) = oneshot::channel();
         let mut observed = self.observed.clone();
-        self.requests.send(Request::Transfer(to, answer)).await.map_err(|_| HandOverError::Stopped)?;
-        let to = begun.await.map_err(|_| HandOverError::Stopped)??;
+        self.requests
+            .send(Request::Transfer(to, answer))
+            .await
+            .map_err(|_| TransferLeadershipError::Stopped)?;
+        let to = begun.await.map_err(|_| TransferLeadershipError::Stopped)??;
         let (role, term) = (RoleName::Leader, observed.borrow_and_update().term);
         let is_over = |seen: &Observation| {
-            let handing_over = seen.role == role && seen.term == term && seen.handing_over_to.is_some();
+            let transferring = seen.role == role && seen.term == term && seen.transferring_to.is_some();
             let follows = seen.leader.is_some() && (seen.role != role || seen.term != term);
-            follows || (seen.role == role && !handing_over)
+            follows || (seen.role == role && !transferring)
         };
-        let leader = observed.wait_for(is_over).await.map_err(|_| HandOverError::Stopped)?.leader;
-        leader.filter(|leader| *leader == to).ok_or(HandOverError::NotElected { to, leader })
+        let leader = observed.wait_for(is_over).await.map_err(|_| TransferLeadershipError::Stopped)?.leader;
+        leader.filter(|leader| *leader == to).ok_or(TransferLeadershipError::NotElected { to, leader })
     }
 
     /// Proposes a command. Returns its reply when the command is committed and applied on this node.

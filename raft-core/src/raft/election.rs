@@ -261,7 +261,7 @@ impl Raft {
     fn leave_role(&mut self) -> bool {
         match std::mem::replace(&mut self.role, Role::Follower(Follower::new(None))) {
             Role::Leader(leader) => {
-                leader.resign(&mut self.server);
+                leader.step_down(&mut self.server);
                 true
             }
             Role::Follower(mut follower) => {

@@ -39,7 +39,7 @@ impl Raft {
 
     /// When the election timer expires next. A leader does not use this timer.
     #[must_use]
-    pub const fn election_timer_rings_at(&self) -> crate::time::Time {
+    pub const fn election_timer_expires_at(&self) -> crate::time::Time {
         self.server.election_timer.expires_at()
     }
 
@@ -73,7 +73,7 @@ impl Raft {
             election_timer,
             leader_contact,
             bound_until,
-            outcomes_lapse_at: _,
+            outcomes_expire_at: _,
             effects: _,
             halted,
         } = &self.server;
@@ -182,10 +182,10 @@ impl Leader {
         reads.mix(mixer);
         admission.mix(mixer);
         mixer.flag(moment.is_past(*heartbeat_at));
-        mixer.option(*transfer, |mixer, Transfer { to, until, lapses_at, ordered }| {
+        mixer.option(*transfer, |mixer, Transfer { to, until, expires_at, ordered }| {
             mixer.node(to);
             mixer.flag(moment.is_past(until));
-            mixer.flag(lapses_at.is_some());
+            mixer.flag(expires_at.is_some());
             mixer.flag(ordered);
         });
         mixer.flag(*lease_is_off);

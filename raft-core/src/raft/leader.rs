@@ -70,16 +70,16 @@ impl Leader {
             announce_at: None,
             disk_hung: false,
         };
-        server.outcomes_lapse_at = None;
+        server.outcomes_expire_at = None;
         leader.follow_configuration(server);
         leader.append_one(server, EntryKind::NoOp, &[]);
         leader
     }
 
     /// Ends the leadership of this node, and refuses the reads that still wait. Proposals that still have no
-    /// outcome after one election timeout fail with `Unknown`, see `Raft::outcomes_lapse_at`.
-    pub(super) fn resign(self, server: &mut Server) {
-        server.outcomes_lapse_at = Some(server.now + server.options.election_timeout);
+    /// outcome after one election timeout fail with `Unknown`, see `Raft::outcomes_expire_at`.
+    pub(super) fn step_down(self, server: &mut Server) {
+        server.outcomes_expire_at = Some(server.now + server.options.election_timeout);
         server.forget_peer_fetches();
         for reader in self.reads.into_readers() {
             server.answer_read(reader, Err(ReadError::NotLeader { leader: None }));
@@ -94,9 +94,9 @@ impl Leader {
         entries: BlockBuilder,
     ) -> Result<EntryId, ProposeError> {
         // A leadership transfer blocks proposals only once the successor has answered that it can lead, which
-        // sets `lapses_at`. So an unreachable successor does not block proposals.
-        if let Some(Transfer { to, lapses_at: Some(_), .. }) = self.transfer {
-            return Err(ProposeError::HandingOver { to });
+        // sets `expires_at`. So an unreachable successor does not block proposals.
+        if let Some(Transfer { to, expires_at: Some(_), .. }) = self.transfer {
+            return Err(ProposeError::Transferring { to });
         }
         let (uncommitted, limit) = (self.admission.bytes(), server.options.max_uncommitted_bytes);
         if uncommitted > 0 && uncommitted + entries.encoded_bytes() > limit {
@@ -129,7 +129,7 @@ impl Leader {
         self.replicate(server);
         self.confirm_reads(server);
         self.schedule_announcement(server);
-        self.hand_over(server);
+        self.send_timeout_now_if_ready(server);
     }
 
     /// Schedules a `Committed` message for followers that have all entries, but not the newest commit index.

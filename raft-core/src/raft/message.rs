@@ -206,7 +206,7 @@ pub struct HeartbeatResponse {
     /// promise about votes, so the follower sets it even if leases are disabled. The leader calculates the
     /// round-trip time from this value.
     pub answers: Time,
-    /// The send time on the follower's clock, from which the leader calculates [`TimeoutNow::lapses_at`].
+    /// The send time on the follower's clock, from which the leader calculates [`TimeoutNow::expires_at`].
     pub clock: Time,
     /// Whether the follower would campaign if it received [`TimeoutNow`]. True only if the follower is a
     /// voter, its log has lost no entries, and its disk keeps up with the writes.
@@ -237,7 +237,7 @@ pub struct TimeoutNow {
     pub term: Term,
     /// When this message expires, on the receiver's clock. The message has expired by the time the leader
     /// gives up the leadership transfer, so a delayed message cannot start an election afterwards.
-    pub lapses_at: Time,
+    pub expires_at: Time,
 }
 
 /// How a leader proves that it still leads, before it serves a linearizable read.

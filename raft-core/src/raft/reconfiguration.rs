@@ -26,7 +26,7 @@ impl Leader {
         changes: &[MemberChange],
     ) -> Result<EntryId, ProposeError> {
         if let Some(transfer) = self.transfer {
-            return Err(ProposeError::HandingOver { to: transfer.to });
+            return Err(ProposeError::Transferring { to: transfer.to });
         }
         let too_early = ProposeError::Change(ChangeError::TooEarly);
         let Some(latest) = server.history.latest() else { return Err(too_early) };
@@ -97,7 +97,7 @@ impl Leader {
             let next = latest.after_joint();
             self.append_configuration(server, next);
         } else if !latest.quorum().contains(server.id) {
-            self.hand_over_if_necessary(server);
+            self.transfer_if_necessary(server);
         } else if self.transfer.is_none() {
             self.promote(server);
         }

@@ -71,7 +71,7 @@ pub(super) struct Server {
     pub(super) bound_until: Time,
     /// The time at which this node, having lost leadership, fails its pending proposals with `Unknown`.
     /// `None` if the node leads, or has not led since it started.
-    pub(super) outcomes_lapse_at: Option<Time>,
+    pub(super) outcomes_expire_at: Option<Time>,
     pub(super) effects: Vec<Effect>,
     pub(super) halted: bool,
 }

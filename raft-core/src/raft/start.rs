@@ -84,7 +84,7 @@ impl Raft {
             election_timer: ElectionTimer::at(now),
             leader_contact: None,
             bound_until,
-            outcomes_lapse_at: None,
+            outcomes_expire_at: None,
             effects: Vec::new(),
             halted: false,
             options,

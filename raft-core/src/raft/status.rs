@@ -93,13 +93,13 @@ impl Raft {
     /// partition can last for hours. A leader that steps down for another reason waits for one election
     /// timeout, because it usually learns the outcomes from the next leader.
     #[must_use]
-    pub const fn outcomes_lapse_at(&self) -> Option<Time> {
-        self.server.outcomes_lapse_at
+    pub const fn outcomes_expire_at(&self) -> Option<Time> {
+        self.server.outcomes_expire_at
     }
 
     /// The successor, if this node leads and is transferring leadership.
     #[must_use]
-    pub fn handing_over_to(&self) -> Option<NodeId> {
+    pub fn transferring_to(&self) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         leader.transfer.map(|transfer| transfer.to)
     }

@@ -423,7 +423,7 @@ fn a_node_with_a_damaged_entry_is_no_successor() {
         Message::AppendEntriesResponse(AppendEntriesResponse { term, outcome, hole, read_seq, sent_at }),
     );
     node.receives(3, declining_answer(2));
-    assert_eq!(node.hands_over_to(None), Ok(id(2)));
+    assert_eq!(node.transfers_to(None), Ok(id(2)));
 }
 
 /// A node refuses to start if its stored current term is earlier than the term of an entry that it has
@@ -460,7 +460,7 @@ fn led_by_the_only_complete_log() -> Network {
 #[test]
 fn an_operator_cannot_depose_the_only_node_that_can_lead() {
     let mut net = led_by_the_only_complete_log();
-    net.node(1).hands_over_to(Some(2)).unwrap();
+    net.node(1).transfers_to(Some(2)).unwrap();
     net.heartbeats(1, 30);
     assert_eq!((net.node(1).role(), net.node(1).term()), (RoleName::Leader, 2));
 }
@@ -469,10 +469,10 @@ fn an_operator_cannot_depose_the_only_node_that_can_lead() {
 /// and cannot win an election, so the leader keeps its leadership. The leader takes a snapshot, which
 /// replaces the damaged entry, and sends the snapshot to the follower.
 #[test]
-fn a_leader_with_a_damaged_applied_entry_leads_on_and_heals_by_a_snapshot() {
+fn a_leader_with_a_damaged_applied_entry_leads_on_and_repairs_it_by_a_snapshot() {
     let mut net = led_by_the_only_complete_log();
     assert_eq!(net.node(1).raft.status().first_hole, Some(LogIndex(4)));
-    assert_eq!((net.node(1).role(), net.node(1).raft.handing_over_to()), (RoleName::Leader, None));
+    assert_eq!((net.node(1).role(), net.node(1).raft.transferring_to()), (RoleName::Leader, None));
     net.node(1).takes_snapshot();
     net.heartbeats(1, 2);
     assert_eq!(net.node(1).wants_to_send_snapshots_to(), [2]);

@@ -501,7 +501,7 @@ fn proposals_of_a_deposed_leader_whose_disk_hangs_end_with_an_unknown_outcome() 
 /// If a leader finds damage in an entry that it has already applied, it takes a snapshot and removes the
 /// entry from its log. A follower that lacks the entry gets the snapshot instead.
 #[test]
-fn a_leader_takes_a_snapshot_to_heal_a_damaged_entry_that_it_has_applied() {
+fn a_leader_takes_a_snapshot_to_repair_a_damaged_entry_that_it_has_applied() {
     let options = Options { cache_bytes: 0, ..options() };
     let mut cluster = Network::with_settings(3, Settings { options, ..Settings::default() });
     cluster.elect(1);
@@ -523,7 +523,7 @@ fn a_leader_takes_a_snapshot_to_heal_a_damaged_entry_that_it_has_applied() {
 
 /// Node 3 needs a snapshot twice, because the leader finds a second damaged entry soon after the first one.
 #[test]
-fn a_second_damaged_entry_is_healed_within_a_few_election_timeouts() {
+fn a_second_damaged_entry_is_repaired_within_a_few_election_timeouts() {
     let options = Options { cache_bytes: 0, ..options() };
     let mut cluster = Network::with_settings(3, Settings { options, ..Settings::default() });
     cluster.elect(1);
@@ -533,7 +533,7 @@ fn a_second_damaged_entry_is_healed_within_a_few_election_timeouts() {
             cluster.node(1).proposes(command);
             cluster.deliver();
         }
-        assert_eq!(cluster.node(1).applied(), hole + 1, "a snapshot heals only applied entries");
+        assert_eq!(cluster.node(1).applied(), hole + 1, "a snapshot repairs only applied entries");
         assert!(cluster.node(1).log.damage(LogIndex(hole)));
         cluster.heal();
         cluster.isolate(2);

@@ -147,9 +147,9 @@ const CASES: [Case; 24] = [
             peer.is_asked_to_read();
         })
     }),
-    ("hands over", || {
+    ("transfers leadership", || {
         with(leading(), |peer| {
-            peer.hands_over_to(Some(3)).unwrap();
+            peer.transfers_to(Some(3)).unwrap();
         })
     }),
     ("adds a member", || {

@@ -77,7 +77,7 @@ fn without_the_option_there_is_no_lease() {
 fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
     let mut node = leader_with_lease();
     hears_from_2(&mut node);
-    node.hands_over_to(Some(2)).unwrap();
+    node.transfers_to(Some(2)).unwrap();
     hears_from_2(&mut node);
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!(node.outcome(read), None);
@@ -85,7 +85,7 @@ fn a_lease_is_off_for_the_rest_of_the_term_after_a_transfer() {
         node.receives(3, heartbeat_answer(2, 1));
         hears_from_2(&mut node);
     }
-    assert_eq!(node.raft.handing_over_to(), None, "the leader has given up the transfer");
+    assert_eq!(node.raft.transferring_to(), None, "the leader has given up the transfer");
     let read = node.is_asked_to_read_by(ReadProof::Lease);
     assert_eq!((node.role(), node.outcome(read)), (RoleName::Leader, None));
 }
@@ -220,7 +220,7 @@ fn followers_serve_reads_before_and_after_a_transfer() {
         net.deliver();
         assert!(matches!(net.node(leader).outcome(read), Some(Ok(_))));
         let previous = net.node(2).leader().expect("the cluster has a leader");
-        let now_leads = net.node(previous).hands_over_to(Some(leader));
+        let now_leads = net.node(previous).transfers_to(Some(leader));
         assert_eq!(now_leads, Ok(id(leader)));
         net.deliver();
         assert!(!net.node(previous).sent_to(leader).iter().any(is_order));
@@ -235,7 +235,7 @@ fn a_leader_elected_by_a_transfer_has_a_lease() {
     let mut net = Network::with_options(&leased(), &[&[1], &[1], &[1]]);
     net.elect(1);
     net.heartbeats(1, 2);
-    net.node(1).hands_over_to(Some(2)).unwrap();
+    net.node(1).transfers_to(Some(2)).unwrap();
     net.deliver();
     assert_eq!(net.node(2).role(), RoleName::Leader);
     net.heartbeats(2, 1);
@@ -255,7 +255,7 @@ fn an_order_of_an_earlier_term_cannot_make_a_lease_stale() {
     let mut net = Network::with_options(&leased(), &[&[1], &[1], &[1]]);
     net.elect(1);
     net.heartbeats(1, 2);
-    net.node(1).hands_over_to(Some(3)).unwrap();
+    net.node(1).transfers_to(Some(3)).unwrap();
     net.converse(1, 2);
     net.deliver_one();
     net.deliver_one();

@@ -194,10 +194,10 @@ fn a_paused_leader_does_not_treat_its_disk_as_stuck() {
     net.time_passes(ELECTION_TIMEOUT + Duration::from_millis(50));
     net.deliver();
     net.node(1).timer_looks();
-    assert_eq!(net.node(1).raft.handing_over_to(), None);
+    assert_eq!(net.node(1).raft.transferring_to(), None);
     net.node(1).disk_recovers();
     net.heartbeats(1, 2);
-    assert_eq!((net.node(1).role(), net.node(1).raft.handing_over_to()), (RoleName::Leader, None));
+    assert_eq!((net.node(1).role(), net.node(1).raft.transferring_to()), (RoleName::Leader, None));
 }
 
 /// If the disk of a candidate hangs, its new term is not durable. The candidate sends this term to no other
@@ -208,7 +208,7 @@ fn a_term_that_is_not_durable_deposes_no_leader() {
     net.elect(1);
     net.heartbeats(1, 2);
     net.node(5).disk_stalls();
-    net.node(1).hands_over_to(Some(5)).unwrap();
+    net.node(1).transfers_to(Some(5)).unwrap();
     net.deliver();
     assert_eq!((net.node(5).role(), net.node(5).term()), (RoleName::Candidate, 3));
     net.heartbeats(1, 8);

@@ -463,7 +463,7 @@ fn a_new_voter_becomes_leader_only_after_it_knows_of_its_promotion() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
     node.changes_members(&[put(4, Voter)]).unwrap();
-    assert_eq!(node.hands_over_to(Some(4)), Ok(id(4)));
+    assert_eq!(node.transfers_to(Some(4)), Ok(id(4)));
     node.receives(4, heartbeat_answer(2, 0));
     node.receives(4, matched(2, 2));
     assert!(!node.sent_to(4).iter().any(is_order));
@@ -482,7 +482,7 @@ fn a_node_that_is_about_to_lose_its_vote_is_no_successor() {
     node.changes_members(&[remove(2), put(3, Learner)]).unwrap();
     for (to, allowed) in [(2, false), (3, false), (4, true)] {
         let refused = Err(TransferError::NotVoter { to: id(to) });
-        assert_eq!(node.hands_over_to(Some(to)), if allowed { Ok(id(to)) } else { refused });
+        assert_eq!(node.transfers_to(Some(to)), if allowed { Ok(id(to)) } else { refused });
     }
 }
 
@@ -513,12 +513,12 @@ fn a_successor_requests_votes_from_the_newest_configuration() {
 #[test]
 fn a_change_waits_for_a_transfer_and_the_next_leader_completes_a_running_change() {
     let mut net = cluster(3, 4);
-    net.node(1).hands_over_to(Some(2)).unwrap();
-    assert_eq!(net.node(1).changes_members(&[put(4, Voter)]), Err(ProposeError::HandingOver { to: id(2) }));
+    net.node(1).transfers_to(Some(2)).unwrap();
+    assert_eq!(net.node(1).changes_members(&[put(4, Voter)]), Err(ProposeError::Transferring { to: id(2) }));
     net.deliver();
     assert_eq!(net.node(2).role(), RoleName::Leader);
     net.node(2).changes_members(&[put(4, Voter), remove(1)]).unwrap();
-    assert_eq!(net.node(2).hands_over_to(Some(3)), Ok(id(3)));
+    assert_eq!(net.node(2).transfers_to(Some(3)), Ok(id(3)));
     net.deliver();
     net.time_passes(HEARTBEAT);
     let leader = net.run_until_a_leader_emerges();

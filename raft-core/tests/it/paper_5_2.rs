@@ -211,7 +211,7 @@ fn each_campaign_draws_a_new_random_election_timeout() {
             node.times_out();
             // The election timer first fires one heartbeat interval before the campaign starts. Add that
             // interval to get the full timeout.
-            let timeout = node.raft.election_timer_rings_at().saturating_since(node.now) + HEARTBEAT;
+            let timeout = node.raft.election_timer_expires_at().saturating_since(node.now) + HEARTBEAT;
             assert!((ELECTION_TIMEOUT..ELECTION_TIMEOUT * 2).contains(&timeout), "{timeout:?}");
             assert!(node.now > before);
             drawn.insert(timeout);

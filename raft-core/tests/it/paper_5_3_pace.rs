@@ -465,7 +465,7 @@ fn an_unreadable_entry_is_not_sent_and_the_leader_transfers_leadership() {
     node.step(Input::LogRead { id: request.id, answer });
     assert_eq!(node.appends_to(2), []);
     node.heartbeats();
-    assert!(node.raft.handing_over_to().is_some());
+    assert!(node.raft.transferring_to().is_some());
 }
 
 /// The only node of a cluster stops if it cannot read an entry that it must apply, because no other node can
@@ -522,7 +522,7 @@ fn a_node_that_returns_after_an_election_gets_what_it_lacks() {
         net.deliver();
     }
     net.heartbeats(1, 2);
-    net.node(1).hands_over_to(Some(2)).unwrap();
+    net.node(1).transfers_to(Some(2)).unwrap();
     net.deliver();
     net.heartbeats(2, 8);
     (1..=2).for_each(|number| net.node(number).takes_snapshot());

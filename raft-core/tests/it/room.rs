@@ -54,6 +54,6 @@ fn a_successor_with_room_comes_first() {
         net.elect(1);
         net.node(full).step(Input::DiskFull(true));
         net.heartbeats(1, 2);
-        assert_eq!(net.node(1).hands_over_to(None).map(|id| id.get()), Ok(other));
+        assert_eq!(net.node(1).transfers_to(None).map(|id| id.get()), Ok(other));
     }
 }

@@ -148,5 +148,5 @@ fn a_store_that_loses_the_old_snapshot_when_a_new_one_fails_is_rejected() {
 
 #[test]
 fn a_store_that_loads_a_damaged_snapshot_is_rejected() {
-    rejected(Bug::LoadsRotten, SnapshotSentence::SetAside);
+    rejected(Bug::LoadsDamaged, SnapshotSentence::SetAside);
 }

@@ -262,7 +262,7 @@ pub(crate) const fn voting_answer(term: u64, least: EntryId) -> Message {
 
 /// The TimeoutNow with which the leader of `term` orders a node to campaign at once. It never expires.
 pub(crate) const fn timeout_now(term: u64) -> Message {
-    Message::TimeoutNow(TimeoutNow { term: Term(term), lapses_at: Time::MAX })
+    Message::TimeoutNow(TimeoutNow { term: Term(term), expires_at: Time::MAX })
 }
 
 /// Whether `message` is a TimeoutNow.

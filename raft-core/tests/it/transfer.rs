@@ -15,7 +15,7 @@ fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
     let mut net = Network::of(3);
     net.elect(1);
     net.node(1).proposes("x").unwrap();
-    assert_eq!(net.node(1).hands_over_to(Some(3)), Ok(id(3)));
+    assert_eq!(net.node(1).transfers_to(Some(3)), Ok(id(3)));
     net.deliver();
     assert_eq!((net.node(3).role(), net.node(1).role()), (RoleName::Leader, RoleName::Follower));
     assert_eq!(net.node(3).log(), [1, 2, 2, 3]);
@@ -27,7 +27,7 @@ fn the_chosen_node_becomes_leader_once_it_has_all_entries() {
 fn a_successor_that_lacks_entries_is_not_ordered_yet() {
     let mut node = Peer::with_log(&[1]).elected();
     node.proposes("x").unwrap();
-    node.hands_over_to(Some(2)).unwrap();
+    node.transfers_to(Some(2)).unwrap();
     node.receives(2, heartbeat_answer(2, 0));
     node.receives(2, matched(2, 2));
     assert!(!node.sent_to(2).iter().any(is_order));
@@ -41,10 +41,10 @@ fn a_successor_that_lacks_entries_is_not_ordered_yet() {
 fn a_transfer_that_fails_is_given_up_after_an_election_timeout() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
-    node.hands_over_to(Some(2)).unwrap();
+    node.transfers_to(Some(2)).unwrap();
     node.receives(2, heartbeat_answer(2, 0));
-    assert_eq!(node.proposes("x"), Err(ProposeError::HandingOver { to: id(2) }));
-    assert_eq!(node.hands_over_to(Some(3)), Err(TransferError::InProgress { to: id(2) }));
+    assert_eq!(node.proposes("x"), Err(ProposeError::Transferring { to: id(2) }));
+    assert_eq!(node.transfers_to(Some(3)), Err(TransferError::InProgress { to: id(2) }));
     let mut orders = 0;
     for _ in 0..ELECTION_TIMEOUT.as_millis() / HEARTBEAT.as_millis() + 1 {
         node.time_passes(HEARTBEAT);
@@ -62,14 +62,14 @@ fn a_transfer_that_fails_is_given_up_after_an_election_timeout() {
 fn a_transfer_goes_to_another_voter_only() {
     let configuration = members(&[(1, Voter), (2, Voter), (3, Learner)]);
     let mut node = Peer::member_of(&configuration, &[1]).elected();
-    assert_eq!(node.hands_over_to(Some(3)), Err(TransferError::NotVoter { to: id(3) }));
-    assert_eq!(node.hands_over_to(Some(9)), Err(TransferError::NotVoter { to: id(9) }));
-    assert_eq!(node.hands_over_to(Some(1)), Err(TransferError::LeadsAlready { id: id(1) }));
+    assert_eq!(node.transfers_to(Some(3)), Err(TransferError::NotVoter { to: id(3) }));
+    assert_eq!(node.transfers_to(Some(9)), Err(TransferError::NotVoter { to: id(9) }));
+    assert_eq!(node.transfers_to(Some(1)), Err(TransferError::LeadsAlready { id: id(1) }));
     let mut follower = Peer::with_log(&[1]).following_2_in(2);
-    assert_eq!(follower.hands_over_to(None), Err(TransferError::NotLeader { leader: Some(id(2)) }));
+    assert_eq!(follower.transfers_to(None), Err(TransferError::NotLeader { leader: Some(id(2)) }));
     let mut alone = Peer::member_of(&voters([1]), &[1]);
     alone.times_out();
-    assert_eq!(alone.hands_over_to(None), Err(TransferError::NoSuccessor));
+    assert_eq!(alone.transfers_to(None), Err(TransferError::NoSuccessor));
 }
 
 /// If the operator chooses no successor, the leader selects the node with the most complete log among those
@@ -79,7 +79,7 @@ fn the_default_successor_is_reachable_and_has_the_longest_log() {
     let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
     node.receives(3, matched(2, 2));
     node.receives(4, matched(2, 1));
-    assert_eq!(node.hands_over_to(None), Ok(id(3)));
+    assert_eq!(node.transfers_to(None), Ok(id(3)));
     let mut node = Peer::member_of(&voters(1..=5), &[1]).elected();
     node.receives(3, matched(2, 2));
     for _ in 0..20 {
@@ -88,7 +88,7 @@ fn the_default_successor_is_reachable_and_has_the_longest_log() {
         node.receives(4, matched(2, 1));
         node.receives(5, heartbeat_answer(2, 0));
     }
-    assert_eq!(node.hands_over_to(None), Ok(id(4)), "node 3 has not answered recently");
+    assert_eq!(node.transfers_to(None), Ok(id(4)), "node 3 has not answered recently");
 }
 
 /// Regression test for etcd#13527 and hashicorp#503: a leader whose disk hangs transfers leadership.
@@ -175,13 +175,13 @@ fn a_transfer_to_a_node_that_crashes_is_given_up() {
     net.elect(1);
     net.heartbeats(1, 1);
     net.crash(3);
-    assert_eq!(net.node(1).hands_over_to(Some(3)), Ok(id(3)), "node 3 has answered recently");
+    assert_eq!(net.node(1).transfers_to(Some(3)), Ok(id(3)), "node 3 has answered recently");
     net.node(1).proposes("x").unwrap();
     net.heartbeats(1, 6);
-    assert_eq!((net.node(1).role(), net.node(1).raft.handing_over_to()), (RoleName::Leader, None));
+    assert_eq!((net.node(1).role(), net.node(1).raft.transferring_to()), (RoleName::Leader, None));
     assert_eq!(net.node(1).commit(), 3);
     assert_eq!(
-        net.node(1).hands_over_to(Some(2)),
+        net.node(1).transfers_to(Some(2)),
         Ok(id(2)),
         "another transfer can start (SecondTransferToAnotherNode)"
     );
@@ -199,7 +199,7 @@ fn a_late_order_to_campaign_is_ignored() {
     let mut net = Network::of(3);
     net.elect(1);
     net.heartbeats(1, 1);
-    net.node(1).hands_over_to(Some(3)).unwrap();
+    net.node(1).transfers_to(Some(3)).unwrap();
     net.deliver_one();
     net.deliver_one();
     let late = net.node(1).sent_to(3);
@@ -255,7 +255,7 @@ fn a_leader_with_a_full_disk_tries_its_successors_in_turn() {
         node.step(Input::DiskFull(true));
         node.time_passes(HEARTBEAT);
         node.heartbeats();
-        tried.push(node.raft.handing_over_to().map_or(0, |id| id.get()));
+        tried.push(node.raft.transferring_to().map_or(0, |id| id.get()));
     }
     tried.dedup();
     assert_eq!(tried, [3, 0, 2, 0]);
@@ -289,7 +289,7 @@ fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
         (2..=3).for_each(|peer| node.receives(peer, matched(2, 3)));
         node.time_passes(HEARTBEAT);
         node.heartbeats();
-        tried.extend(node.raft.handing_over_to());
+        tried.extend(node.raft.transferring_to());
     }
     tried
 }
@@ -300,11 +300,11 @@ fn successors_of_a_stuck_leader(least: EntryId) -> Vec<NodeId> {
 fn proposals_are_accepted_until_the_successor_has_answered() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
-    node.hands_over_to(Some(3)).unwrap();
-    assert_eq!(node.raft.handing_over_to(), Some(id(3)));
+    node.transfers_to(Some(3)).unwrap();
+    assert_eq!(node.raft.transferring_to(), Some(id(3)));
     assert!(node.proposes("x").is_ok());
     node.receives(3, heartbeat_answer(2, 0));
-    assert_eq!(node.proposes("y"), Err(ProposeError::HandingOver { to: id(3) }));
+    assert_eq!(node.proposes("y"), Err(ProposeError::Transferring { to: id(3) }));
 }
 
 /// After a failed transfer, a new transfer can select the same node again.
@@ -314,13 +314,13 @@ fn a_failed_transfer_does_not_prevent_the_next_one() {
     net.elect(1);
     net.heartbeats(1, 2);
     net.isolate(3);
-    net.node(1).hands_over_to(Some(3)).unwrap();
+    net.node(1).transfers_to(Some(3)).unwrap();
     net.heartbeats(1, 7);
     net.heal();
     net.heartbeats(1, 2);
     net.crash(2);
     net.heartbeats(1, 6);
-    assert_eq!(net.node(1).hands_over_to(None), Ok(id(3)));
+    assert_eq!(net.node(1).transfers_to(None), Ok(id(3)));
 }
 
 /// Regression test for openraft#1747: a leader serves reads during a transfer. The reads do not delay the
@@ -331,13 +331,13 @@ fn reads_are_served_during_a_transfer_and_do_not_delay_its_end() {
     net.elect(1);
     net.heartbeats(1, 1);
     net.cut(1, 3);
-    net.node(1).hands_over_to(Some(3)).unwrap();
+    net.node(1).transfers_to(Some(3)).unwrap();
     for _ in 0..6 {
         let read = net.node(1).is_asked_to_read();
         net.heartbeats(1, 1);
         assert!(matches!(net.node(1).outcome(read), Some(Ok(_))));
     }
-    assert_eq!(net.node(1).raft.handing_over_to(), None);
+    assert_eq!(net.node(1).raft.transferring_to(), None);
     assert!(net.node(1).proposes("x").is_ok());
 }
 
@@ -347,9 +347,9 @@ fn reads_are_served_during_a_transfer_and_do_not_delay_its_end() {
 fn a_transfer_ends_with_the_leadership() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 1));
-    node.hands_over_to(Some(2)).unwrap();
+    node.transfers_to(Some(2)).unwrap();
     node.receives(3, heartbeat_answer(3, 0));
-    assert_eq!((node.role(), node.raft.handing_over_to()), (RoleName::Follower, None));
+    assert_eq!((node.role(), node.raft.transferring_to()), (RoleName::Follower, None));
     node.time_passes(ELECTION_TIMEOUT);
     let mut node = node.elected();
     assert!(node.proposes("x").is_ok());
@@ -370,7 +370,7 @@ fn a_successor_that_needs_a_snapshot_gets_it_first() {
     net.heal();
     net.heartbeats(1, 2);
     assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
-    net.node(1).hands_over_to(Some(3)).unwrap();
+    net.node(1).transfers_to(Some(3)).unwrap();
     net.deliver();
     assert_eq!(net.node(1).role(), RoleName::Leader);
     net.transfer_snapshot(1, 3);
@@ -386,7 +386,7 @@ fn proposals_before_a_transfer_survive_it() {
     net.elect(1);
     net.heartbeats(1, 1);
     net.node(1).proposes_all(&["a", "b", "c"]).unwrap();
-    net.node(1).hands_over_to(Some(4)).unwrap();
+    net.node(1).transfers_to(Some(4)).unwrap();
     net.converse(1, 4);
     net.lose_messages();
     net.isolate(1);
@@ -404,7 +404,7 @@ fn proposals_are_accepted_after_a_successor_has_declined() {
     let mut node = Peer::with_log(&[1]).elected();
     node.receives(2, matched(2, 2));
     node.receives(3, matched(2, 2));
-    node.hands_over_to(Some(3)).unwrap();
+    node.transfers_to(Some(3)).unwrap();
     node.receives(3, declining_answer(2));
     assert!(node.proposes("x").is_ok());
 }

@@ -54,7 +54,7 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
             Append(1, 30), Settle, Prepare(9), Append(2, 9000), Settle,
         ]),
         ("damaged payloads that are filled", &[
-            Vote, Append(3, 30), Settle, Append(2, 50), Settle, Rot(3), Mend, Append(1, 30), Settle, Rot(1), Rot(5),
+            Vote, Append(3, 30), Settle, Append(2, 50), Settle, Rot(3), Repair, Append(1, 30), Settle, Rot(1), Rot(5),
             Reopen, Vote, Append(1, 30),
         ]),
         ("damaged batches that are filled", &[
@@ -193,7 +193,7 @@ fn check_damage_to_one_copy(world: &World, left: &SimFs, slot: usize) -> Checked
         Err(OpenError::MetadataDamaged { .. }) if world.has_pending_writes() => Ok(()),
         Err(error) => Err(format!("slot {slot} is damaged: {error}")),
         Ok(mut opening) => {
-            world.mend(&mut opening)?;
+            world.repair(&mut opening)?;
             let found = contents(&opening.log, &opening.opened.recovered)?;
             world.judge(found).map(drop).map_err(|found| format!("slot {slot} is damaged: {found}"))
         }

@@ -30,7 +30,7 @@ pub(crate) enum Step {
     /// is `true` for the tables, and `false` for the header.
     RotBatch(u64, bool),
     /// Reads all entries, and repairs the damaged ones with `Write::fill`.
-    Mend,
+    Repair,
     /// Rewrites the last `n` entries with `Write::fill`, whether they are damaged or not.
     Fill(u64),
     /// Calls `SegmentedLog::prepare` the given number of times, which removes old segments and creates the

@@ -247,7 +247,7 @@ impl World {
         (self.log, self.reports_full) = (None, false);
         let mut opening =
             open_log(&self.fs, Path::new(DIR), &self.options, &snapshot(self.floor)).map_err(show)?;
-        self.mend(&mut opening)?;
+        self.repair(&mut opening)?;
         let found = contents(&opening.log, &opening.opened.recovered)?;
         self.compacted = self.compacted.max(self.floor.index);
         self.states = vec![self.judge(found)?];
@@ -257,7 +257,7 @@ impl World {
 
     /// Replaces damaged entries by intact copies, as a Raft node does after it has received the copies from
     /// another node.
-    pub(crate) fn mend(&self, opening: &mut Opening<SimFs>) -> Checked {
+    pub(crate) fn repair(&self, opening: &mut Opening<SimFs>) -> Checked {
         let known: Vec<_> = self.states.iter().flat_map(|state| &state.entries).collect();
         let last = known.iter().map(|entry| entry.id.index).max().unwrap_or_default();
         let mut from = LogIndex(1);
@@ -276,11 +276,11 @@ impl World {
                 Err(ReadFailure::Damaged { index, .. }) if self.is_damaged => index,
                 Err(failure) => return Err(format!("{failure:?}")),
             };
-            let is_mended = known.iter().find(|entry| entry.id.index == index).is_some_and(|entry| {
+            let is_repaired = known.iter().find(|entry| entry.id.index == index).is_some_and(|entry| {
                 opening.log.submit(Write { fill: vec![block_of(entry)].into(), ..Write::default() });
                 matches!(opening.run()[..], [LogEvent::Durable(_)])
             });
-            if !is_mended {
+            if !is_repaired {
                 return Err(format!("entry {index} cannot be filled"));
             }
         }
@@ -312,10 +312,10 @@ impl World {
                     _ => payload,
                 })?;
             }
-            Step::Mend => {
+            Step::Repair => {
                 self.settle()?;
                 let mut opening = self.log.take().expect("open");
-                self.mend(&mut opening)?;
+                self.repair(&mut opening)?;
                 self.log = Some(opening);
             }
             Step::Fill(count) => {

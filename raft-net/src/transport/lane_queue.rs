@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     fn small(term: u64) -> Message {
-        Message::TimeoutNow(TimeoutNow { term: Term(term), lapses_at: Time::ZERO })
+        Message::TimeoutNow(TimeoutNow { term: Term(term), expires_at: Time::ZERO })
     }
 
     fn large(payload_bytes: usize) -> Message {

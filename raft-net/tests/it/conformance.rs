@@ -62,7 +62,7 @@ impl TransportHarness for NetHarness<'_> {
     fn set_link(&mut self, one: u64, other: u64, whole: bool) {
         for number in [one, other] {
             match whole {
-                true => self.wires.mend(&format!("n{number}:1")),
+                true => self.wires.repair(&format!("n{number}:1")),
                 false => self.wires.cut(&format!("n{number}:1")),
             }
         }

@@ -65,7 +65,7 @@ async fn a_broken_connection_is_reported_and_restored() {
         assert_eq!(one.transport.send(id(2), heartbeat(2)), Err(SendError::Unavailable { to: id(2) }));
         two.send(1, heartbeat(3));
         assert_eq!(one.message().await, (2, heartbeat(3)), "the other direction is not affected");
-        wires.mend("n2:1");
+        wires.repair("n2:1");
         one.reach(2, &mut two, heartbeat(10 + round)).await;
     }
 }
@@ -103,7 +103,7 @@ async fn a_successful_connection_resets_the_backoff() {
     one.reach(2, &mut two, heartbeat(1)).await;
     wires.cut("n2:1");
     one.unreachable(2).await;
-    wires.mend("n2:1");
+    wires.repair("n2:1");
     let broken = Instant::now();
     one.reach(2, &mut two, heartbeat(2)).await;
     let shortest = options().backoff.shortest;

@@ -354,7 +354,7 @@ async fn a_receiver_that_is_not_ready_after_an_interruption_gets_the_offer_again
     wires.cut("n2:1");
     assert!(!received(&mut two).await);
     tokio::time::sleep(options().stall_timeout / 2).await;
-    wires.mend("n2:1");
+    wires.repair("n2:1");
     let (transfer, _) = offered(&mut two, 1).await;
     two.transport.refuse_snapshot(transfer);
     let (transfer, again) = offered(&mut two, 1).await;

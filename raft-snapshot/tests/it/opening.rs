@@ -60,7 +60,7 @@ fn a_damaged_newest_snapshot_is_renamed_and_the_older_one_is_used() {
 }
 
 #[test]
-fn look_changes_nothing_and_mend_cleans_up() {
+fn look_changes_nothing_and_repair_cleans_up() {
     let fs = disk_with(&[10, 20, 30]);
     corrupt(&fs, 20);
     corrupt(&fs, 30);
@@ -89,7 +89,7 @@ fn look_changes_nothing_and_mend_cleans_up() {
     assert!(fs.operation_log()[start as usize..].iter().all(|operation| is_sync(operation.kind)));
 
     let findings = SnapshotFiles::look(DIR.as_ref(), fs, SMALL).unwrap();
-    let (_files, report) = findings.mend(std::sync::Arc::new(|_| {}));
+    let (_files, report) = findings.repair(std::sync::Arc::new(|_| {}));
     assert_eq!((report.damaged.len(), report.removed.len(), report.refused.len()), (2, 1, 0));
     assert!(report.damaged.iter().all(|damaged| damaged.set_aside.is_some()));
 }

@@ -72,7 +72,7 @@ async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
     let refused = loop {
         other_client.write_all(&again).await.unwrap();
         let refused = reply(&mut other_client).await.result;
-        if refused != Err(Refusal::NotApplied(Reason::HandingOver)) {
+        if refused != Err(Refusal::NotApplied(Reason::Transferring)) {
             break refused;
         }
     };

@@ -30,7 +30,7 @@ impl ElectionTimer {
     pub(in crate::raft) fn started(now: Time, options: &Options, rng: &mut Rng) -> Self {
         let spread = u64::try_from(options.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         let jitter = Duration::from_nanos(rng.below(spread));
-        // The first stage is one heartbeat interval shorter, because `has_run_out` adds that interval as the
+        // The first stage is one heartbeat interval shorter, because `has_expired` adds that interval as the
         // second stage. `Options::validate` limits the interval, so the subtraction cannot underflow.
         let until_warning = options.election_timeout - options.heartbeat_interval + jitter;
         Self { expires_at: now + until_warning, has_warned: false }
@@ -49,7 +49,7 @@ impl ElectionTimer {
 
     /// Returns whether the node must campaign now. At the first expiry, this method returns false and extends
     /// the timer by one heartbeat interval.
-    pub(in crate::raft) fn has_run_out(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
+    pub(in crate::raft) fn has_expired(&mut self, now: Time, heartbeat_interval: Duration) -> bool {
         if now < self.expires_at {
             return false;
         }
@@ -74,9 +74,9 @@ mod tests {
             let on_time = timer.expires_at() + heartbeat;
             assert!(Time::ZERO + timeout <= on_time && on_time < Time::ZERO + timeout * 2);
             let late = Time::ZERO + timeout * 9;
-            assert!(!timer.has_run_out(late, heartbeat));
-            assert!(!timer.has_run_out(late, heartbeat));
-            assert!(timer.has_run_out(late + heartbeat, heartbeat));
+            assert!(!timer.has_expired(late, heartbeat));
+            assert!(!timer.has_expired(late, heartbeat));
+            assert!(timer.has_expired(late + heartbeat, heartbeat));
         }
     }
 }

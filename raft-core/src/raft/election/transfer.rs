@@ -31,7 +31,7 @@ pub(in crate::raft) struct Transfer {
     pub(in crate::raft) until: Time,
     /// When the `TimeoutNow` message expires, on the successor's clock. `None` until the successor has
     /// answered that it can lead.
-    pub(in crate::raft) lapses_at: Option<Time>,
+    pub(in crate::raft) expires_at: Option<Time>,
     /// Whether the leader has sent `TimeoutNow` to the successor since the last heartbeat.
     pub(in crate::raft) ordered: bool,
 }
@@ -55,9 +55,9 @@ impl Leader {
             None => self.best_successor(server, |_| true).ok_or(TransferError::NoSuccessor)?,
         };
         let until = server.now + server.options.election_timeout;
-        self.transfer = Some(Transfer { to, until, lapses_at: None, ordered: false });
+        self.transfer = Some(Transfer { to, until, expires_at: None, ordered: false });
         // The answer to this heartbeat contains a reading of the successor's clock. The leader needs that
-        // reading to calculate `lapses_at`, the expiry time of its `TimeoutNow` message.
+        // reading to calculate `expires_at`, the expiry time of its `TimeoutNow` message.
         server.send(to, self.heartbeat(server));
         Ok(to)
     }
@@ -94,7 +94,7 @@ impl Leader {
     /// Records the state that a peer reports with a heartbeat response. If the peer is the successor, this
     /// method also sets the expiry time of the `TimeoutNow` message.
     ///
-    /// Invariant (order-lapses): a `TimeoutNow` message has expired by the time the leader gives up the
+    /// Invariant (order-expires): a `TimeoutNow` message has expired by the time the leader gives up the
     /// transfer. The expiry time is on the successor's clock: `response.clock` plus the time left for the
     /// transfer. `response.clock` is already slightly old when it arrives, so the message expires a little
     /// before the leader gives up.
@@ -112,14 +112,14 @@ impl Leader {
             && transfer.to == from
             && response.can_lead
         {
-            let lapses_at = response.clock + transfer.until.saturating_since(server.now);
-            transfer.lapses_at = transfer.lapses_at.max(Some(lapses_at));
+            let expires_at = response.clock + transfer.until.saturating_since(server.now);
+            transfer.expires_at = transfer.expires_at.max(Some(expires_at));
         }
     }
 
     /// Sends `TimeoutNow` once the successor can lead and has all entries that the leader can send.
-    pub(in crate::raft) fn hand_over(&mut self, server: &mut Server) {
-        let Some(Transfer { to, lapses_at: Some(lapses_at), ordered: false, .. }) = self.transfer else {
+    pub(in crate::raft) fn send_timeout_now_if_ready(&mut self, server: &mut Server) {
+        let Some(Transfer { to, expires_at: Some(expires_at), ordered: false, .. }) = self.transfer else {
             return;
         };
         let is_ready = |successor: &Progress| {
@@ -132,7 +132,7 @@ impl Leader {
             // reads must stop.
             self.lease_is_off = true;
             let term = server.hard_state.current_term;
-            server.send(to, Message::TimeoutNow(TimeoutNow { term, lapses_at }));
+            server.send(to, Message::TimeoutNow(TimeoutNow { term, expires_at }));
         }
     }
 
@@ -148,14 +148,14 @@ impl Leader {
                 }
                 self.transfer = None;
             }
-            None => self.hand_over_if_necessary(server),
+            None => self.transfer_if_necessary(server),
         }
     }
 
     /// Starts a transfer if this node should not lead: its disk hangs or is full, it has lost entries, or it
     /// is no longer a voter. If no other node could win an election, this node continues to lead, and tries
     /// again at the next heartbeat.
-    pub(in crate::raft) fn hand_over_if_necessary(&mut self, server: &mut Server) {
+    pub(in crate::raft) fn transfer_if_necessary(&mut self, server: &mut Server) {
         let must_leave = self.must_leave(server);
         if !must_leave && !server.disk_is_full {
             return;
@@ -226,10 +226,10 @@ impl Server {
 impl Raft {
     /// Handles `TimeoutNow`, with which the leader asks this node to campaign at once.
     pub(in crate::raft) fn on_timeout_now(&mut self, from: NodeId, order: TimeoutNow) {
-        let TimeoutNow { term, lapses_at } = order;
+        let TimeoutNow { term, expires_at } = order;
         let is_by_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
-        // Enforces invariant `order-lapses`: the node ignores an expired `TimeoutNow`.
-        if is_by_leader && self.server.now < lapses_at && self.server.can_take_over() {
+        // Enforces invariant `order-expires`: the node ignores an expired `TimeoutNow`.
+        if is_by_leader && self.server.now < expires_at && self.server.can_take_over() {
             self.campaign(true);
         }
     }

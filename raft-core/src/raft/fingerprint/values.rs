@@ -100,7 +100,7 @@ impl Message {
                 mixer.flag(*disk_is_full);
                 mixer.option(*votes_from, Mixer::entry);
             }
-            Self::TimeoutNow(TimeoutNow { term: _, lapses_at: _ }) => mixer.add(6),
+            Self::TimeoutNow(TimeoutNow { term: _, expires_at: _ }) => mixer.add(6),
             Self::Committed(Committed { term: _, leader_commit }) => {
                 mixer.add(9);
                 mixer.index(*leader_commit);

@@ -238,7 +238,7 @@ impl Checker {
             self.check_block(node, block, last.term)?;
         }
         if !write.fill.is_empty() {
-            mark!(HoleMended);
+            mark!(HoleFilled);
         }
         let new = write.append.iter().chain(&write.fill).flat_map(Block::entries);
         for entry in new.filter(|entry| entry.kind == EntryKind::Configuration) {

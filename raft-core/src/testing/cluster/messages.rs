@@ -38,7 +38,7 @@ pub(super) fn digest(message: &Message) -> u64 {
         Message::AppendEntriesResponse(response) => [response.sent_at, Time::ZERO],
         Message::Heartbeat(heartbeat) => [heartbeat.sent_at, Time::ZERO],
         Message::HeartbeatResponse(response) => [response.sent_at, response.clock],
-        Message::TimeoutNow(request) => [request.lapses_at, Time::ZERO],
+        Message::TimeoutNow(request) => [request.expires_at, Time::ZERO],
         _ => [Time::ZERO; 2],
     };
     clocks.into_iter().for_each(|clock| mixer.add(clock.as_nanos()));

@@ -42,7 +42,7 @@ pub(super) fn request_ended(outcome: &Outcome<u64>, role: RoleName) {
             ProposeError::NotApplied { .. } => mark!(ProposalDisplaced),
             ProposeError::Unknown => mark!(ProposalForgotten),
             ProposeError::Busy { .. } => mark!(ProposalBusy),
-            ProposeError::HandingOver { .. } => mark!(HandingOverRefused),
+            ProposeError::Transferring { .. } => mark!(ProposalDuringTransfer),
             ProposeError::Change(_) => mark!(ChangeRefused),
             _ => {}
         },

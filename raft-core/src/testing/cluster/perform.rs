@@ -135,7 +135,7 @@ impl Cluster {
         let last = self.nodes[node].with_disk(LogImage::last).index;
         let is_damaged = self.nodes[node].damage(LogIndex(last.0.saturating_sub(back)));
         if is_damaged {
-            mark!(EntryRotted);
+            mark!(EntryDamaged);
         }
         is_damaged
     }

@@ -155,7 +155,7 @@ impl Node {
         let (from, mut message) = (envelope.from, envelope.message.clone());
         // `TimeoutNow` never expires in the exploration.
         if let Message::TimeoutNow(order) = &mut message {
-            order.lapses_at = Time::MAX;
+            order.expires_at = Time::MAX;
         }
         self.step(Input::Message { from, message }, sent)
     }

@@ -18,7 +18,7 @@ pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked<Vec
         return Ok(skipped);
     }
     for index in [1, 5, 8] {
-        rot(Session::open(format!("a rotten payload in entry {index}"), fresh())?, index)?;
+        damaged_entry(Session::open(format!("a damaged payload in entry {index}"), fresh())?, index)?;
     }
     Ok(skipped)
 }
@@ -44,7 +44,7 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
 
 /// Damages an entry while the store is closed. The store must report the damage, or return the original bytes
 /// from another copy.
-fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
+fn damaged_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
     // Adds durable writes after the entry that will be damaged. Otherwise the store could mistake the damage
     // for a torn write at the end of the log.
@@ -56,14 +56,14 @@ fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     let found = "the medium does not hold the payload of a durable entry";
     session.check.require(is_damaged, LogSentence::Verified, found)?;
     let recovered = session.open_again(LogSentence::Damage)?;
-    let rotten = LogIndex(index);
-    let damaged = recovered.damaged.iter().filter(|named| **named != rotten).copied().collect();
+    let damaged_index = LogIndex(index);
+    let damaged = recovered.damaged.iter().filter(|named| **named != damaged_index).copied().collect();
     session.expect_recovered(&Recovered { damaged, ..recovered })?;
     let mut is_named = false;
     for from in [1, index] {
         let request = session.ask(from, 20, usize::MAX);
         match session.answer(&request)? {
-            Err(ReadFailure::Damaged { index: named, .. }) if named == rotten => is_named = true,
+            Err(ReadFailure::Damaged { index: named, .. }) if named == damaged_index => is_named = true,
             Ok(blocks) if blocks.iter().all(|block| block.verify().is_ok()) => {}
             other => {
                 let found = format!("read {request:?} over damaged entry {index} is answered by {other:?}");
@@ -72,12 +72,12 @@ fn rot<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
         }
     }
     session.expect_read(index + 1, 20, usize::MAX)?;
-    if is_named { mend(session, index) } else { Ok(()) }
+    if is_named { repair(session, index) } else { Ok(()) }
 }
 
 /// Repairs a damaged entry with `Write::fill`, as `Raft` does when it receives a copy from another node. The
 /// write also includes undamaged entries. Neither later writes nor a restart may undo the repair.
-fn mend<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
+fn repair<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     let through = (index + 2).min(20);
     session.submit(fill([block(1, index, through)]));
     session.submit(append([block(1, 21, 22)]));

@@ -19,7 +19,7 @@ pub struct LogImage {
     base: EntryId,
     blocks: VecDeque<Block>,
     /// The entries whose payloads are damaged.
-    rotten: BTreeSet<LogIndex>,
+    damaged: BTreeSet<LogIndex>,
     /// Whether damage has removed durable entries from the end of the log. If so, the node must not vote for
     /// candidates that lack these entries.
     floor: VoteFloor,
@@ -92,7 +92,7 @@ impl LogImage {
         };
         self.hard_state = write.hard_state.unwrap_or(self.hard_state);
         if let Some(base) = write.reset {
-            (self.base, self.blocks, self.rotten) = (base, VecDeque::new(), BTreeSet::new());
+            (self.base, self.blocks, self.damaged) = (base, VecDeque::new(), BTreeSet::new());
             self.make_up_for_lost();
         }
         if let Some(from) = write.truncate_from {
@@ -169,7 +169,7 @@ impl LogImage {
     fn make_up_for_lost(&mut self) {
         if matches!(self.floor, VoteFloor::Entry(floor) if self.last() >= floor) {
             (self.floor, self.lost) = (VoteFloor::LastEntry, BTreeSet::new());
-            mark!(TailMadeGood);
+            mark!(TailRepaired);
         }
     }
 
@@ -200,7 +200,7 @@ impl LogImage {
 
     fn truncate_from(&mut self, from: LogIndex) {
         assert!(from > self.base.index, "truncate from {from}, but the log starts after {}", self.base);
-        drop(self.rotten.split_off(&from));
+        drop(self.damaged.split_off(&from));
         while self.last().index >= from {
             let block = self.blocks.pop_back().expect("the last entry lies after the base");
             if block.first_index() < from {
@@ -228,7 +228,7 @@ impl LogImage {
             }
         }
         self.base = EntryId::new(term, through);
-        self.rotten = self.rotten.split_off(&through.next());
+        self.damaged = self.damaged.split_off(&through.next());
     }
 
     /// A copy without the entries through `index`. `None` if the log does not have the entry at `index`.
@@ -280,7 +280,7 @@ impl LogImage {
     pub fn recovered(&self) -> Recovered {
         let mut runs: Vec<TermRun> = self.blocks.iter().flat_map(Block::runs).copied().collect();
         runs.dedup_by_key(|run| run.term);
-        let readable = self.entries().filter(|entry| !self.rotten.contains(&entry.id.index));
+        let readable = self.entries().filter(|entry| !self.damaged.contains(&entry.id.index));
         let configurations = readable.filter(|entry| entry.kind == EntryKind::Configuration).map(|entry| {
             let decoded = Configuration::decode(entry.payload);
             (entry.id.index, decoded.expect("it was encoded when it was appended"))
@@ -291,22 +291,22 @@ impl LogImage {
             last: self.last(),
             configurations: configurations.collect(),
             runs,
-            damaged: self.rotten.iter().copied().collect(),
+            damaged: self.damaged.iter().copied().collect(),
             floor: self.floor,
         }
     }
 
     /// Flips the first bit in the payload of the entry at `index`. Returns whether there was such a payload.
     pub fn damage(&mut self, index: LogIndex) -> bool {
-        let is_intact = !self.rotten.contains(&index);
-        is_intact && self.edit(index, |payload| payload[0] ^= 1) && self.rotten.insert(index)
+        let is_intact = !self.damaged.contains(&index);
+        is_intact && self.edit(index, |payload| payload[0] ^= 1) && self.damaged.insert(index)
     }
 
     /// The payload of the entry at `index`, if it is intact and no other entry contains the same bytes.
     pub(in crate::testing) fn unique_payload(&self, index: LogIndex) -> Option<Vec<u8>> {
         let payload = self.entries().find(|entry| entry.id.index == index)?.payload;
         let contains = |other: &[u8]| other.windows(payload.len()).any(|part| part == payload);
-        let is_intact = !payload.is_empty() && !self.rotten.contains(&index);
+        let is_intact = !payload.is_empty() && !self.damaged.contains(&index);
         let is_unique = || self.entries().filter(|entry| contains(entry.payload)).count() == 1;
         (is_intact && is_unique()).then(|| payload.to_vec())
     }
@@ -315,15 +315,15 @@ impl LogImage {
     #[must_use]
     pub fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
         let lost = self.lost.first().map(|_| self.last().index.max(after).next());
-        self.rotten.range(after.next()..).next().copied().or(lost)
+        self.damaged.range(after.next()..).next().copied().or(lost)
     }
 
     /// Replaces the payload of a damaged entry. Does nothing if the entry is intact or has another term.
     fn fill(&mut self, entry: EntryRef<'_>) {
         let index = entry.id.index;
-        if self.rotten.contains(&index) && self.term_at(index) == Some(entry.id.term) {
+        if self.damaged.contains(&index) && self.term_at(index) == Some(entry.id.term) {
             self.edit(index, |payload| payload.copy_from_slice(entry.payload));
-            self.rotten.remove(&index);
+            self.damaged.remove(&index);
         }
     }
 

@@ -16,7 +16,7 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checke
         skipped.extend([SnapshotSentence::SetAside, SnapshotSentence::Retention]);
         return Ok(skipped);
     }
-    rot(Session::open("a rotten snapshot", fresh())?)?;
+    damaged_snapshot(Session::open("a damaged snapshot", fresh())?)?;
     retention(Session::open("keeping the newest two", fresh())?)?;
     Ok(skipped)
 }
@@ -50,11 +50,11 @@ fn failed_sync<H: SnapshotHarness>(mut session: Session<H>) -> Checked<bool> {
     Ok(true)
 }
 
-fn rot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
+fn damaged_snapshot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(5)?;
     let older = session.newest.clone();
     session.create(6)?;
-    expect_after_rot(&mut session, older)?;
+    expect_after_damage(&mut session, older)?;
     session.create(7)?;
     session.reopen(SnapshotSentence::Served)
 }
@@ -66,15 +66,15 @@ fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(6)?;
     let second = session.newest.clone();
     session.create(7)?;
-    expect_after_rot(&mut session, second)?;
-    expect_after_rot(&mut session, None)
+    expect_after_damage(&mut session, second)?;
+    expect_after_damage(&mut session, None)
 }
 
 /// Damages the newest snapshot. The store must then serve `next`.
-fn expect_after_rot<H: SnapshotHarness>(session: &mut Session<H>, next: Option<SnapshotInfo>) -> Checked {
+fn expect_after_damage<H: SnapshotHarness>(session: &mut Session<H>, next: Option<SnapshotInfo>) -> Checked {
     let index = session.newest.as_ref().expect("the caller has created a snapshot").meta.last.index.0;
     session.reopen_damaged(Some(index))?;
     session.newest = next;
-    let is_rotten = session.store().latest().is_some_and(|info| info.meta.last.index.0 == index);
-    session.expect_serves(if is_rotten { SnapshotSentence::SetAside } else { SnapshotSentence::Retention })
+    let is_damaged = session.store().latest().is_some_and(|info| info.meta.last.index.0 == index);
+    session.expect_serves(if is_damaged { SnapshotSentence::SetAside } else { SnapshotSentence::Retention })
 }

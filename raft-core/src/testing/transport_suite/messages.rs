@@ -49,7 +49,7 @@ fn every_kind(number: u64) -> Vec<Message> {
         answer(AppendOutcome::SnapshotLost { base: last_entry }, Some(LogIndex(1))),
         heartbeat(number),
         Message::Committed(Committed { term, leader_commit: LogIndex(number) }),
-        Message::TimeoutNow(TimeoutNow { term, lapses_at: Time::ZERO + Duration::from_millis(number) }),
+        Message::TimeoutNow(TimeoutNow { term, expires_at: Time::ZERO + Duration::from_millis(number) }),
         Message::ReadIndex(ReadIndex { term, request: u64::MAX - number, proof: ReadProof::Lease }),
         Message::ReadIndexResponse(ReadIndexResponse { term, request: number, index: None }),
     ]

@@ -180,7 +180,7 @@ impl World {
     /// The leader, if all undamaged members follow it and it is not transferring its leadership.
     fn leadership(&self) -> Option<Leadership> {
         let leader = self.leader_from(0)?;
-        let raft = self.cluster.node(leader).raft().filter(|raft| raft.handing_over_to().is_none())?;
+        let raft = self.cluster.node(leader).raft().filter(|raft| raft.transferring_to().is_none())?;
         let term = raft.hard_state().current_term;
         let known = |raft: &Raft| (raft.leader_id(), raft.hard_state().current_term);
         let follows = |node| self.cluster.node(node).raft().map(known) == Some((Some(node_id(leader)), term));

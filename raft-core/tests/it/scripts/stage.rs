@@ -168,8 +168,8 @@ impl Stage {
             Deed::IsAskedToRead => {
                 node.is_asked_to_read();
             }
-            Deed::HandsOver(to) => {
-                self.lines.push(match node.hands_over_to(to) {
+            Deed::Transfers(to) => {
+                self.lines.push(match node.transfers_to(to) {
                     Ok(to) => format!("node {number} transfers leadership to node {}", to.get()),
                     Err(error) => show::refusal(number, &error),
                 });

@@ -25,7 +25,7 @@ pub(super) enum Bug {
     KeepsOne,
     DropsNewest,
     FailureLosesOld,
-    LoadsRotten,
+    LoadsDamaged,
 }
 
 /// A wrapper around [`SimSnapshots`] that adds a bug.
@@ -150,7 +150,7 @@ impl SnapshotHarness for BrokenHarness {
         match self.bug {
             Bug::KeepsOne => self.inner.image = image_of(&files[files.len().saturating_sub(1)..]),
             Bug::DropsNewest if files.len() == 2 => self.inner.image = image_of(&files[..1]),
-            Bug::LoadsRotten => {
+            Bug::LoadsDamaged => {
                 let relabel = |file: &SnapshotFile| relabelled(file.info.meta.clone(), file.bytes.to_vec());
                 self.inner.image = image_of(&files.iter().map(relabel).collect::<Vec<_>>());
             }

@@ -96,7 +96,10 @@ fn messages() -> Vec<(Message, &'static str)> {
             }),
             "05 07 01 02 02 ac02 01 00 01 07 09 |",
         ),
-        (Message::TimeoutNow(TimeoutNow { term: Term(300), lapses_at: Time::from_nanos(5) }), "06 ac02 05 |"),
+        (
+            Message::TimeoutNow(TimeoutNow { term: Term(300), expires_at: Time::from_nanos(5) }),
+            "06 ac02 05 |",
+        ),
         (
             Message::ReadIndex(ReadIndex { term: Term(7), request: 9, proof: ReadProof::Lease }),
             "07 07 09 01 |",

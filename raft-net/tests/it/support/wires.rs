@@ -35,7 +35,7 @@ impl Wires {
     }
 
     /// Allows new connections to `address`.
-    pub(crate) fn mend(&self, address: &str) {
+    pub(crate) fn repair(&self, address: &str) {
         self.set(address, Wire::Whole);
     }
 

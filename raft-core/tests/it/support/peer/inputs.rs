@@ -38,21 +38,21 @@ impl Peer {
     pub(crate) fn times_out(&mut self) {
         assert_ne!(self.role(), RoleName::Leader, "a leader has no election timer");
         let (sent, seen) = (self.outbox.len(), self.effects.len());
-        self.election_timer_rings();
+        self.election_timer_expires();
         // An election timeout takes two ticks, one heartbeat interval apart. Send the second tick too,
         // because only that tick starts the campaign.
-        if self.role() != RoleName::Leader && self.raft.election_timer_rings_at() <= self.now + HEARTBEAT {
+        if self.role() != RoleName::Leader && self.raft.election_timer_expires_at() <= self.now + HEARTBEAT {
             // When the timer first fires, a candidate repeats the requests of its last campaign. Drop these
             // messages, because tests do not need them.
             self.outbox.truncate(sent);
             let news = self.effects.split_off(seen);
             self.effects.extend(news.into_iter().filter(|effect| !matches!(effect, Effect::Send { .. })));
-            self.election_timer_rings();
+            self.election_timer_expires();
         }
     }
 
-    fn election_timer_rings(&mut self) {
-        self.now = self.now.max(self.raft.election_timer_rings_at());
+    fn election_timer_expires(&mut self) {
+        self.now = self.now.max(self.raft.election_timer_expires_at());
         self.step(Input::Tick);
     }
 
@@ -116,7 +116,7 @@ impl Peer {
     }
 
     /// An operator transfers leadership to node `to`, or to any voter if `to` is `None`.
-    pub(crate) fn hands_over_to(&mut self, to: Option<u64>) -> Result<NodeId, TransferError> {
+    pub(crate) fn transfers_to(&mut self, to: Option<u64>) -> Result<NodeId, TransferError> {
         let outcome = self.raft.transfer_leadership(self.now, to.map(id));
         self.settles();
         outcome
