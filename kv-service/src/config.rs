@@ -190,7 +190,7 @@ pub enum ConfigError {
         "--join lists only {own}, which is this node (expected a member of the existing cluster too, because of \
          --join-existing)"
     )]
-    NobodyToJoin {
+    JoinListsOnlyThisNode {
         /// The peer address of this node.
         own: Address,
     },
@@ -309,7 +309,11 @@ fn join_list(mut join: Vec<Address>, own: &Address, is_existing: bool) -> Result
     }
     if is_existing {
         join.retain(|address| address != own);
-        return if join.is_empty() { Err(ConfigError::NobodyToJoin { own: own.clone() }) } else { Ok(join) };
+        return if join.is_empty() {
+            Err(ConfigError::JoinListsOnlyThisNode { own: own.clone() })
+        } else {
+            Ok(join)
+        };
     }
     if !join.contains(own) {
         return Err(ConfigError::NotInJoinList { join, own: own.clone() });

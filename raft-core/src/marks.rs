@@ -53,7 +53,7 @@ mod counters {
         VoteForced: "a candidate campaigns because its leader ordered it to",
         TwoLeadersAlive: "two nodes lead, in different terms",
         LeaderMissesQuorum: "a leader steps down because it does not hear from a quorum",
-        LeaderDeposed: "a leader learns of a later term",
+        LeaderSeesLaterTerm: "a leader learns of a later term",
         EarlierEntryOnMajority: "a new leader finds an entry of an earlier term on a majority, not committed [Raft Figure 8]",
         LeaderOutsideMembers: "a node leads although it is not a voter",
         // Replication.
@@ -111,7 +111,7 @@ mod counters {
         ReadForwardRefused: "a leader does not confirm a read of a follower",
         ReadUnconfirmed: "a follower gives up waiting for the read index",
         // Clocks and pauses.
-        LeaderWakesUp: "a leader continues after a pause, while another node leads a later term",
+        OldLeaderResumes: "a leader continues after a pause, while another node leads a later term",
         BatchAfterPause: "a node handles at least ten inputs in one batch",
     }
 

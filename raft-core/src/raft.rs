@@ -84,7 +84,7 @@ impl Raft {
             Input::Gone(peer) => self.on_gone(peer),
             Input::SnapshotCreated(meta) => self.on_snapshot_created(meta),
             Input::SnapshotOffered { from, transfer, offer } => {
-                if self.believes(offer.term) && offer.info.meta.is_sound(offer.term) {
+                if self.is_plausible(offer.term) && offer.info.meta.is_valid(offer.term) {
                     self.on_snapshot_offered(from, transfer, offer);
                 } else {
                     self.server.effects.push(Effect::RefuseSnapshot { transfer });
@@ -238,7 +238,7 @@ impl Raft {
         let term = message.term();
         // A node that belongs to no cluster ignores all messages. Every node ignores messages that name the
         // node itself as their sender.
-        if self.server.hard_state.cluster_id.is_none() || from == self.server.id || !self.believes(term) {
+        if self.server.hard_state.cluster_id.is_none() || from == self.server.id || !self.is_plausible(term) {
             return;
         }
         match message {
@@ -284,7 +284,7 @@ impl Raft {
 
     /// Whether `term` is plausible, see [`Term::LIMIT`] and [`Term::MAX_LEAP`]. The node ignores a message
     /// with an implausibly high term, because the message is corrupt or its sender is faulty.
-    fn believes(&self, term: Term) -> bool {
+    fn is_plausible(&self, term: Term) -> bool {
         let current = self.server.hard_state.current_term;
         let is_blank = current == Term(0);
         term < Term::LIMIT && (is_blank || term.0.saturating_sub(current.0) <= Term::MAX_LEAP)

@@ -33,7 +33,7 @@ impl SnapshotMeta {
     /// Whether a correct leader of `term` could have sent this snapshot. The snapshot must not contain
     /// entries of a later term. The snapshot must also have a configuration, whose index is at most the
     /// snapshot's last index. A node that installed an invalid snapshot could not start again.
-    pub(crate) fn is_sound(&self, term: Term) -> bool {
+    pub(crate) fn is_valid(&self, term: Term) -> bool {
         self.last.term <= term && self.configuration.is_some() && self.configuration_index <= self.last.index
     }
 }

@@ -64,9 +64,9 @@ pub(crate) fn read_range(file: &impl File, pages: &Pages, offset: u64, length: u
     let mut rest = &bytes[..];
     for number in touched {
         let (_, length) = pages.range(number).expect("a page of this file");
-        let (page, behind) = rest.split_at(length);
+        let (page, after) = rest.split_at(length);
         pages.open(number, page)?;
-        rest = behind;
+        rest = after;
     }
     if let Some(trailer) = rest.first_chunk() {
         Trailer::decode(trailer, pages)?;

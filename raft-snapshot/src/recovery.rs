@@ -4,9 +4,9 @@
 //! The first step syncs the newest snapshot and the folder, then reads and verifies the whole file. If the
 //! snapshot is damaged, the store tries the next older one, and stops at the first intact snapshot.
 //!
-//! Invariant (look, then repair): the first step changes nothing. The caller starts the second step only after
-//! it has opened its other storage, such as the log. So if opening fails, the folder is unchanged. If the
-//! process crashes while opening the store, the next attempt finds the same snapshots.
+//! Invariant (look, then repair): the first step changes nothing. The caller starts the second step only
+//! after it has opened its other storage, such as the log. So if opening fails, the folder is unchanged. If
+//! the process crashes while opening the store, the next attempt finds the same snapshots.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -99,7 +99,7 @@ impl<M: StateMachine> StateJob<M> {
                 state.apply(blocks, replies)
             }
         });
-        // A panic must stop the node. Otherwise the node would wait for its state machine forever.
+        // A panic must stop the node. Otherwise the node would wait for its state machine indefinitely.
         let result = catch_unwind(run).unwrap_or_else(|_| Err("the state machine has panicked".into()));
         StateJobDone { state, at, applied, result: result.map_err(Arc::from) }
     }

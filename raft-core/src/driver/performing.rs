@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::proposals::Fate;
+use super::proposals::Decision;
 use super::unreadable::Unreadable;
 use super::{Applied, Driver, MAX_WAITING_READS, Outcome};
 use crate::block::Block;
@@ -27,13 +27,13 @@ where
 {
     pub(super) fn expire_proposals(&mut self, now: Time) {
         if self.proposals_expire_at().is_some_and(|at| now >= at) {
-            self.lose_track_through(LogIndex(u64::MAX));
+            self.fail_as_unknown_through(LogIndex(u64::MAX));
         }
     }
 
     /// Ends all proposals through `index` with [`ProposeError::Unknown`], because this node cannot determine
     /// their outcomes any more.
-    fn lose_track_through(&mut self, index: LogIndex) {
+    fn fail_as_unknown_through(&mut self, index: LogIndex) {
         let lost = self.proposals.take_through(index);
         self.outcomes.extend(lost.map(|ticket| refused(ticket, ProposeError::Unknown)));
     }
@@ -99,11 +99,11 @@ where
         // that snapshot ends elsewhere, `reader` is `None` and the restore job fails.
         let reader = self.snapshots.reader().filter(|(meta, _)| meta.last == at);
         self.applier.push_restore(at, reader.map(|(_, reader)| reader));
-        self.lose_track_through(at.index);
+        self.fail_as_unknown_through(at.index);
         // All entries after the snapshot have the term `at.term` or a later one. So the remaining proposals
         // of earlier terms will never be applied. The driver fails these proposals now. Applying the next
         // entry would fail them too, but that entry may arrive much later.
-        while let Some(Fate::Displaced(id, ticket)) = self.proposals.decided_by(at) {
+        while let Some(Decision::Displaced(id, ticket)) = self.proposals.decided_by(at) {
             self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
         }
     }
@@ -319,14 +319,16 @@ pub(super) fn answer<R>(
 /// Answers the proposal of the applied entry `id` with `reply`. Fails the proposals that `id` has superseded.
 fn decide<R>(proposals: &mut super::Proposals, outcomes: &mut Vec<Outcome<R>>, id: EntryId, reply: R) {
     let mut reply = Some(reply);
-    while let Some(fate) = proposals.decided_by(id) {
-        match fate {
-            Fate::Committed(ticket) => {
+    while let Some(decision) = proposals.decided_by(id) {
+        match decision {
+            Decision::Committed(ticket) => {
                 if let Some(reply) = reply.take() {
                     outcomes.push(Outcome::Proposal { ticket, result: Ok(Applied { id, reply }) });
                 }
             }
-            Fate::Displaced(id, ticket) => outcomes.push(refused(ticket, ProposeError::NotApplied { id })),
+            Decision::Displaced(id, ticket) => {
+                outcomes.push(refused(ticket, ProposeError::NotApplied { id }))
+            }
         }
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct Proposals(VecDeque<(EntryId, Ticket)>);
 
 /// The outcome of a proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum Decision {
     /// The entry of the proposal was committed.
     Committed(Ticket),
     /// The proposal will never be applied, because a later leader has replaced its entry.
@@ -52,10 +52,10 @@ impl Proposals {
 
     /// Given that the entry `id` is committed, checks whether the first proposal in the queue has succeeded
     /// or can no longer succeed. In both cases, removes the proposal and returns its outcome.
-    pub(super) fn decided_by(&mut self, id: EntryId) -> Option<Fate> {
+    pub(super) fn decided_by(&mut self, id: EntryId) -> Option<Decision> {
         let (proposed, ticket) =
             self.0.pop_front_if(|(proposed, _)| proposed.index <= id.index || proposed.term < id.term)?;
-        Some(if proposed == id { Fate::Committed(ticket) } else { Fate::Displaced(proposed, ticket) })
+        Some(if proposed == id { Decision::Committed(ticket) } else { Decision::Displaced(proposed, ticket) })
     }
 
     /// Removes the proposals through `index`, and returns their tickets.
@@ -74,7 +74,7 @@ mod tests {
         EntryId::new(Term(term), LogIndex(index))
     }
 
-    fn fates(proposals: &mut Proposals, committed: EntryId) -> Vec<Fate> {
+    fn decisions(proposals: &mut Proposals, committed: EntryId) -> Vec<Decision> {
         std::iter::from_fn(|| proposals.decided_by(committed)).collect()
     }
 
@@ -83,11 +83,11 @@ mod tests {
         let mut proposals = Proposals::default();
         proposals.appended(id(3, 10), [Ticket(1), Ticket(2), Ticket(3)].into_iter());
         proposals.appended(id(5, 9), [Ticket(4), Ticket(5)].into_iter());
-        let at_nine = [Fate::Committed(Ticket(4)), Fate::Displaced(id(3, 10), Ticket(1))];
-        assert_eq!(fates(&mut proposals, id(5, 9)), at_nine);
+        let at_nine = [Decision::Committed(Ticket(4)), Decision::Displaced(id(3, 10), Ticket(1))];
+        assert_eq!(decisions(&mut proposals, id(5, 9)), at_nine);
         assert_eq!(proposals.take_through(LogIndex(10)).collect::<Vec<_>>(), [Ticket(5)]);
-        assert_eq!(fates(&mut proposals, id(3, 11)), [Fate::Committed(Ticket(2))]);
-        assert_eq!(fates(&mut proposals, id(4, 11)), [Fate::Displaced(id(3, 12), Ticket(3))]);
+        assert_eq!(decisions(&mut proposals, id(3, 11)), [Decision::Committed(Ticket(2))]);
+        assert_eq!(decisions(&mut proposals, id(4, 11)), [Decision::Displaced(id(3, 12), Ticket(3))]);
         assert!(proposals.is_empty());
     }
 }

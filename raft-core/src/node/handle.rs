@@ -213,7 +213,8 @@ impl<M: StateMachine> NodeHandle<M> {
     /// log. Returns the id of the new leader, as soon as this node has become its follower.
     ///
     /// # Errors
-    /// [`TransferLeadershipError`]: the transfer failed. [`observe`](Self::observe) reports the current leader.
+    /// [`TransferLeadershipError`]: the transfer failed. [`observe`](Self::observe) reports the current
+    /// leader.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferLeadershipError> {
         let (answer, begun) = oneshot::channel();
         let mut observed = self.observed.clone();
@@ -297,7 +298,7 @@ impl<M: StateMachine> NodeHandle<M> {
     /// node's task waits for it.
     ///
     /// A linearizable read waits until this node has applied all entries that the read depends on. On a node
-    /// whose disk hangs, the read can wait forever. For a deadline, wrap the call in a timeout.
+    /// whose disk hangs, the read can wait indefinitely. For a deadline, wrap the call in a timeout.
     ///
     /// # Errors
     /// [`ReadError`]: the leader did not confirm the read, or the node has lost its snapshot or has stopped.

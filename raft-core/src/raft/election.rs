@@ -79,7 +79,7 @@ impl Raft {
     pub(in crate::raft) fn campaign(&mut self, forced: bool) {
         self.leave_role();
         let server = &mut self.server;
-        (server.leader_contact, server.bound_until) = (None, Time::ZERO);
+        (server.leader_contact, server.refuses_votes_until) = (None, Time::ZERO);
         let term = server.hard_state.current_term.next();
         server.set_hard_state(HardState {
             current_term: term,
@@ -96,12 +96,12 @@ impl Raft {
         // `[Ongaro §4.2.3]`: a node that has heard from a leader within the election timeout neither grants a
         // vote nor adopts the term of the request. This rule does not apply to a `forced` request, which is
         // part of a leadership transfer.
-        let is_bound = !forced && self.hears_from_leader();
-        if !is_bound && !pre && term > self.server.hard_state.current_term {
+        let refuses_votes = !forced && self.hears_from_leader();
+        if !refuses_votes && !pre && term > self.server.hard_state.current_term {
             self.become_follower(term, None);
         }
         let current_term = self.server.hard_state.current_term;
-        let is_eligible = !is_bound && self.server.is_up_to_date(last_entry);
+        let is_eligible = !refuses_votes && self.server.is_up_to_date(last_entry);
         if pre {
             self.answer_pre_vote(from, request, is_eligible && term > current_term);
         } else {
@@ -163,19 +163,19 @@ impl Raft {
 
     /// Whether this node assumes that a leader is alive, and so refuses votes except in a leadership
     /// transfer. True if this node is the leader, or has heard from a leader within the election timeout.
-    /// Also true before `bound_until`, because until then a leader's lease may depend on this node refusing
-    /// to vote.
+    /// Also true before `refuses_votes_until`, because until then a leader's lease may depend on this
+    /// node refusing to vote.
     fn hears_from_leader(&self) -> bool {
-        let Server { now, bound_until, leader_contact, options, .. } = &self.server;
+        let Server { now, refuses_votes_until, leader_contact, options, .. } = &self.server;
         matches!(self.role, Role::Leader(_))
-            || now < bound_until
+            || now < refuses_votes_until
             || leader_contact.is_some_and(|at| *now < at + options.election_timeout)
     }
 
     /// Handles the report that the process of `peer` seems to have ended. If `peer` is the leader, this node
     /// asks for pre-votes without waiting for the election timeout. Another voter can grant the pre-vote once
     /// its own transport also reports that the leader is gone. If the leader may still hold a lease, the node
-    /// delays its campaign until `bound_until`, when that lease has expired.
+    /// delays its campaign until `refuses_votes_until`, when that lease has expired.
     pub(super) fn on_gone(&mut self, peer: NodeId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
         if !follows {
@@ -187,8 +187,8 @@ impl Raft {
             // This node waits for its election timer, so that a node with free disk space can win first.
             return server.restart_election_timer();
         }
-        server.election_timer = ElectionTimer::at(server.now.max(server.bound_until));
-        if server.now >= server.bound_until {
+        server.election_timer = ElectionTimer::at(server.now.max(server.refuses_votes_until));
+        if server.now >= server.refuses_votes_until {
             self.election_timeout();
         }
     }

@@ -72,7 +72,7 @@ impl Raft {
             installing,
             election_timer,
             leader_contact,
-            bound_until,
+            refuses_votes_until,
             outcomes_expire_at: _,
             effects: _,
             halted,
@@ -100,7 +100,7 @@ impl Raft {
         mixer.flag(!leads && moment.is_past(election_timer.expires_at()));
         mixer.flag(!leads && election_timer.has_warned());
         mixer.flag(leader_contact.is_some_and(|at| moment.is_recent(at)));
-        mixer.flag(!moment.is_past(*bound_until));
+        mixer.flag(!moment.is_past(*refuses_votes_until));
         mixer.flag(*halted);
     }
 

@@ -69,7 +69,7 @@ impl Raft {
         if term < self.server.hard_state.current_term {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, term) {
-            follower.commit_as_told(server, leader_commit);
+            follower.follow_leader_commit(server, leader_commit);
             // In two cases, a heartbeat also triggers an `AppendEntriesResponse`. First, `matched` is before
             // the leader's commit index, for example 0 after a restart. The response makes the leader check
             // again how far the logs match. Second, the log is damaged. The response reports the damage
@@ -85,7 +85,7 @@ impl Raft {
         if message.term < self.server.hard_state.current_term {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, message.term) {
-            follower.commit_as_told(server, message.leader_commit);
+            follower.follow_leader_commit(server, message.leader_commit);
         }
     }
 
@@ -103,7 +103,7 @@ impl Raft {
         let Self { server, role: Role::Follower(follower) } = self else { return None };
         server.leader_contact = Some(server.now);
         if server.options.lease.is_some() {
-            server.bound_until = server.now + server.options.election_timeout;
+            server.refuses_votes_until = server.now + server.options.election_timeout;
         }
         server.restart_election_timer();
         Some((server, follower))
@@ -169,12 +169,12 @@ impl Follower {
         }
         self.matched = self.matched.max(last_sent);
         self.unanswered = Some(echo);
-        self.commit_as_told(server, request.leader_commit);
+        self.follow_leader_commit(server, request.leader_commit);
     }
 
     /// Receiver rule 5: "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new
     /// entry)".
-    pub(super) fn commit_as_told(&self, server: &mut Server, leader_commit: LogIndex) {
+    pub(super) fn follow_leader_commit(&self, server: &mut Server, leader_commit: LogIndex) {
         // Enforces invariant `commit-what-matches`: the logs are known to match only through `matched`.
         server.commit_index = server.commit_index.max(leader_commit.min(self.matched));
     }

@@ -108,7 +108,7 @@ impl Follower {
         }
         // The read index is a commit index of the leader. So the follower advances its own commit index now,
         // without waiting for the next heartbeat.
-        self.commit_as_told(server, response.index.unwrap_or_default());
+        self.follow_leader_commit(server, response.index.unwrap_or_default());
     }
 
     /// Requests one read index from the leader for all reads that have arrived in the current batch.

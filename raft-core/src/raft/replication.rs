@@ -159,10 +159,10 @@ impl Leader {
         // restarted. A restarted peer has forgotten how far the logs match, so the leader repeats the
         // consistency check (`probe`).
         let has_forgotten = match_index < progress.match_index && progress.is_idle();
-        let is_news = progress.matched(match_index, has_hole);
+        let has_advanced = progress.matched(match_index, has_hole);
         if has_forgotten {
             progress.probe();
-        } else if is_news {
+        } else if has_advanced {
             progress.advanced(server.now);
             progress.skip_hole(&server.damage);
         }

@@ -68,7 +68,7 @@ pub(super) struct Server {
     /// Until this time, the node refuses all vote requests, except in a leadership transfer. A leader may
     /// hold a lease until then, and lease reads are safe only while no other leader is elected.
     /// `[Ongaro §6.4.1]`
-    pub(super) bound_until: Time,
+    pub(super) refuses_votes_until: Time,
     /// The time at which this node, having lost leadership, fails its pending proposals with `Unknown`.
     /// `None` if the node leads, or has not led since it started.
     pub(super) outcomes_expire_at: Option<Time>,
@@ -137,8 +137,8 @@ impl Server {
 
     pub(super) fn restart_election_timer(&mut self) {
         // A node whose disk is full waits longer, so that a node with free space can win the election first.
-        let patience = if self.disk_is_full { self.options.election_timeout * 2 } else { Duration::ZERO };
-        self.election_timer = ElectionTimer::started(self.now + patience, &self.options, &mut self.rng);
+        let extra_delay = if self.disk_is_full { self.options.election_timeout * 2 } else { Duration::ZERO };
+        self.election_timer = ElectionTimer::started(self.now + extra_delay, &self.options, &mut self.rng);
     }
 
     /// Whether the current term is durable.

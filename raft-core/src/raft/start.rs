@@ -53,11 +53,11 @@ impl Raft {
         // The node then ignores the snapshot's configuration, which may be outdated.
         let known = if first_lost.is_some() { &SnapshotMeta::NONE } else { &snapshot };
         let history = configuration_history(known, recovered.configurations);
-        let hard_state = unless_half_founded(recovered.hard_state, terms.last(), recovered.floor);
+        let hard_state = discard_partial_initialization(recovered.hard_state, terms.last(), recovered.floor);
         // Enforces invariant `promise-kept`: before restarting, this node may have promised a leader to vote
         // for no other candidate. Promises are not stored, so it refuses votes for one election timeout.
         let may_have_promised = hard_state.current_term > Term(0);
-        let bound_until = if may_have_promised { now + options.election_timeout } else { Time::ZERO };
+        let refuses_votes_until = if may_have_promised { now + options.election_timeout } else { Time::ZERO };
         let mut rng = Rng::new(Rng::new(seed).next_u64() ^ id.get());
         let mut server = Server {
             id,
@@ -83,7 +83,7 @@ impl Raft {
             installing: None,
             election_timer: ElectionTimer::at(now),
             leader_contact: None,
-            bound_until,
+            refuses_votes_until,
             outcomes_expire_at: None,
             effects: Vec::new(),
             halted: false,
@@ -144,7 +144,7 @@ impl Server {
     /// possible if the former leader has removed itself from the voters. If the cluster still has its first
     /// configuration (index 1), no other node has ever been a voter, so no such leader exists.
     fn may_have_followed(&self) -> bool {
-        self.now < self.bound_until && self.history.latest_index() > LogIndex(1)
+        self.now < self.refuses_votes_until && self.history.latest_index() > LogIndex(1)
     }
 }
 
@@ -166,10 +166,10 @@ fn configuration_history(
 /// without the first configuration entry. The node then starts as a new node without a cluster. Discarding
 /// the cluster id is safe, because a node tells its peers the id only after the first configuration is
 /// durable. A node whose log is empty because of disk damage keeps its hard state.
-fn unless_half_founded(hard_state: HardState, last: EntryId, floor: VoteFloor) -> HardState {
+fn discard_partial_initialization(hard_state: HardState, last: EntryId, floor: VoteFloor) -> HardState {
     let never_written = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
-    let is_half = never_written && hard_state.current_term == Term(1) && hard_state.voted_for.is_none();
-    if is_half { HardState::default() } else { hard_state }
+    let is_partial = never_written && hard_state.current_term == Term(1) && hard_state.voted_for.is_none();
+    if is_partial { HardState::default() } else { hard_state }
 }
 
 /// Invariant (stores-agree): the log contains the snapshot's last entry or starts after it, and no entry has

@@ -218,7 +218,7 @@ impl Cluster {
     /// The learners that become voters when they have caught up. The list covers the newest committed
     /// configuration, and every later one that can still be committed.
     pub(super) fn promotable(&self) -> Vec<usize> {
-        promotable(self.checker.in_play().flat_map(|members| members.members()))
+        promotable(self.checker.possible_configurations().flat_map(|members| members.members()))
     }
 
     /// The learners of the newest committed configuration that become voters when they have caught up.
@@ -230,8 +230,8 @@ impl Cluster {
     /// every later one that can still be committed.
     pub(super) fn is_quorum(&self, is_in: impl Fn(usize) -> bool) -> bool {
         let wins = |members: &Configuration| quorum::is_quorum(members.quorum(), |id| is_in(place_of(id)));
-        let mut in_play = self.checker.in_play().peekable();
-        if in_play.peek().is_none() { wins(&self.founder) } else { in_play.all(|members| wins(members)) }
+        let mut possible = self.checker.possible_configurations().peekable();
+        if possible.peek().is_none() { wins(&self.founder) } else { possible.all(|members| wins(members)) }
     }
 
     /// Whether the nodes for which `is_in` is `true` can elect a leader among themselves. The candidate must

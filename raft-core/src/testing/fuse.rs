@@ -22,7 +22,7 @@ impl Fuse {
     }
 
     /// Whether the fuse prevents all effects now.
-    pub(super) fn is_burnt(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 

@@ -41,7 +41,7 @@ pub trait LogHarness {
     }
 
     /// Runs the store like [`run`](Self::run), but the process crashes after `crash.after` operations on the
-    /// medium. `crash.leaves` determines which unsynced writes survive.
+    /// medium. `crash.surviving` determines which unsynced writes survive.
     ///
     /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
     /// skips the checks that need a crash.

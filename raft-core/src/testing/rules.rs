@@ -121,7 +121,7 @@ pub(super) fn check_matching(
 }
 
 /// Creates the `Violation` for a node that has answered a request incorrectly.
-pub(super) fn untrue(node: NodeId, ticket: Ticket, answer: &str, truth: &str) -> Violation {
+pub(super) fn wrong_answer(node: NodeId, ticket: Ticket, answer: &str, truth: &str) -> Violation {
     let what = format!("{} answers request {}: {answer}. But {truth}", name(node), ticket.0);
     Violation::new(Rule::TruthfulAnswers, what)
 }

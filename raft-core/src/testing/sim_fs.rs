@@ -46,7 +46,7 @@ use self::disk::Disk;
 use self::file_data::FileData;
 use self::names::{Entry, Node, absolute};
 use super::lock;
-use super::suite::Leaves;
+use super::suite::SurvivingWrites;
 use crate::fs::{File, Fs};
 
 /// The place in the code under test that calls [`File::sync_data`] or [`Fs::sync_dir`]: file, line and
@@ -227,10 +227,10 @@ impl SimFs {
 
     /// The disk after a [`Crash`](super::suite::Crash) in a conformance suite.
     #[must_use]
-    pub fn after_crash(&self, leaves: Leaves) -> Self {
-        match leaves {
-            Leaves::Cache => self.kill(),
-            Leaves::Medium(choice) => self.power_loss(choice),
+    pub fn after_crash(&self, surviving: SurvivingWrites) -> Self {
+        match surviving {
+            SurvivingWrites::Cache => self.kill(),
+            SurvivingWrites::Medium(choice) => self.power_loss(choice),
         }
     }
 

@@ -106,19 +106,19 @@ impl SimSnapshots {
 
     /// Completes the oldest job. Returns `false` if no job is waiting.
     pub fn complete_next(&self) -> bool {
-        self.let_do(|job| job.carry_out(&mut lock(&self.state)))
+        self.run_next_with(|job| job.carry_out(&mut lock(&self.state)))
     }
 
     /// Makes the oldest job fail. Returns `false` if no job is waiting.
     pub fn fail_next(&self, reason: StoreError) -> bool {
-        self.let_do(|job| {
+        self.run_next_with(|job| {
             let (last, received) = job.subject();
             SnapshotEvent::Failed { last, received, reason }
         })
     }
 
     /// Removes the oldest job, and calls `work` to do it. Returns `false` if no job is waiting.
-    pub(in crate::testing) fn let_do(&self, work: impl FnOnce(Job) -> SnapshotEvent) -> bool {
+    pub(in crate::testing) fn run_next_with(&self, work: impl FnOnce(Job) -> SnapshotEvent) -> bool {
         let Some(job) = lock(&self.state).jobs.pop_front() else { return false };
         let sink = lock(&self.state).sink.clone();
         sink(work(job));
@@ -226,7 +226,7 @@ impl SimSink {
 impl ChunkSink for SimSink {
     fn have(&mut self) -> io::Result<ChunkSet> {
         let mut state = lock(&self.state);
-        if state.fuse.is_burnt() {
+        if state.fuse.is_exhausted() {
             return Err(ErrorKind::BrokenPipe.into());
         }
         let length = usize::try_from(self.info.length).map_err(|_| ErrorKind::FileTooLarge)?;

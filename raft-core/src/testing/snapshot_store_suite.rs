@@ -37,8 +37,8 @@ pub trait SnapshotHarness {
     }
 
     /// Calls `work`, and then runs the store like [`run`](Self::run). The process crashes after `crash.after`
-    /// operations on the medium, including the operations of `work`. `crash.leaves` determines which unsynced
-    /// writes survive.
+    /// operations on the medium, including the operations of `work`. `crash.surviving` determines which
+    /// unsynced writes survive.
     ///
     /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
     /// skips the checks that need a crash.

@@ -15,19 +15,19 @@ pub struct Crash {
     /// The store completes this many more operations on its medium. The next operation does not return.
     pub after: u64,
     /// The writes that survive.
-    pub leaves: Leaves,
+    pub surviving: SurvivingWrites,
 }
 
 /// The writes that survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaves {
+pub enum SurvivingWrites {
     /// All writes. Only the process has ended, so the page cache of the operating system survives.
     Cache,
     /// The power has failed. All synced writes survive, and [`PowerLoss`] selects which unsynced ones do.
     Medium(PowerLoss),
 }
 
-impl Leaves {
+impl SurvivingWrites {
     /// The kinds of data loss to test for a crash after `point` operations. `point` is also the random seed.
     pub(super) const fn all(point: u64) -> [Self; 8] {
         [
@@ -47,8 +47,9 @@ impl Leaves {
 const MAX_POINTS: u64 = 10_000;
 
 /// Calls `crash` for every crash point (after 0, 1, 2, … operations) and every kind of data loss in
-/// [`Leaves::all`]. Stops at the first crash point that is so late that the store finishes its work in every
-/// case. `crash` returns whether the store has finished, or `None` if the harness does not support crashes.
+/// [`SurvivingWrites::all`]. Stops at the first crash point that is so late that the store finishes its
+/// work in every case. `crash` returns whether the store has finished, or `None` if the harness does not
+/// support crashes.
 ///
 /// Returns whether the harness supports crashes.
 pub(super) fn crash_everywhere<F>(
@@ -56,8 +57,8 @@ pub(super) fn crash_everywhere<F>(
 ) -> Result<bool, F> {
     for after in 0..MAX_POINTS {
         let mut is_finished = true;
-        for leaves in Leaves::all(after) {
-            let Some(finishes) = crash(Crash { after, leaves })? else { return Ok(false) };
+        for surviving in SurvivingWrites::all(after) {
+            let Some(finishes) = crash(Crash { after, surviving })? else { return Ok(false) };
             is_finished &= finishes;
         }
         if is_finished {
@@ -93,12 +94,13 @@ pub(super) fn snapshot(last: EntryId) -> SnapshotMeta {
 
 impl Crash {
     /// A power failure. Only synced data survives.
-    pub(super) const POWER_CUT: Self = Self { after: 0, leaves: Leaves::Medium(PowerLoss::NothingUnsynced) };
+    pub(super) const POWER_CUT: Self =
+        Self { after: 0, surviving: SurvivingWrites::Medium(PowerLoss::NothingUnsynced) };
 }
 
 impl fmt::Display for Crash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a crash after {} operations that leaves {:?}", self.after, self.leaves)
+        write!(f, "a crash after {} operations that leaves {:?}", self.after, self.surviving)
     }
 }
 

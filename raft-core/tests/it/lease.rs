@@ -147,7 +147,7 @@ fn answer(term: u64, request: &ReadIndex, index: Option<u64>) -> Message {
 }
 
 /// A read that a follower forwards to its leader fails if the leader refuses it, if the leader does not
-/// answer, or if the leader changes. No read waits forever.
+/// answer, or if the leader changes. No read waits indefinitely.
 #[test]
 fn a_forwarded_read_ends_in_any_case() {
     let mut node = Peer::with_log(&[1]).following_2_in(2);

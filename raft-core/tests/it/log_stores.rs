@@ -13,7 +13,7 @@ use raft_core::storage::{LogEvent, Recovered, Sink, StoreError};
 use raft_core::testing::log_store_suite::{LogHarness, LogSentence, check_log_store};
 use raft_core::testing::sim_fs::PowerLoss;
 use raft_core::testing::sim_log::{LogImage, SimLog, Survivors};
-use raft_core::testing::suite::{Crash, Leaves};
+use raft_core::testing::suite::{Crash, SurvivingWrites};
 use raft_core::types::LogIndex;
 
 /// Events in the order of their arrival.
@@ -62,7 +62,7 @@ impl LogHarness for SimHarness {
             store.complete_writes(1);
         }
         let pending = store.pending_writes();
-        self.image = store.crash(survivors(pending, crash.leaves));
+        self.image = store.crash(survivors(pending, crash.surviving));
         Some(self.take_events())
     }
 
@@ -86,10 +86,12 @@ impl LogHarness for SimHarness {
 
 /// Chooses how many of the pending writes survive a crash. The simulated log has no sectors that a crash
 /// could tear, so `PowerLoss::Torn` has the same effect as `PowerLoss::Coin`.
-fn survivors(pending: usize, leaves: Leaves) -> Survivors {
-    match leaves {
-        Leaves::Medium(PowerLoss::NothingUnsynced) => Survivors::default(),
-        Leaves::Medium(PowerLoss::Coin(seed) | PowerLoss::Torn(seed)) => Survivors::choose(pending, seed),
+fn survivors(pending: usize, surviving: SurvivingWrites) -> Survivors {
+    match surviving {
+        SurvivingWrites::Medium(PowerLoss::NothingUnsynced) => Survivors::default(),
+        SurvivingWrites::Medium(PowerLoss::Coin(seed) | PowerLoss::Torn(seed)) => {
+            Survivors::choose(pending, seed)
+        }
         _ => Survivors { writes: pending, ..Survivors::default() },
     }
 }

@@ -90,7 +90,7 @@ fn late_answers_do_not_lower_the_match_index() {
     for stale in [conflict(2, 5, entry(1, 1)), matched(2, 2), matched(2, 4), conflict(2, 1, entry(0, 0))] {
         node.receives(2, stale.clone());
         let progress = node.progress(2);
-        // An acknowledgement below the match index makes the leader probe the follower, which may have
+        // An acknowledgement before the match index makes the leader probe the follower, which may have
         // restarted. So check only the indexes, not `progress.state`.
         assert_eq!((progress.match_index, progress.next_index), (LogIndex(5), LogIndex(6)), "{stale:?}");
     }

@@ -173,7 +173,7 @@ fn a_damaged_entry_is_reported_until_it_is_repaired() {
 }
 
 /// A learner does not campaign, but it detects that its leader is silent. Otherwise the learner would direct
-/// clients to that leader forever.
+/// clients to that leader indefinitely.
 #[test]
 fn a_learner_forgets_a_silent_leader() {
     let configuration = members(&[(1, MemberRole::Learner), (2, MemberRole::Voter), (3, MemberRole::Voter)]);

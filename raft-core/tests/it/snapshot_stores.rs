@@ -11,7 +11,7 @@ use raft_core::storage::{Sink, SnapshotEvent, StoreError};
 use raft_core::testing::sim_fs::PowerLoss;
 use raft_core::testing::sim_snapshots::{SimSnapshots, SnapshotImage};
 use raft_core::testing::snapshot_store_suite::{SnapshotHarness, SnapshotSentence, check_snapshot_store};
-use raft_core::testing::suite::{Crash, Leaves};
+use raft_core::testing::suite::{Crash, SurvivingWrites};
 
 /// Events in the order of their arrival.
 type Events = Arc<Mutex<Vec<SnapshotEvent>>>;
@@ -61,7 +61,7 @@ impl SnapshotHarness for SimHarness {
         for _ in 0..crash.after {
             store.complete_next();
         }
-        self.image = store.crash(keeps_job(crash.leaves));
+        self.image = store.crash(keeps_job(crash.surviving));
         Some(self.take_events())
     }
 
@@ -76,11 +76,11 @@ impl SnapshotHarness for SimHarness {
 }
 
 /// Whether the oldest unfinished job takes effect before the crash.
-fn keeps_job(leaves: Leaves) -> bool {
-    match leaves {
-        Leaves::Cache | Leaves::Medium(PowerLoss::EverythingUnsynced) => true,
-        Leaves::Medium(PowerLoss::Coin(seed) | PowerLoss::Torn(seed)) => seed & 1 == 1,
-        Leaves::Medium(_) => false,
+fn keeps_job(surviving: SurvivingWrites) -> bool {
+    match surviving {
+        SurvivingWrites::Cache | SurvivingWrites::Medium(PowerLoss::EverythingUnsynced) => true,
+        SurvivingWrites::Medium(PowerLoss::Coin(seed) | PowerLoss::Torn(seed)) => seed & 1 == 1,
+        SurvivingWrites::Medium(_) => false,
     }
 }
 

@@ -6,8 +6,8 @@
 //! and messages arrive only when a test calls the method for it.
 //!
 //! [`Network`] connects nodes of one of two kinds. A [`Peer`] is a bare `Raft` value: a test sees every effect,
-//! and can clone the whole cluster. A [`DriverNode`] is a driver with its stores, for tests of what the driver
-//! adds to `Raft`.
+//! and can clone the whole cluster. A [`DriverNode`] is a driver with its stores, for tests of what the
+//! driver adds to `Raft`.
 
 mod disk;
 mod driver_node;

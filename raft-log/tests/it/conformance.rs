@@ -9,7 +9,7 @@ use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogEvent, Recovered, StoreError};
 use raft_core::testing::SimFs;
 use raft_core::testing::log_store_suite::{LogHarness, LogSentence, check_log_store};
-use raft_core::testing::suite::{Crash, Leaves};
+use raft_core::testing::suite::{Crash, SurvivingWrites};
 use raft_log::{LogOptions, SegmentedLog, Verify};
 
 use crate::support::{DIR, Events, SMALL, open_or_create};
@@ -50,9 +50,9 @@ impl LogHarness for Simulated {
             // A crashed process cannot report a failure.
             events.retain(|event| !matches!(event, LogEvent::Failed(_)));
         }
-        self.fs = match crash.leaves {
-            Leaves::Cache => self.fs.kill(),
-            Leaves::Medium(choice) => self.fs.power_loss(choice),
+        self.fs = match crash.surviving {
+            SurvivingWrites::Cache => self.fs.kill(),
+            SurvivingWrites::Medium(choice) => self.fs.power_loss(choice),
         };
         Some(events)
     }

@@ -54,8 +54,8 @@ const SCRIPTS: [(&str, &[Step]); 17] = {
             Append(1, 30), Settle, Prepare(9), Append(2, 9000), Settle,
         ]),
         ("damaged payloads that are filled", &[
-            Vote, Append(3, 30), Settle, Append(2, 50), Settle, Rot(3), Repair, Append(1, 30), Settle, Rot(1), Rot(5),
-            Reopen, Vote, Append(1, 30),
+            Vote, Append(3, 30), Settle, Append(2, 50), Settle, Rot(3), Repair, Append(1, 30), Settle, Rot(1),
+            Rot(5), Reopen, Vote, Append(1, 30),
         ]),
         ("damaged batches that are filled", &[
             Vote, Append(1, 30), Settle, Append(3, 30), Settle, Append(1, 30), Settle, RotBatch(3, false), Reopen,

@@ -13,7 +13,7 @@ use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 use raft_core::testing::SimFs;
 use raft_core::testing::sim_fs::OperationKind;
 use raft_core::testing::snapshot_store_suite::{SnapshotHarness, SnapshotSentence, check_snapshot_store};
-use raft_core::testing::suite::{Crash, Leaves};
+use raft_core::testing::suite::{Crash, SurvivingWrites};
 use raft_snapshot::{Options, SnapshotFiles, SnapshotThread};
 
 use crate::support::{DIR, disk};
@@ -63,9 +63,9 @@ impl SnapshotHarness for Simulated {
         work(&mut store);
         let events = self.run(&mut store);
         drop(store);
-        self.fs = match crash.leaves {
-            Leaves::Cache => self.fs.kill(),
-            Leaves::Medium(choice) => self.fs.power_loss(choice),
+        self.fs = match crash.surviving {
+            SurvivingWrites::Cache => self.fs.kill(),
+            SurvivingWrites::Medium(choice) => self.fs.power_loss(choice),
         };
         Some(events)
     }

@@ -84,8 +84,8 @@ fn zeroed_missing_repeated_and_swapped_pieces_are_found() {
     for piece in [16, 64, page] {
         for start in (0..whole.len() - piece).step_by(piece) {
             let (before, rest) = whole.split_at(start);
-            let (this, behind) = rest.split_at(piece);
-            let damaged = |middle: &[u8]| [before, middle, behind].concat();
+            let (this, after) = rest.split_at(piece);
+            let damaged = |middle: &[u8]| [before, middle, after].concat();
             let at = format!("{piece} bytes at {start}");
             check(&fs, &path, damaged(&vec![0; piece]), &format!("{at} zeroed"));
             check(&fs, &path, damaged(&vec![0xff; piece]), &format!("{at} set"));
@@ -96,8 +96,8 @@ fn zeroed_missing_repeated_and_swapped_pieces_are_found() {
             {
                 check(&fs, &path, damaged(other), &format!("{at} of an older file"));
             }
-            if behind.len() >= piece && &behind[..piece] != this {
-                let exchanged = [before, &behind[..piece], this, &behind[piece..]].concat();
+            if after.len() >= piece && &after[..piece] != this {
+                let exchanged = [before, &after[..piece], this, &after[piece..]].concat();
                 check(&fs, &path, exchanged, &format!("{at} swapped with the next"));
             }
         }

@@ -34,9 +34,9 @@ impl SnapshotView for State {
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
         let mut rest = &self.0[..];
         for length in (1..).step_by(7) {
-            let (piece, behind) = rest.split_at(rest.len().min(length));
+            let (piece, after) = rest.split_at(rest.len().min(length));
             out.write_all(piece)?;
-            rest = behind;
+            rest = after;
             if rest.is_empty() {
                 break;
             }

@@ -21,7 +21,7 @@ use crate::types::{EntryId, LogIndex, NodeId};
 /// After a leadership transfer to a peer has failed, automatic transfers skip that peer for this many
 /// election timeouts. Frequent retries would block clients, because the leader refuses proposals during a
 /// transfer.
-const PASSED_OVER: u32 = 10;
+const TRANSFER_BACKOFF: u32 = 10;
 
 /// A transfer of leadership that has not ended yet.
 #[derive(Clone, Copy, Debug)]
@@ -65,13 +65,13 @@ impl Leader {
     /// The voter with the highest match index, among those that could win an election now. Voters with free
     /// disk space are preferred. A voter that cannot win is never chosen: its campaign would raise the term
     /// and make this leader step down, and the cluster would have no leader.
-    fn best_successor(&self, server: &Server, is_welcome: impl Fn(&Progress) -> bool) -> Option<NodeId> {
+    fn best_successor(&self, server: &Server, is_eligible: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let voters = &server.history.latest()?.quorum().incoming;
         let candidates = voters.iter().filter_map(|id| Some((self.progress.get(*id)?, *id)));
         let able = candidates.filter(|(progress, _)| {
             progress.can_lead
                 && progress.is_heard(server)
-                && is_welcome(progress)
+                && is_eligible(progress)
                 && progress.match_index >= server.commit_index
                 && self.could_win(server, progress)
         });
@@ -144,7 +144,8 @@ impl Leader {
             Some(transfer) if server.now < transfer.until => transfer.ordered = false,
             Some(Transfer { to, .. }) => {
                 if let Some(progress) = self.progress.get_mut(*to) {
-                    progress.passed_over_until = server.now + server.options.election_timeout * PASSED_OVER;
+                    progress.transfer_backoff_until =
+                        server.now + server.options.election_timeout * TRANSFER_BACKOFF;
                 }
                 self.transfer = None;
             }
@@ -162,10 +163,10 @@ impl Leader {
         }
         // The leader accepts a successor with a nearly full disk only if its own problem is worse than a full
         // disk (`must_leave`). That successor can still commit commands that delete data.
-        let is_welcome = |progress: &Progress| {
-            server.now >= progress.passed_over_until && (must_leave || !progress.disk_is_full)
+        let is_eligible = |progress: &Progress| {
+            server.now >= progress.transfer_backoff_until && (must_leave || !progress.disk_is_full)
         };
-        if let Some(successor) = self.best_successor(server, is_welcome) {
+        if let Some(successor) = self.best_successor(server, is_eligible) {
             // The result is ignored, because the only possible error is that a transfer is already under way.
             let _begun = self.begin_transfer(server, Some(successor));
         }

@@ -89,7 +89,7 @@ pub(crate) struct Progress {
     pub(crate) votes_from: Option<EntryId>,
     /// After a failed leadership transfer to this peer, the earliest time at which the leader picks the peer
     /// for an automatic transfer (one that no operator has requested).
-    pub(crate) passed_over_until: Time,
+    pub(crate) transfer_backoff_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
     pub(crate) knows_commit: bool,
     /// The last entry of the newest snapshot that the peer has received. The peer may still be installing
@@ -155,7 +155,7 @@ impl Progress {
             can_lead: true,
             disk_is_full: false,
             votes_from: Some(EntryId::ZERO),
-            passed_over_until: Time::ZERO,
+            transfer_backoff_until: Time::ZERO,
             knows_commit: false,
             received: LogIndex::ZERO,
             failed_snapshots: 0,
@@ -238,7 +238,7 @@ impl Progress {
     /// Records an acknowledgement through `match_index`. Returns whether the match index has increased.
     /// `has_hole` means that the peer has lost an entry, and acknowledges only the entries before it.
     pub(crate) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
-        let news = match_index > self.match_index;
+        let has_advanced = match_index > self.match_index;
         self.lost_through = self.lost_through.filter(|lost| match_index < *lost);
         // Enforces invariant `progress`: a delayed acknowledgement does not lower the match index.
         self.match_index = self.match_index.max(match_index);
@@ -255,13 +255,13 @@ impl Progress {
             // The peer has installed the snapshot or received delayed entries, so the leader resumes normal
             // replication. The match index can stay the same if the snapshot only replaced data that the peer
             // had lost.
-            ProgressState::Snapshot { last, .. } if news || (match_index >= *last && !has_hole) => {
+            ProgressState::Snapshot { last, .. } if has_advanced || (match_index >= *last && !has_hole) => {
                 self.next_index = self.match_index.next();
                 self.state = ProgressState::Replicate(Inflights::default());
             }
             ProgressState::Snapshot { .. } => {}
         }
-        news
+        has_advanced
     }
 
     /// Restarts the acknowledgement timeout, because the peer has made progress. Otherwise, on a slow link,

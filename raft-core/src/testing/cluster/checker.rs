@@ -82,7 +82,7 @@ impl Checker {
         lock(&self.apply_history)
     }
 
-    /// Checks the disk of a node that has just started, and rebuilds the node's [`CheckerView`] from the disk.
+    /// Checks the disk of a node that has just started, and rebuilds its [`CheckerView`] from the disk.
     pub(super) fn started(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
         let Some(running) = &node.running else { return Ok(()) };
         let Recovered { mut hard_state, base, last, runs, configurations, floor, .. } =
@@ -168,7 +168,7 @@ impl Checker {
         }
         // Clear `leads`, so that the election checks run again if the node also leads the new term.
         if view.leads && term > view.term {
-            mark!(LeaderDeposed);
+            mark!(LeaderSeesLaterTerm);
             view.leads = false;
         }
         if term > view.term {

@@ -357,7 +357,7 @@ impl Running {
 
     /// The data that survives the planned crash, if that crash has occurred during the last flush.
     pub(super) fn interrupted(&self) -> Option<Loss> {
-        self.planned_crash.filter(|_| self.transport.fuse.is_burnt())
+        self.planned_crash.filter(|_| self.transport.fuse.is_exhausted())
     }
 
     /// Performs an action on the disk of the log.
@@ -379,7 +379,7 @@ impl Running {
         self.snapshot_failed |= fails;
         let NodeSnapshots { queue, real } = &self.snapshots;
         match real {
-            Some(real) => queue.let_do(|job| real.carry_out(job, fails)),
+            Some(real) => queue.run_next_with(|job| real.carry_out(job, fails)),
             None if fails => queue.fail_next(Arc::new(io::Error::other("the simulated disk fails"))),
             None => queue.complete_next(),
         }

@@ -275,7 +275,7 @@ impl Cluster {
         }
         let led_term = self.nodes[node].led_term();
         if led_term.is_some() && self.nodes.iter().any(|other| other.led_term() > led_term) {
-            mark!(LeaderWakesUp);
+            mark!(OldLeaderResumes);
         }
         waiting.into_iter().for_each(|input| self.enter(node, input));
         self.settle(node)

@@ -19,7 +19,7 @@ use crate::testing::lock;
 use crate::testing::sim_fs::{PowerLoss, SimFs};
 use crate::testing::sim_log::{LogImage, SimLog, Survivors};
 use crate::testing::sim_snapshots::{Job, SimSnapshots};
-use crate::testing::suite::Leaves;
+use crate::testing::suite::SurvivingWrites;
 use crate::types::{EntryId, NodeId, WriteId};
 
 /// The simulated disks of a node.
@@ -94,7 +94,7 @@ impl RealStores {
             let (hard_state, append) = (Some(image.hard_state), image.blocks().cloned().collect());
             log.store().submit(Write { id: WriteId(1), hard_state, append, ..Write::default() });
             log.run();
-            state.restart(Leaves::Cache);
+            state.restart(SurvivingWrites::Cache);
         }
         Self(Arc::new(Mutex::new(state)))
     }
@@ -160,7 +160,7 @@ impl RealStores {
             return state.disks.log.damage(payload) > 0;
         }
         let copies = state.disks.log.damage(payload);
-        state.restart(Leaves::Cache);
+        state.restart(SurvivingWrites::Cache);
         copies > 0
     }
 
@@ -170,7 +170,7 @@ impl RealStores {
         let mut state = lock(&self.0);
         let EntryId { index, term } = state.newest_snapshot();
         state.disks.snapshots.damage([index.0, term.0].map(u64::to_le_bytes).as_flattened());
-        state.restart(Leaves::Cache);
+        state.restart(SurvivingWrites::Cache);
         state.published = state.newest_snapshot();
     }
 
@@ -203,7 +203,7 @@ impl RealStores {
         if loss.snapshot {
             let at = state.disks.snapshots.operations() + state.dice.below(10);
             state.disks.snapshots.crash_during(at);
-            jobs.let_do(|job| state.carry_out(job));
+            jobs.run_next_with(|job| state.carry_out(job));
         }
         state.recover();
         let newest = state.newest_snapshot();
@@ -258,14 +258,14 @@ impl State {
     /// again during the recovery.
     fn recover(&mut self) {
         if self.dice.chance(250) {
-            let leaves = self.draw_leaves();
-            self.crash_disks(leaves);
+            let surviving = self.draw_surviving();
+            self.crash_disks(surviving);
             self.disks.log.crash_during(self.dice.below(10));
             self.disks.snapshots.crash_during(self.dice.below(10));
             drop(opened(self.open, self.id, &self.disks));
         }
-        let leaves = self.draw_leaves();
-        self.restart(leaves);
+        let surviving = self.draw_surviving();
+        self.restart(surviving);
         let (found, published) = (self.newest_snapshot(), self.published);
         if self.stores.is_ok() && found < published {
             let lost =
@@ -275,13 +275,13 @@ impl State {
         self.published = found;
     }
 
-    fn crash_disks(&mut self, leaves: Leaves) {
-        self.disks.log = self.disks.log.after_crash(leaves);
-        self.disks.snapshots = self.disks.snapshots.after_crash(leaves);
+    fn crash_disks(&mut self, surviving: SurvivingWrites) {
+        self.disks.log = self.disks.log.after_crash(surviving);
+        self.disks.snapshots = self.disks.snapshots.after_crash(surviving);
     }
 
-    fn restart(&mut self, leaves: Leaves) {
-        self.crash_disks(leaves);
+    fn restart(&mut self, surviving: SurvivingWrites) {
+        self.crash_disks(surviving);
         (self.stores, self.events) = opened(self.open, self.id, &self.disks);
         // Free disk space only after opening the stores, to test that they can open on a full disk.
         self.disks.log.set_capacity(None);
@@ -292,14 +292,14 @@ impl State {
     /// Chooses at random which data survives a crash. One time in six, only the process dies and the page
     /// cache survives. After a disk fault, the cache never survives, because it can hold directory entries
     /// that no later fsync makes durable. A store could not detect such entries.
-    fn draw_leaves(&mut self) -> Leaves {
+    fn draw_surviving(&mut self) -> SurvivingWrites {
         let choice = self.dice.next_u64();
         match self.dice.below(6) {
-            0 if !self.is_troubled => Leaves::Cache,
-            0 | 1 => Leaves::Medium(PowerLoss::NothingUnsynced),
-            2 => Leaves::Medium(PowerLoss::EverythingUnsynced),
-            3 => Leaves::Medium(PowerLoss::Coin(choice)),
-            _ => Leaves::Medium(PowerLoss::Torn(choice)),
+            0 if !self.is_troubled => SurvivingWrites::Cache,
+            0 | 1 => SurvivingWrites::Medium(PowerLoss::NothingUnsynced),
+            2 => SurvivingWrites::Medium(PowerLoss::EverythingUnsynced),
+            3 => SurvivingWrites::Medium(PowerLoss::Coin(choice)),
+            _ => SurvivingWrites::Medium(PowerLoss::Torn(choice)),
         }
     }
 }

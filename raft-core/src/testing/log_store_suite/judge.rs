@@ -18,7 +18,7 @@ impl<H: LogHarness> Session<H> {
     pub(super) fn judge(&self, recovered: &Recovered) -> Checked<LogImage> {
         let allowed: Vec<LogImage> = self.durable.crash_outcomes(&self.queued).collect();
         let log = allowed.iter().find_map(|log| self.matching(log, recovered));
-        log.ok_or_else(|| self.convict(recovered, &allowed))
+        log.ok_or_else(|| self.violated_requirement(recovered, &allowed))
     }
 
     /// Checks that `recovered` is a valid result of opening a store whose disk holds `log`. If so, returns
@@ -38,7 +38,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     /// Determines which requirement the store has violated, given that `recovered` matches no `allowed` log.
-    fn convict(&self, recovered: &Recovered, allowed: &[LogImage]) -> SuiteFailure<LogSentence> {
+    fn violated_requirement(&self, recovered: &Recovered, allowed: &[LogImage]) -> SuiteFailure<LogSentence> {
         let with_other_vote = |log: &LogImage| {
             let recovered = Recovered { hard_state: log.hard_state, ..recovered.clone() };
             self.matching(log, &recovered).is_some()

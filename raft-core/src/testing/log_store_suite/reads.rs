@@ -9,7 +9,7 @@ use crate::types::{EntryId, LogIndex, Term};
 pub(super) fn check<H: LogHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
     ranges(Session::open("reads of every range", fresh())?)?;
     race_with_truncation(Session::open("a read that races with a truncation", fresh())?)?;
-    behind_a_reset(Session::open("reads around a reset", fresh())?)
+    after_a_reset(Session::open("reads around a reset", fresh())?)
 }
 
 fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
@@ -49,7 +49,7 @@ fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
     session.expect_read(6, 9, usize::MAX)
 }
 
-fn behind_a_reset<H: LogHarness>(mut session: Session<H>) -> Checked {
+fn after_a_reset<H: LogHarness>(mut session: Session<H>) -> Checked {
     session.write(with_vote(2, 1, append([block(1, 1, 12)])))?;
     session.write(reset(EntryId::new(Term(2), LogIndex(20)), []))?;
     for index in [1, 12, 13, 20] {

@@ -89,7 +89,7 @@ impl<H: LogHarness> Session<H> {
     pub(super) fn run(&mut self) -> Checked<Vec<LogEvent>> {
         let store = self.store.as_mut().expect("a store is open between two calls of the session");
         let events = self.harness.run(store);
-        self.book(events)
+        self.record_durable(events)
     }
 
     /// Runs the store. Afterwards all writes must be durable. The store must report no other events.
@@ -107,7 +107,7 @@ impl<H: LogHarness> Session<H> {
         Err(self.check.failure(LogSentence::Cumulative, found))
     }
 
-    fn book(&mut self, events: Vec<LogEvent>) -> Checked<Vec<LogEvent>> {
+    fn record_durable(&mut self, events: Vec<LogEvent>) -> Checked<Vec<LogEvent>> {
         let mut others = Vec::new();
         for event in events {
             match event {
@@ -259,7 +259,7 @@ impl<H: LogHarness> Session<H> {
     pub(super) fn crash(&mut self, crash: Crash) -> Checked<Option<bool>> {
         let store = self.store.take().expect("a store is open between two calls of the session");
         let Some(events) = self.harness.crash(store, crash) else { return Ok(None) };
-        self.book(events)?;
+        self.record_durable(events)?;
         let all_durable = self.queued.is_empty();
         let recovered = self.open_again(LogSentence::Recovered)?;
         self.durable = self.judge(&recovered)?;

@@ -5,7 +5,7 @@ use super::session::Session;
 use super::{Checked, LogHarness};
 use crate::testing::block_of_one;
 use crate::testing::dice::Dice;
-use crate::testing::suite::{Crash, Leaves};
+use crate::testing::suite::{Crash, SurvivingWrites};
 use crate::types::{EntryId, LogIndex, Term};
 
 const WALKS: u64 = 20;
@@ -135,9 +135,9 @@ impl<H: LogHarness> Walk<H> {
 
     fn crash(&mut self) -> Checked {
         if self.can_crash {
-            let outcomes = Leaves::all(self.dice.next_u64());
-            let (leaves, after) = (self.dice.pick(&outcomes), self.dice.below(12));
-            self.session.crash(Crash { after, leaves })?;
+            let outcomes = SurvivingWrites::all(self.dice.next_u64());
+            let (surviving, after) = (self.dice.pick(&outcomes), self.dice.below(12));
+            self.session.crash(Crash { after, surviving })?;
         }
         Ok(())
     }

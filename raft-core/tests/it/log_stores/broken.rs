@@ -174,7 +174,7 @@ impl LogHarness for BrokenHarness {
         let before = log.with_durable(LogImage::clone);
         let mut events = self.inner.crash(log, crash)?;
         let (completed, queued) = writes.split_at(writes.len().min(crash.after as usize));
-        let spared = &queued[..survivors(queued.len(), crash.leaves).writes];
+        let spared = &queued[..survivors(queued.len(), crash.surviving).writes];
         let replay = |writes: &[&[Write]]| {
             let mut image = before.clone();
             writes.iter().flat_map(|writes| writes.iter()).for_each(|write| image.apply(write));

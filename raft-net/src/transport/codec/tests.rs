@@ -49,7 +49,7 @@ fn response(outcome: AppendOutcome, hole: Option<LogIndex>) -> Message {
 /// At least one message of each kind, with its encoded bytes: first the head, then the tail.
 fn messages() -> Vec<(Message, &'static str)> {
     let last_entry = EntryId::new(Term(6), LogIndex(200));
-    let (read_seq, sent_at) = (1, Time::from_nanos(2));
+    let (read_seq, sent_at, expires_at) = (1, Time::from_nanos(2), Time::from_nanos(5));
     let hint = EntryId::new(Term(2), LogIndex(4));
     vec![
         (
@@ -96,10 +96,7 @@ fn messages() -> Vec<(Message, &'static str)> {
             }),
             "05 07 01 02 02 ac02 01 00 01 07 09 |",
         ),
-        (
-            Message::TimeoutNow(TimeoutNow { term: Term(300), expires_at: Time::from_nanos(5) }),
-            "06 ac02 05 |",
-        ),
+        (Message::TimeoutNow(TimeoutNow { term: Term(300), expires_at }), "06 ac02 05 |"),
         (
             Message::ReadIndex(ReadIndex { term: Term(7), request: 9, proof: ReadProof::Lease }),
             "07 07 09 01 |",

@@ -21,7 +21,7 @@ impl Progress {
             can_lead,
             disk_is_full,
             votes_from,
-            passed_over_until,
+            transfer_backoff_until,
             knows_commit,
             received,
             failed_snapshots,
@@ -42,7 +42,7 @@ impl Progress {
         mixer.flag(*can_lead);
         mixer.flag(*disk_is_full);
         mixer.option(*votes_from, Mixer::entry);
-        mixer.flag(moment.is_past(*passed_over_until));
+        mixer.flag(moment.is_past(*transfer_backoff_until));
         mixer.flag(*knows_commit);
         mixer.index(*received);
         mixer.add(u64::from(*failed_snapshots));

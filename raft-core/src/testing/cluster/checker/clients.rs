@@ -4,7 +4,7 @@ use super::Checker;
 use crate::driver::Applied;
 use crate::error::{ProposeError, ReadError};
 use crate::raft::input::Ticket;
-use crate::testing::rules::{Violation, check_read, untrue};
+use crate::testing::rules::{Violation, check_read, wrong_answer};
 use crate::types::{LogIndex, NodeId};
 
 impl Checker {
@@ -21,12 +21,12 @@ impl Checker {
         applied: LogIndex,
     ) -> Result<(), Violation> {
         let Some(floor) = self.reads.remove(&ticket) else {
-            return Err(untrue(node, ticket, "the read", "no such read has begun"));
+            return Err(wrong_answer(node, ticket, "the read", "no such read has begun"));
         };
         let Ok(index) = result else { return Ok(()) };
         if index > applied {
             let truth = format!("the node has applied only {applied}");
-            return Err(untrue(node, ticket, &format!("the state at entry {index}"), &truth));
+            return Err(wrong_answer(node, ticket, &format!("the state at entry {index}"), &truth));
         }
         check_read(node, index, floor)
     }
@@ -49,7 +49,7 @@ impl Checker {
             (Err(_), None) => proposal.is_refused = true,
             (_, applied) => {
                 let truth = format!("its applied entry and its reply are {applied:?}");
-                return Err(untrue(node, ticket, &format!("{result:?}"), &truth));
+                return Err(wrong_answer(node, ticket, &format!("{result:?}"), &truth));
             }
         }
         Ok(())

@@ -120,7 +120,9 @@ impl Checker {
 
     /// The newest committed configuration, followed by the configurations that can still be committed: those
     /// after the commit index in any node's log.
-    pub(in crate::testing::cluster) fn in_play(&self) -> impl Iterator<Item = &Arc<Configuration>> {
+    pub(in crate::testing::cluster) fn possible_configurations(
+        &self,
+    ) -> impl Iterator<Item = &Arc<Configuration>> {
         let committed = self.history.commit_index();
         let all = self.views.iter().flat_map(|view| &view.configurations);
         let later = all.filter(move |(index, _)| *index > committed).map(|(_, members)| members);

@@ -94,7 +94,7 @@ impl Source {
     }
 
     /// Connects to the next server. Also drops the watch on the old server, because that watch would wait
-    /// forever if the server hangs.
+    /// indefinitely if the server hangs.
     async fn reconnect(&mut self) -> Result<()> {
         self.watch = None;
         self.grpc = any_server(&mut self.args, &*self.connector).await?;
