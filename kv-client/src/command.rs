@@ -52,6 +52,7 @@ mod fields;
 mod key_value;
 mod outcome;
 mod query;
+pub(crate) mod records;
 mod results;
 #[cfg(test)]
 mod tests;

@@ -59,6 +59,7 @@ mod store;
 mod watch;
 
 pub use client::Client;
+pub use command::records::{Page, Record};
 pub use connection::FRAME_LIMITS;
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
 pub use lease::Lease;
@@ -68,5 +69,5 @@ pub use raft_net::connector::{BoxStream, ByteStream, Connector, TcpConnector};
 #[cfg(feature = "tls")]
 pub use raft_net::tls;
 pub use scan::Scan;
-pub use store::{Expect, Page, ReadOptions, Record, Response, Versioned};
+pub use store::{Expect, ReadOptions, Response, Versioned};
 pub use watch::{Change, Update, Watch};

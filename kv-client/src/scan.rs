@@ -6,8 +6,8 @@ use futures_util::stream::{Stream, try_unfold};
 
 use crate::client::Client;
 use crate::command::RangeQuery;
+use crate::command::records::{Page, Record};
 use crate::error::Error;
-use crate::store::{Page, Record};
 
 /// Reads the keys of a range in ascending order, one page at a time.
 ///

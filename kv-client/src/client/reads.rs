@@ -3,11 +3,12 @@
 use bytes::Bytes;
 
 use super::{Client, view};
+use crate::command::records::Page;
 use crate::command::{Query, RangeQuery, prefix_end};
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Answer, Body, Consistency, WatchQuery};
 use crate::scan::Scan;
-use crate::store::{Page, ReadOptions, Response, Versioned};
+use crate::store::{ReadOptions, Response, Versioned};
 use crate::watch::Watch;
 
 impl Client {

@@ -17,9 +17,9 @@
 
 use bytes::Bytes;
 
+use super::records::{Page, Record};
 use super::{KeyValue, KeyValues, MAX_RESULT_BYTES, Operation, Query, Transaction};
 use crate::layout::Reader;
-use crate::store::{Page, Record};
 
 /// The result of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
+use super::records::{Page, Record};
 use super::*;
 use crate::layout::Reader;
 use crate::model::Model;
-use crate::store::{Page, Record};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_client::Client;
 use kv_client::protocol::{NodeStatus, Role};
 
-use crate::cli::Global;
+use crate::options::Global;
 use crate::status::{Asked, ask_all};
 
 /// The maximum time to wait for the status of the nodes.

@@ -17,9 +17,9 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::cli::Global;
 use crate::clients;
 use crate::format::{self, Format};
+use crate::options::Global;
 use background::BackgroundArgs;
 
 /// The warm-up period, whose requests are not measured. During the warm-up, the clients find the leader, and

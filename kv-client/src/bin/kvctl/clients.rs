@@ -8,8 +8,8 @@ use kv_client::tls::{Tls, TlsConnector, TlsFiles};
 use kv_client::{Client, Connector, Options, TcpConnector};
 use tokio::task::JoinSet;
 
-use crate::cli::{Global, TlsArgs};
 use crate::exit::Usage;
+use crate::options::{Global, TlsArgs};
 
 /// The time limit for closing the sessions. A failure to close one is harmless and not reported,
 /// because the cluster removes idle sessions by itself.

@@ -13,8 +13,8 @@ use kv_client::{Client, Expect};
 use tokio::time::{Instant, sleep};
 
 use crate::advice;
-use crate::cli::Global;
 use crate::exit::Kind;
+use crate::options::Global;
 use crate::status::{Asked, ask_all, check_login};
 
 /// An fsync that takes longer than this is reported as slow.

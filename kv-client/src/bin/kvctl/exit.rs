@@ -1,12 +1,12 @@
 //! Converts errors into messages and exit codes.
 
 use std::io;
+use std::time::Duration;
 
 use kv_client::command::AccessError;
 use kv_client::protocol::{ChangeRefusal, HelloRefusal, MoveRefusal, Refusal};
 use kv_client::{Cause, Error, Problem, Rejection};
 
-use crate::member::{NoLeader, NoSuchMember, NotFinished};
 use crate::signals::Stopped;
 
 /// The part of the help text that lists the exit codes.
@@ -53,6 +53,29 @@ pub(crate) struct LockLost;
 #[derive(Debug, thiserror::Error)]
 #[error("another program has the lock")]
 pub(crate) struct LockTaken;
+
+/// No leader was found within the time limit.
+#[derive(Debug, thiserror::Error)]
+#[error("found no leader within {within:?}")]
+pub(crate) struct NoLeader {
+    pub(crate) within: Duration,
+}
+
+/// No member has this name or id.
+#[derive(Debug, thiserror::Error)]
+#[error("no member has the name or id {wanted} (members: {})", .members.join(", "))]
+pub(crate) struct NoSuchMember {
+    pub(crate) wanted: String,
+    pub(crate) members: Vec<String>,
+}
+
+/// The cluster has made the change, but the member has not caught up within the time limit.
+#[derive(Debug, thiserror::Error)]
+#[error("not finished within {within:?}; the cluster continues without kvctl: {stands}")]
+pub(crate) struct NotFinished {
+    pub(crate) within: Duration,
+    pub(crate) stands: String,
+}
 
 /// A condition or an operation of a transaction is invalid.
 #[derive(Debug, thiserror::Error)]

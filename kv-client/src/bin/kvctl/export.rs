@@ -8,10 +8,10 @@ use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::{Client, Scan};
 
-use crate::cli::{Global, ReadArgs};
 use crate::format;
 use crate::jsonl::Pair;
 use crate::new_file::NewFile;
+use crate::options::{Global, ReadArgs};
 use crate::progress;
 use crate::value::Key;
 

@@ -16,7 +16,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::task::JoinSet;
 
-use crate::cli::Global;
+use crate::options::Global;
 use crate::{jsonl, progress, value};
 pub(crate) use etcd::{EtcdArgs, follow};
 

@@ -7,9 +7,9 @@ use clap::{Args, Subcommand};
 use kv_client::Client;
 use serde_json::json;
 
-use crate::cli::Global;
 use crate::format::{self, Format};
 use crate::member::{Roster, parse_id};
+use crate::options::Global;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LeaderCommand {

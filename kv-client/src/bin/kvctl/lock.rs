@@ -15,9 +15,9 @@ use kv_client::{Client, Lock};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::cli::Global;
 use crate::exit::{KeyNotFound, Kind, LockLost, LockTaken};
 use crate::format::{self, Format};
+use crate::options::Global;
 use crate::signals::Signals;
 use crate::value;
 use job::Job;

@@ -1,7 +1,8 @@
 //! The program `kvctl`, the command-line client of the replicated key-value store.
 //!
 //! The module `cli` defines the commands, `run` runs them, and each group of commands has its own
-//! module. The module `exit` converts errors into messages and exit codes.
+//! module. The module `exit` converts errors into messages and exit codes. The module `options` defines the
+//! options that many commands share.
 
 mod access;
 mod advice;
@@ -18,6 +19,7 @@ mod lease;
 mod lock;
 mod member;
 mod new_file;
+mod options;
 mod password;
 mod progress;
 mod read;
@@ -38,7 +40,8 @@ use anyhow::{Context, Result};
 use clap::{CommandFactory, Parser};
 use kv_client::{format, jsonl, manual};
 
-use crate::cli::{Cli, Command, Global, Program};
+use crate::cli::{Cli, Command, Program};
+use crate::options::Global;
 
 fn main() -> ExitCode {
     let Cli { mut global, program } = Cli::parse();

@@ -18,11 +18,10 @@ use kv_client::Client;
 use kv_client::protocol::{MemberChange, MemberRole, WishedRole};
 use serde_json::json;
 
-use crate::cli::Global;
 use crate::format::{self, Format};
+use crate::options::Global;
 
-pub(crate) use roster::{NoLeader, NoSuchMember, Roster, is_about_to_go, parse_id};
-pub(crate) use wait::NotFinished;
+pub(crate) use roster::{Roster, is_about_to_go, parse_id};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {

@@ -11,8 +11,8 @@ use kv_client::protocol::Credentials;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::task::spawn_blocking;
 
-use crate::cli::LoginArgs;
 use crate::exit::Usage;
+use crate::options::LoginArgs;
 
 impl LoginArgs {
     /// Reads the password of the user, if the command line names a user.

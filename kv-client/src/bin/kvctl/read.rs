@@ -7,10 +7,10 @@ use clap::{Args, ValueEnum};
 use kv_client::command::{MAX_PAGE_KEYS, Order, RangeQuery, SortBy, prefix_end};
 use kv_client::{Client, Record};
 
-use crate::cli::{Global, ReadArgs};
 use crate::exit::KeyNotFound;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
+use crate::options::{Global, ReadArgs};
 use crate::value::Key;
 
 #[derive(Debug, Args)]

@@ -3,8 +3,9 @@
 use anyhow::{Context, Result};
 use kv_client::Client;
 
-use crate::cli::{Command, Global};
+use crate::cli::Command;
 use crate::lease::LeaseCommand;
+use crate::options::Global;
 use crate::signals::Signals;
 use crate::{
     access, advice, bench, cert, clients, doctor, exit, export, import, leader, lease, lock, member, read,

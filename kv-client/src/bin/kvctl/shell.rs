@@ -13,43 +13,20 @@ use std::ops::ControlFlow;
 use std::process;
 
 use anyhow::{Context, Result};
-use clap::{Args, Parser};
+use clap::Parser;
 use kv_client::Client;
 use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::runtime::{Builder, Runtime};
 
 use self::editor::Editor;
 use self::line::{Action, Line, PROGRAM};
-use crate::cli::{Consistency, Global};
 use crate::exit::Kind;
+use crate::options::{Global, ShellArgs};
 use crate::signals::{Signals, Stopped};
 use crate::{clients, run, words};
 
 /// The escape sequence that turns off bracketed paste mode, which the line editor turns on.
 const END_OF_PASTE_MODE: &str = "\x1b[?2004l";
-
-const DETAILS: &str = "\
-Each line is a command, for example put hello world. The word kvctl before it is optional. Quotes, backslashes and
-comments (#) work as in other shells. The options of kvctl shell apply to all lines. A line can have its own -o and
---timeout.
-
-On a terminal, Tab completes commands, options and keys. Ctrl-C ends a command, and Ctrl-D or exit ends the shell. The
-prompt shows the exit code of a command that has failed. Lines that start with a space are not added to the history.
-
-If standard input is not a terminal, it is a script. The shell stops at the first command that fails, and exits with
-the exit code of that command:
-  kvctl shell < script";
-
-#[derive(Clone, Copy, Debug, Args)]
-#[command(after_long_help = DETAILS)]
-pub(crate) struct ShellArgs {
-    /// How recent the results of reads must be
-    #[arg(long, value_enum, default_value_t, value_name = "HOW")]
-    pub(crate) consistency: Consistency,
-    /// Continue a script after a command has failed; the exit code is that of the last failure
-    #[arg(long)]
-    keep_going: bool,
-}
 
 /// The client and the options that all commands of the shell share.
 struct Shell {

@@ -19,9 +19,9 @@ use kv_client::protocol::{Credentials, Refusal};
 use kv_client::{Cause, Connector, Error, NodeError, Problem};
 use tokio::time::timeout;
 
-use crate::cli::Global;
 use crate::clients::connector;
 use crate::new_file::NewFile;
+use crate::options::Global;
 use crate::progress;
 
 /// The maximum wait for the next bytes of the backup. The limit is long, because the node computes the size

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::advice;
-use crate::cli::Global;
 use crate::exit::Kind;
 use crate::format::{self, Format};
+use crate::options::Global;
 
 /// The number of hash digits that the table shows.
 const HASH_DIGITS: usize = 8;

@@ -10,8 +10,8 @@ use anyhow::{Context, Result, bail};
 use kv_client::command::MAX_VALUE_BYTES;
 use tokio::task::spawn_blocking;
 
-use crate::cli::Global;
 use crate::exit::Usage;
+use crate::options::Global;
 
 /// The help text for values.
 pub(crate) const HELP: &str = "The value as text; - for standard input; @FILE for the content of a file";

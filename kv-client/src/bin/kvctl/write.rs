@@ -9,9 +9,9 @@ use clap::Args;
 use kv_client::command::{KeyRange, Keys, Operation, Put, Transaction, prefix_end};
 use kv_client::{Client, Expect, Response};
 
-use crate::cli::Global;
 use crate::exit::{KeyNotFound, Usage};
 use crate::format::{self, Format};
+use crate::options::Global;
 use crate::value::{self, Key};
 
 #[derive(Debug, Args)]

@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 
 use super::run_all;
-use crate::cli::Global;
 use crate::clients;
+use crate::options::Global;
 
 const TTL: Duration = Duration::from_secs(60);
 

@@ -8,7 +8,7 @@ use kv_client::protocol::{MemberChange, MemberRole, MemberStatus, NodeStatus, Wi
 use kv_client::{Client, NodeError, Problem};
 
 use super::{Force, Patience, Roster, is_about_to_go, parse_id, tell, wait};
-use crate::cli::Global;
+use crate::options::Global;
 
 /// The maximum time to wait until a node that was just started answers.
 const STARTING: Duration = Duration::from_secs(3);

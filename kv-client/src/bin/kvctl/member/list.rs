@@ -8,9 +8,9 @@ use kv_client::protocol::{MemberStatus, NodeStatus, Role};
 use serde_json::{Value, json};
 
 use crate::advice;
-use crate::cli::Global;
 use crate::exit::Kind;
 use crate::format::{self, Format};
+use crate::options::Global;
 use crate::status;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];

@@ -7,7 +7,8 @@ use kv_client::Client;
 use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus, Role, WishedMember, WishedRole};
 use tokio::time::{Instant, sleep};
 
-use crate::cli::Global;
+use crate::exit::{NoLeader, NoSuchMember};
+use crate::options::Global;
 use crate::status;
 
 /// The pause before the next search for a leader.
@@ -18,21 +19,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Roster {
     /// The status of the leader.
     pub(crate) leader: NodeStatus,
-}
-
-/// No leader was found within the time limit.
-#[derive(Debug, thiserror::Error)]
-#[error("found no leader within {within:?}")]
-pub(crate) struct NoLeader {
-    within: Duration,
-}
-
-/// No member has this name or id.
-#[derive(Debug, thiserror::Error)]
-#[error("no member has the name or id {wanted} (members: {})", .members.join(", "))]
-pub(crate) struct NoSuchMember {
-    wanted: String,
-    members: Vec<String>,
 }
 
 /// The text is not a valid node id.

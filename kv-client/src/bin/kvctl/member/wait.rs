@@ -10,19 +10,12 @@ use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus};
 use tokio::time::{Instant, sleep};
 
 use super::Roster;
-use crate::cli::Global;
+use crate::exit::NotFinished;
+use crate::options::Global;
 use crate::progress;
 
 /// The interval between two requests to the leader.
 const POLL: Duration = Duration::from_millis(200);
-
-/// The cluster has made the change, but the member has not caught up within the time limit.
-#[derive(Debug, thiserror::Error)]
-#[error("not finished within {within:?}; the cluster continues without kvctl: {stands}")]
-pub(crate) struct NotFinished {
-    within: Duration,
-    stands: String,
-}
 
 /// Waits until a promotable learner has become a voter.
 pub(crate) async fn until_voter(client: &Client, global: &Global, id: &str, limit: Duration) -> Result<()> {

@@ -1,0 +1,140 @@
+//! The options that many commands share: those of the connection, of reads, and of the shell.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use kv_client::ReadOptions;
+use kv_client::protocol::Credentials;
+
+use crate::format;
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Connection and output")]
+pub(crate) struct Global {
+    /// Client addresses of nodes, separated by commas; one reachable node is enough
+    #[arg(
+        short,
+        long,
+        global = true,
+        env = "KV_ENDPOINTS",
+        value_delimiter = ',',
+        value_name = "HOST:PORT,..",
+        default_value = "127.0.0.1:7101",
+        value_parser = endpoint
+    )]
+    pub(crate) endpoints: Vec<String>,
+    /// Use only the given nodes. A follower then forwards writes to the leader
+    #[arg(long, global = true, env = "KV_ENDPOINTS_ONLY")]
+    pub(crate) endpoints_only: bool,
+    #[command(flatten)]
+    pub(crate) tls: TlsArgs,
+    #[command(flatten)]
+    pub(crate) login: LoginArgs,
+    /// Time limit of each request, including retries (500ms, 5s, 1m)
+    #[arg(long, global = true, value_name = "TIME", default_value = "5s",
+          value_parser = humantime::parse_duration)]
+    pub(crate) timeout: Duration,
+    /// Output format [default: a table or text on a terminal, raw bytes on a pipe]
+    #[arg(short, long, global = true, value_enum, value_name = "FORMAT")]
+    pub(crate) output: Option<format::Format>,
+    /// The options of the shell, if the command is a line of the shell.
+    #[arg(skip)]
+    pub(crate) shell: Option<ShellArgs>,
+}
+
+/// Parses an address. Also accepts the URLs that `etcdctl` uses without TLS.
+fn endpoint(text: &str) -> Result<String, &'static str> {
+    let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
+    match port.map(|(_, port)| port.parse::<u16>()) {
+        Some(Ok(1..)) => Ok(address.to_owned()),
+        _ => Err("expected HOST:PORT; --tls-ca encrypts the connection"),
+    }
+}
+
+/// The options for encrypted connections.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct TlsArgs {
+    /// Certificate of the authority, as a PEM file, if the cluster uses TLS
+    #[arg(long, global = true, env = "KV_TLS_CA", value_name = "FILE")]
+    pub(crate) tls_ca: Option<PathBuf>,
+    /// Certificate of this client, as a PEM file
+    #[arg(long, global = true, env = "KV_TLS_CERT", value_name = "FILE")]
+    pub(crate) tls_cert: Option<PathBuf>,
+    /// Private key of the client's certificate, as a PEM file
+    #[arg(long, global = true, env = "KV_TLS_KEY", value_name = "FILE")]
+    pub(crate) tls_key: Option<PathBuf>,
+}
+
+/// The user of the program, if the cluster requires one.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct LoginArgs {
+    /// Name of the user, if the cluster requires one. The command asks for the password
+    #[arg(long, global = true, env = "KV_USER", value_name = "NAME")]
+    pub(crate) user: Option<String>,
+    /// File with the password of the user in its first line
+    #[arg(long, global = true, env = "KV_PASSWORD_FILE", value_name = "FILE")]
+    pub(crate) password_file: Option<PathBuf>,
+    /// The credentials, after the program has read the password.
+    #[arg(skip)]
+    pub(crate) credentials: Option<Credentials>,
+}
+
+/// The consistency of a read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Consistency {
+    /// Includes every write that was acknowledged before the read
+    #[default]
+    Linearizable,
+    /// Returns the data of the first endpoint that answers, which can be outdated
+    Serializable,
+    /// Linearizable. If kvd runs with --lease-drift, such a read costs less, but relies on the
+    /// clocks of the nodes
+    Lease,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ReadArgs {
+    /// How recent the result must be [default: linearizable]
+    #[arg(long, value_enum, value_name = "HOW")]
+    consistency: Option<Consistency>,
+    /// Read the state at this revision, if the history still contains it
+    #[arg(long = "rev", value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
+    revision: u64,
+}
+
+impl ReadArgs {
+    pub(crate) fn options(&self, global: &Global) -> ReadOptions {
+        let of_shell = || global.shell.map(|shell| shell.consistency);
+        let consistency = match self.consistency.or_else(of_shell).unwrap_or_default() {
+            Consistency::Linearizable => kv_client::protocol::Consistency::Linearizable,
+            Consistency::Serializable => kv_client::protocol::Consistency::Serializable,
+            Consistency::Lease => kv_client::protocol::Consistency::Lease,
+        };
+        ReadOptions { consistency, revision: self.revision, min_revision: 0 }
+    }
+}
+
+const SHELL_DETAILS: &str = "\
+Each line is a command, for example put hello world. The word kvctl before it is optional. Quotes, backslashes and
+comments (#) work as in other shells. The options of kvctl shell apply to all lines. A line can have its own -o and
+--timeout.
+
+On a terminal, Tab completes commands, options and keys. Ctrl-C ends a command, and Ctrl-D or exit ends the shell. The
+prompt shows the exit code of a command that has failed. Lines that start with a space are not added to the history.
+
+If standard input is not a terminal, it is a script. The shell stops at the first command that fails, and exits with
+the exit code of that command:
+  kvctl shell < script";
+
+#[derive(Clone, Copy, Debug, Args)]
+#[command(after_long_help = SHELL_DETAILS)]
+pub(crate) struct ShellArgs {
+    /// How recent the results of reads must be
+    #[arg(long, value_enum, default_value_t, value_name = "HOW")]
+    pub(crate) consistency: Consistency,
+    /// Continue a script after a command has failed; the exit code is that of the last failure
+    #[arg(long)]
+    pub(crate) keep_going: bool,
+}
