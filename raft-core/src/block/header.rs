@@ -1,8 +1,9 @@
 //! Encodes and checks the header of a block, which contains the first index, the lengths, and the terms of
 //! the entries.
 
+use bytes::Buf;
+
 use super::{BlockError, ROW_BYTES, TermRun, TermRuns};
-use crate::fs::{u32_at, u64_at};
 use crate::types::{LogIndex, Term};
 
 /// The size of the fields before the term runs, in bytes.
@@ -61,9 +62,9 @@ impl BlockHeader {
     /// [`BlockError`]: the bytes end inside the header, or break the invariant of the block.
     pub fn decode(bytes: &[u8]) -> Result<(Self, usize), BlockError> {
         let short = |expected| BlockError::TruncatedHeader { found: bytes.len(), expected };
-        let fixed: &[u8; FIXED_BYTES] = bytes.first_chunk().ok_or_else(|| short(FIXED_BYTES))?;
-        let first = LogIndex(u64_at(fixed, 0));
-        let (entries, payload_bytes, runs) = (u32_at(fixed, 8), u32_at(fixed, 12), u32_at(fixed, 16));
+        let mut fixed = bytes.get(..FIXED_BYTES).ok_or_else(|| short(FIXED_BYTES))?;
+        let first = LogIndex(fixed.get_u64_le());
+        let (entries, payload_bytes, runs) = (fixed.get_u32_le(), fixed.get_u32_le(), fixed.get_u32_le());
         if runs == 0 || runs > entries {
             return Err(BlockError::Shape { first, entries, runs });
         }
@@ -71,7 +72,7 @@ impl BlockHeader {
         let body = bytes.get(FIXED_BYTES..len).ok_or_else(|| short(len))?;
         let runs = body
             .chunks_exact(RUN_BYTES)
-            .map(|run| TermRun { first: LogIndex(u64_at(run, 0)), term: Term(u64_at(run, 8)) })
+            .map(|mut run| TermRun { first: LogIndex(run.get_u64_le()), term: Term(run.get_u64_le()) })
             .collect();
         let header = Self { first, entries, payload_bytes, runs };
         header.check()?;
