@@ -37,7 +37,7 @@ mod tests;
 use std::ops::Range;
 
 use raft_core::block::{Block, BlockError, BlockHeader, ROW_BYTES};
-use raft_core::fs::{bytes_at, put_u32, u32_at, u64_at};
+use raft_core::fs::{bytes_at, put_u32, put_u64, u32_at, u64_at};
 use raft_core::{EntryId, EntryKind, LogIndex, NodeId, Term};
 
 use crate::page::page_multiple;
@@ -328,19 +328,19 @@ impl BatchHeader {
     }
 
     fn write(&self, place: Place, out: &mut [u8]) -> u32 {
-        let mut put = |at: usize, bytes: &[u8]| out[at..at + bytes.len()].copy_from_slice(bytes);
-        put(0, &MAGIC.to_le_bytes());
-        put(8, &self.sequence.to_le_bytes());
-        put(16, &self.durable.to_le_bytes());
-        put(24, &self.base.term.0.to_le_bytes());
-        put(32, &self.base.index.0.to_le_bytes());
-        put(40, &self.table_bytes.to_le_bytes());
-        put(48, &self.payload_bytes.to_le_bytes());
-        put(56, &self.table_crc.to_le_bytes());
-        put(60, &self.previous.to_le_bytes());
-        put(64, &[self.kind as u8, u8::from(self.sealed) * SEALED]);
-        put(66, &self.before_term.0.to_le_bytes());
-        put(68, &self.before_term.1.to_le_bytes());
+        put_u32(out, 0, MAGIC);
+        put_u64(out, 8, self.sequence);
+        put_u64(out, 16, self.durable);
+        put_u64(out, 24, self.base.term.0);
+        put_u64(out, 32, self.base.index.0);
+        put_u64(out, 40, self.table_bytes);
+        put_u64(out, 48, self.payload_bytes);
+        put_u32(out, 56, self.table_crc);
+        put_u32(out, 60, self.previous);
+        out[64] = self.kind as u8;
+        out[65] = u8::from(self.sealed) * SEALED;
+        out[66..68].copy_from_slice(&self.before_term.0.to_le_bytes());
+        put_u32(out, 68, self.before_term.1);
         let crc = place.header_crc(out);
         put_u32(out, 4, crc);
         crc
