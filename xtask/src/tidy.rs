@@ -52,7 +52,7 @@ pub(crate) const RULES: &[Rule] = &[
     Rule { name: "file-length", check: shape::file_length },
     Rule { name: "function-length", check: shape::function_length },
     Rule { name: "module-doc", check: shape::module_doc },
-    Rule { name: "unsafe", check: words::unsafe_code },
+    Rule { name: "unsafe", check: words::unsafe_lint },
     Rule { name: "banned-code", check: words::banned_code },
     Rule { name: "banned-text", check: words::banned_text },
     Rule { name: "lock-file", check: words::lock_file },

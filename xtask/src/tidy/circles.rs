@@ -1,5 +1,6 @@
-//! The rule about circular imports: folders with the same parent must not form an import cycle, directly or
-//! through other folders. In the root of raft-core, the rule applies to every module.
+//! The rule about circular imports: no import cycle among the modules with the same parent contains two
+//! folders. A cycle also counts if it passes through modules that are single files. In the root of raft-core,
+//! the rule forbids every cycle.
 //!
 //! A folder and the folder that contains it may use each other.
 
@@ -14,48 +15,74 @@ type Module = Vec<String>;
 /// Maps each pair of importing and imported module to the file and line of the first such import.
 type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 
-/// There are no circular imports.
+/// The only exception: the rule ignores what the types of Raft's roles import from their siblings.
+///
+/// A role, such as `Leader`, has fields from `election/`, `reads/` and `replication/`, and these folders add
+/// methods to the roles. So each folder can keep the state and the rules of one concept together. The folders
+/// must still form no cycle without the roles.
+const ROLE_TYPES: [&str; 3] =
+    ["raft-core/src/raft/role.rs", "raft-core/src/raft/leader.rs", "raft-core/src/raft/follower.rs"];
+
+/// There are no circular imports in any library or program.
 pub(crate) fn import_circles(tree: &Tree) -> Vec<Finding> {
-    let crates: BTreeSet<&str> =
-        tree.files.iter().filter_map(|file| Some(file.path.split_once("/src/")?.0)).collect();
-    crates.into_iter().flat_map(|name| circles(tree, name)).collect()
+    let roots = tree.rust().filter_map(|(file, _)| {
+        let (folder, name) = file.path.rsplit_once('/')?;
+        matches!(name, "lib.rs" | "main.rs").then(|| format!("{folder}/"))
+    });
+    roots.collect::<BTreeSet<_>>().iter().flat_map(|root| circles(tree, root)).collect()
 }
 
-fn circles(tree: &Tree, name: &str) -> Vec<Finding> {
-    let root = format!("{name}/src/");
+/// Finds the cycles in the library or program whose root module is in the folder `root`.
+fn circles(tree: &Tree, root: &str) -> Vec<Finding> {
     let modules: BTreeSet<Module> =
-        tree.rust().filter_map(|(file, _)| Some(module(file.path.strip_prefix(&root)?))).collect();
-    let exports = exports(tree, &root, &modules);
-    // The rule applies to modules that are folders, and to all modules in the root of raft-core.
+        tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect();
+    let imports = sibling_imports(tree, root, &modules);
+    // A cycle is forbidden if it contains two folders, or two modules in the root of raft-core.
     let is_folder =
         |module: &Module| modules.iter().any(|other| other.len() > module.len() && other.starts_with(module));
-    let counts = |module: &Module| is_folder(module) || name == "raft-core" && module.len() == 1;
+    let counts = |module: &Module| is_folder(module) || root == "raft-core/src/" && module.len() == 1;
+    let counted: BTreeSet<&Module> =
+        imports.keys().map(|(from, _)| from).filter(|from| counts(from)).collect();
+    let mut findings = Vec::new();
+    for ((from, to), (path, line)) in imports.iter().filter(|((from, _), _)| counted.contains(from)) {
+        // Of two modules in a cycle, only the first in alphabetical order gets a finding.
+        let mut later = counted.iter().filter(|other| **other > from);
+        if let Some(other) =
+            later.find(|other| reaches(&imports, to, other) && reaches(&imports, other, from))
+        {
+            let (from, to, other) = (from.join("::"), to.join("::"), other.join("::"));
+            let what = format!(
+                "{from} and {other} use each other, through this import of {to}; move what both need to a \
+                 module of its own"
+            );
+            findings.push(Finding::new(path, *line, what));
+        }
+    }
+    findings
+}
+
+/// The path of a file in the folder `root`. The programs in `bin/` are not part of the library around them.
+fn inside<'a>(root: &str, path: &'a str) -> Option<&'a str> {
+    path.strip_prefix(root).filter(|inside| !inside.starts_with("bin/"))
+}
+
+/// The imports between modules with the same parent. The imports of a module include those of its children.
+fn sibling_imports<'a>(tree: &'a Tree, root: &str, modules: &BTreeSet<Module>) -> Imports<'a> {
+    let exports = exports(tree, root, modules);
     let mut imports = Imports::new();
     for (file, rust) in tree.rust() {
-        let Some(inside) = file.path.strip_prefix(&root) else { continue };
-        let own = module(inside);
+        let Some(own) = inside(root, &file.path).map(module) else { continue };
         for path in &rust.shipped.paths {
-            let Some(target) = resolved(&own, path, &modules, &exports) else { continue };
+            let Some(target) = resolved(&own, path, modules, &exports) else { continue };
             let common = own.iter().zip(&target).take_while(|(a, b)| a == b).count();
-            if common >= own.len() || common >= target.len() {
-                continue;
-            }
-            let edge = (own[..=common].to_vec(), target[..=common].to_vec());
-            if counts(&edge.0) && counts(&edge.1) {
+            let is_excepted = common + 1 == own.len() && ROLE_TYPES.contains(&file.path.as_str());
+            if common < own.len() && common < target.len() && !is_excepted {
+                let edge = (own[..=common].to_vec(), target[..=common].to_vec());
                 imports.entry(edge).or_insert((&file.path, path.line));
             }
         }
     }
-    // Every cycle has at least one import with `from < to` in alphabetical order. Report only these imports:
-    // every cycle is still reported, but with fewer duplicates.
-    let closes = |(from, to): &(Module, Module)| from < to && reaches(&imports, to, from);
-    let closing = imports.iter().filter(|(edge, _)| closes(edge));
-    let finding = |((from, to), (path, line)): (&(Module, Module), &(&str, usize))| {
-        let (from, to) = (from.join("::"), to.join("::"));
-        let what = format!("{from} uses {to}, which uses {from}; move what both need to a module of its own");
-        Finding::new(path, *line, what)
-    };
-    closing.map(finding).collect()
+    imports
 }
 
 fn reaches(imports: &Imports<'_>, from: &Module, to: &Module) -> bool {
@@ -70,7 +97,7 @@ fn reaches(imports: &Imports<'_>, from: &Module, to: &Module) -> bool {
     false
 }
 
-/// The module of a file, given its path in `src`. The root of the crate has an empty module path.
+/// The module of a file, given its path in the root folder. The root of the crate has an empty module path.
 fn module(inside: &str) -> Module {
     let path = inside.trim_end_matches(".rs").trim_end_matches("/mod");
     let is_root = path == "lib" || path == "main";

@@ -1,10 +1,11 @@
-//! Rules about banned code and text, with a replacement for each.
+//! Rules about banned code and text, with a replacement for each. They cover only what the lints in
+//! Cargo.toml do not enforce.
 
 use super::tokens::{self, Token};
 use super::tree::{Rust, SourceFile};
 use super::{Finding, Tree};
 
-/// The only files that may contain unsafe code.
+/// The only files that may switch off the lint `unsafe_code`.
 const UNSAFE_FILES: [&str; 2] = ["raft-log/src/map.rs", "kv-service/src/bin/kvd/allocator.rs"];
 
 /// One ban: the token sequences that it forbids, where it applies, and what to do instead.
@@ -19,23 +20,11 @@ struct BannedCode {
 enum Scope {
     /// All files.
     Everywhere,
-    /// All code except tests.
-    Shipped,
     /// Library code except tests.
     Library,
 }
 
-const BANNED_CODE: [BannedCode; 6] = [
-    BannedCode {
-        scope: Scope::Everywhere,
-        sequences: &[&["todo", "!"], &["unimplemented", "!"]],
-        instead: "implement it, or remove it",
-    },
-    BannedCode {
-        scope: Scope::Everywhere,
-        sequences: &[&["dbg", "!"]],
-        instead: "remove it, or emit a tracing event",
-    },
+const BANNED_CODE: [BannedCode; 3] = [
     BannedCode {
         scope: Scope::Everywhere,
         sequences: &[&["#", "[", "ignore"]],
@@ -45,11 +34,6 @@ const BANNED_CODE: [BannedCode; 6] = [
         scope: Scope::Everywhere,
         sequences: &[&["#", "[", "should_panic"]],
         instead: "compare the returned error",
-    },
-    BannedCode {
-        scope: Scope::Shipped,
-        sequences: &[&[".", "unwrap", "("]],
-        instead: "return the error, or use expect(\"the reason why it cannot fail\")",
     },
     BannedCode {
         scope: Scope::Library,
@@ -78,16 +62,17 @@ const BANNED_TEXT: [(&str, &str); 9] = [
 /// The only source of packages that Cargo.lock may contain.
 const PACKAGE_SOURCE: &str = "source = \"registry+https://github.com/rust-lang/crates.io-index\"";
 
-/// Only the [`UNSAFE_FILES`] contain `unsafe`.
-pub(crate) fn unsafe_code(tree: &Tree) -> Vec<Finding> {
+/// The lint `unsafe_code` denies unsafe code, but any file could switch it off. Only the [`UNSAFE_FILES`] may
+/// name the lint.
+pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust().filter(|(file, _)| !UNSAFE_FILES.contains(&file.path.as_str())) {
-        for line in tokens::find(&rust.tokens, &["unsafe"]) {
+        for line in tokens::find(&rust.tokens, &["unsafe_code"]) {
             findings.push(Finding::new(
                 &file.path,
                 line,
                 format!(
-                    "unsafe code; write it safely, because only {} may contain it",
+                    "names the lint unsafe_code; write safe code, because only {} may switch it off",
                     UNSAFE_FILES.join(" and ")
                 ),
             ));
@@ -96,7 +81,7 @@ pub(crate) fn unsafe_code(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The code contains no stubs, debug output, calls of `unwrap`, or print statements in libraries.
+/// The code contains no ignored tests, no tests that expect a panic, and no print statements in libraries.
 pub(crate) fn banned_code(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (file, rust) in tree.rust() {
@@ -118,7 +103,7 @@ impl Scope {
         match self {
             Self::Everywhere => &rust.tokens,
             Self::Library if is_program(&file.path) => &[],
-            Self::Shipped | Self::Library => &rust.shipped.tokens,
+            Self::Library => &rust.shipped.tokens,
         }
     }
 }

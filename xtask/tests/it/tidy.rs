@@ -61,12 +61,12 @@ fn clean() -> Files {
         "//! Words.\nuse std::time::Duration;\n/// See tokio.\npub struct Term(pub u64);\n",
     );
     put("raft-core/src/raft.rs", "//! One node. Not a HashMap.\nuse crate::Term;\n");
-    put("raft-core/src/raft/tests.rs", "use std::collections::HashMap;\nfn f() { None.unwrap() }\n");
+    put("raft-core/src/raft/tests.rs", "use std::collections::HashMap;\nfn f() { println!() }\n");
     put("raft-core/src/node/mod.rs", "//! The shell.\nuse std::thread;\nuse crate::raft::Raft;\n");
     put("raft-core/src/testing.rs", "//! The world.\nuse std::collections::HashMap;\n");
-    put("raft-log/src/map.rs", "//! The map.\nfn f() { unsafe { } }\n");
+    put("raft-log/src/map.rs", "//! The map.\n#![allow(unsafe_code)]\n");
     put("raft-log/tests/it/main.rs", &"fn long() {}\n".repeat(599));
-    put("kv-client/src/bin/kvctl.rs", "//! A program.\nfn main() { println!(\"unwrap()\") }\n");
+    put("kv-client/src/bin/kvctl.rs", "//! A program.\nfn main() { println!(\"#[ignore]\") }\n");
     put("ARCHITECTURE.md", &architecture.replace("## raft-log\n", "## raft-log\n`map`\n"));
     put("README.md", "# Read\n");
     put("CONTRIBUTING.md", "# Contribute\n");
@@ -203,6 +203,26 @@ const VIOLATIONS: &[Violation] = &[
         },
     },
     Violation {
+        rule: "import-circles",
+        at: "raft-log/src/one/inner.rs:2",
+        edit: |files| {
+            append(files, "raft-log/src/one/inner.rs", "//! Uses a file.\nuse crate::map::X;\n");
+            append(files, "raft-log/src/map.rs", "use crate::two::inner::Y;\n");
+            append(files, "raft-log/src/two/inner.rs", "//! Uses one.\nuse crate::one::inner::Z;\n");
+            replace(files, "ARCHITECTURE.md", "`map`", "`map`, one/ and two/");
+        },
+    },
+    Violation {
+        rule: "import-circles",
+        at: "raft-log/src/bin/tool/one/inner.rs:2",
+        edit: |files| {
+            append(files, "raft-log/src/bin/tool/main.rs", "//! A program.\n");
+            append(files, "raft-log/src/bin/tool/one/inner.rs", "//! Uses two.\nuse crate::two::inner::X;\n");
+            append(files, "raft-log/src/bin/tool/two/inner.rs", "//! Uses one.\nuse crate::one::inner::Y;\n");
+            replace(files, "ARCHITECTURE.md", "`map`", "`map`, tool/");
+        },
+    },
+    Violation {
         rule: "seeded-bugs",
         at: "raft-core/tests/seeded-bugs.txt:4",
         edit: |files| {
@@ -233,12 +253,7 @@ const VIOLATIONS: &[Violation] = &[
     Violation {
         rule: "unsafe",
         at: "raft-log/src/lib.rs:2",
-        edit: |files| append(files, "raft-log/src/lib.rs", "unsafe fn f() {}\n"),
-    },
-    Violation {
-        rule: "banned-code",
-        at: "raft-log/src/lib.rs:3",
-        edit: |files| append(files, "raft-log/src/lib.rs", "fn f() { a\n  .unwrap(); }\n"),
+        edit: |files| append(files, "raft-log/src/lib.rs", "#[allow(unsafe_code)]\nunsafe fn f() {}\n"),
     },
     Violation {
         rule: "banned-code",
@@ -249,11 +264,6 @@ const VIOLATIONS: &[Violation] = &[
         rule: "banned-code",
         at: "raft-log/src/lib.rs:2",
         edit: |files| append(files, "raft-log/src/lib.rs", "fn f() { println!() }\n"),
-    },
-    Violation {
-        rule: "banned-code",
-        at: "kv-client/src/bin/kvctl.rs:3",
-        edit: |files| append(files, "kv-client/src/bin/kvctl.rs", "fn f() { todo!() }\n"),
     },
     Violation {
         rule: "banned-text",
