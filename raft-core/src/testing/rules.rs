@@ -1,6 +1,8 @@
-//! The safety rules that the simulator and the model checker (`explore`) check. `[Raft Figure 3]`
+//! The rules of a cluster, and the checks that the simulator and `explore` share. `[Raft Figure 3]`
 //!
-//! The callers observe their nodes and pass the observations to these checks.
+//! Only the simulator checks `ElectionQuorum`, `OneVotePerTerm`, `TermNeverFalls`, `LeaderAppendOnly`,
+//! `LogIsWritten`, `MatchIndex`, `ForcedVote`, `QuorumsOverlap`, `TruthfulAnswers`, `ExactlyOnce`,
+//! `Application`, `StableLeadership` and `Recovery`. Only the simulator compares replies and snapshots.
 
 pub(super) mod durability;
 pub(super) mod history;
@@ -84,6 +86,19 @@ pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(Violation::new(Rule::NoPanic, text.unwrap_or("no message")))
     })
+}
+
+pub(super) fn halted(node: NodeId, reason: impl std::fmt::Display) -> Violation {
+    Violation::new(Rule::Halted, format!("{} halts: {reason}", name(node)))
+}
+
+pub(super) fn not_started(node: NodeId, reason: impl std::fmt::Display) -> Violation {
+    Violation::new(Rule::Restart, format!("{} does not start: {reason}", name(node)))
+}
+
+pub(super) fn check_apply_order(last_applied: LogIndex, entry: EntryId) -> Result<(), Violation> {
+    let what = || format!("a node applies entry {entry} after entry {last_applied}");
+    Rule::StateMachineSafety.require(entry.index == last_applied.next(), what)
 }
 
 /// Checks a read that `node` serves at entry `index`. Entry `floor` was committed on some node before the

@@ -10,7 +10,7 @@ use super::Command;
 use super::application::REFUSED;
 use crate::block::EntryKind;
 use crate::raft::input::Ticket;
-use crate::testing::rules::{Rule, Violation};
+use crate::testing::rules::{Rule, Violation, check_apply_order};
 use crate::types::{EntryId, LogIndex};
 
 /// An entry and its effect, which must be the same on every node.
@@ -48,14 +48,14 @@ impl ApplyHistory {
         entry: AppliedEntry,
         ticket: Option<Ticket>,
     ) -> Result<(), Violation> {
+        check_apply_order(after, entry.id)?;
         let place = usize::try_from(after.0).expect("simulated logs are short");
         let expected = self.entries.get(place).copied();
-        let is_next = entry.id.index == after.next();
-        if is_next && expected == Some(entry) {
+        if expected == Some(entry) {
             return Ok(());
         }
         let what = || format!("a node applies {entry:?} after entry {after}, another node {expected:?}");
-        Rule::StateMachineSafety.require(is_next && place == self.entries.len(), what)?;
+        Rule::StateMachineSafety.require(place == self.entries.len(), what)?;
         self.entries.push(entry);
         ticket.map_or(Ok(()), |ticket| self.check_proposal(entry, ticket))
     }

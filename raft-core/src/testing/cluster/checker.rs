@@ -22,7 +22,7 @@ use crate::raft::{Raft, RoleName};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::{Recovered, SnapshotStore as _, VoteFloor, Write};
 use crate::testing::lock;
-use crate::testing::rules::durability::{Sender as _, not_durable};
+use crate::testing::rules::durability::{Sender as _, check_applied, not_durable};
 use crate::testing::rules::history::SafetyHistory;
 use crate::testing::rules::quorum::{check_commit, is_quorum};
 use crate::testing::rules::{Content, Rule, Violation, check_matching, name};
@@ -142,11 +142,14 @@ impl Checker {
     }
 
     pub(super) fn check_node(&mut self, place: usize, nodes: &[SimNode]) -> Result<(), Violation> {
-        let Some(raft) = nodes[place].raft() else { return Ok(()) };
+        let Some(running) = &nodes[place].running else { return Ok(()) };
+        let (raft, applied) = (running.driver.raft(), running.driver.applied());
         self.cluster_id = self.cluster_id.or(raft.durable().0.cluster_id);
         self.check_term(place, raft)?;
         self.check_written(place, raft)?;
-        self.check_applied(place, &nodes[place])?;
+        if std::mem::replace(&mut self.views[place].applied, applied) != applied {
+            check_applied(&nodes[place], applied)?;
+        }
         self.check_commit_index(place, nodes)?;
         let leads = raft.role() == RoleName::Leader;
         let led = std::mem::replace(&mut self.views[place].leads, leads);
@@ -287,18 +290,6 @@ impl Checker {
         }) {
             mark!(EarlierEntryOnMajority);
         }
-    }
-
-    /// Checks that the last entry that a node has applied is on its disk. The entry can become part of a
-    /// snapshot, so a power failure must not remove the entry.
-    fn check_applied(&mut self, place: usize, node: &SimNode) -> Result<(), Violation> {
-        let Some(running) = &node.running else { return Ok(()) };
-        let applied = running.driver.applied();
-        let before = std::mem::replace(&mut self.views[place].applied, applied);
-        if applied == before || node.disk_holds(applied) {
-            return Ok(());
-        }
-        Err(not_durable(node, &format!("applies entry {applied}")))
     }
 
     /// Checks the commit index of a node. This check is also necessary if a power failure has interrupted the

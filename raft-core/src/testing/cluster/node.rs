@@ -35,7 +35,7 @@ pub(in crate::testing) struct SimNode {
     /// Whether entries were damaged since the node started. The node may not have detected this damage yet.
     pub(super) latent_damage: bool,
     /// The highest log index that a damaged snapshot covered.
-    damaged_snapshot: LogIndex,
+    pub(super) damaged_snapshot: LogIndex,
     pub(super) running: Option<Running>,
     pub(super) log_image: LogImage,
     snapshot_image: SnapshotImage,
@@ -281,12 +281,6 @@ impl SimNode {
             (None, Some(running)) => running.snapshots.queue.with_image(|image| newest(image)),
             (None, None) => newest(&self.snapshot_image),
         }
-    }
-
-    /// Whether `entry` is on disk: in the log, or in a snapshot, even a damaged one.
-    pub(super) fn disk_holds(&self, entry: EntryId) -> bool {
-        self.with_disk(|image| image.term_at(entry.index) == Some(entry.term))
-            || entry.index <= self.snapshot_on_disk().max(self.damaged_snapshot)
     }
 
     /// Whether this node counts toward the commit quorum of `entry`: the entry is on disk, or was durable

@@ -7,12 +7,12 @@ use super::node::{Call, Running, SimNode, Waiting};
 use super::service::Serving;
 use super::transfers::{TransferState, copy};
 use super::{
-    Action, Cluster, Command, Loss, OPERATOR, Rule, Sent, Started, TransferStep, Violation, node_id, observe,
+    Action, Cluster, Command, Loss, OPERATOR, Sent, Started, TransferStep, Violation, node_id, observe,
     place_of,
 };
 use crate::driver::Event;
 use crate::raft::input::Ticket;
-use crate::testing::rules::name;
+use crate::testing::rules::not_started;
 use crate::testing::sim_log::LogImage;
 use crate::time::Time;
 use crate::transport::TransportEvent;
@@ -257,10 +257,8 @@ impl Cluster {
         let (machine, service) = application.map(|Started { machine, service }| (machine, service)).unzip();
         let machine = SimMachine::new(machine, Arc::clone(&self.checker.apply_history));
         let serving = service.map(Serving::new);
-        if let Err(reason) = self.nodes[node].start(self.now, seed, &self.setup, machine, serving) {
-            let what = format!("{} does not start: {reason}", name(self.nodes[node].id));
-            return Err(Violation::new(Rule::Restart, what));
-        }
+        let started = self.nodes[node].start(self.now, seed, &self.setup, machine, serving);
+        started.map_err(|reason| not_started(self.nodes[node].id, reason))?;
         self.checker.started(node, &self.nodes[node])?;
         self.settle(node)
     }

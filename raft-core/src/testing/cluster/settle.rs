@@ -9,7 +9,7 @@ use crate::driver::{Applied, Event, Outcome};
 use crate::error::{Halt, ProposeError, ReadError};
 use crate::snapshot::{ChunkSource, SnapshotOffer};
 use crate::testing::lock;
-use crate::testing::rules::name;
+use crate::testing::rules::{halted, name};
 use crate::transport::{TransferId, TransportEvent};
 use crate::types::NodeId;
 
@@ -61,8 +61,7 @@ impl Cluster {
                 self.crash(node, loss);
                 return Ok(());
             }
-            let what = format!("{} halts: {halt}", name(self.nodes[node].id));
-            return Err(Violation::new(Rule::Halted, what));
+            return Err(halted(self.nodes[node].id, halt));
         }
         if running.interrupted().is_some() {
             return self.checker.check_commit_index(node, &self.nodes);

@@ -20,11 +20,11 @@ use crate::raft::message::{Message, ReadProof};
 use crate::raft::{Raft, RoleName};
 use crate::snapshot::SnapshotMeta;
 use crate::storage::Write;
-use crate::testing::rules::durability::{Needs, Sender, describe_disk};
-use crate::testing::rules::{Rule, Violation, check_read, name};
+use crate::testing::rules::durability::{Needs, Sender, check_applied, describe_disk};
+use crate::testing::rules::{Rule, Violation, check_apply_order, check_read, halted, name, not_started};
 use crate::testing::sim_log::{LogImage, Part};
 use crate::time::Time;
-use crate::types::{HardState, LogIndex, NodeId, Term};
+use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3600);
 const HEARTBEAT: Duration = Duration::from_nanos(1);
@@ -186,9 +186,7 @@ impl Node {
         };
         let recovered = self.disk.recovered();
         let raft = Raft::new(self.id, options, self.life, self.clock, recovered, SnapshotMeta::NONE);
-        let refused =
-            |reason| Violation::new(Rule::Restart, format!("{} does not start: {reason}", name(self.id)));
-        self.raft = Some(raft.map_err(refused)?);
+        self.raft = Some(raft.map_err(|reason| not_started(self.id, reason))?);
         self.life += 1;
         Ok(())
     }
@@ -247,9 +245,7 @@ impl Node {
             Effect::ReadReady { ticket: Ticket(floor), outcome: Ok(index) } => {
                 check_read(node, index, LogIndex(floor))?;
             }
-            Effect::Halt(halt) => {
-                return Err(Violation::new(Rule::Halted, format!("{} halts: {halt}", name(node))));
-            }
+            Effect::Halt(halt) => return Err(halted(node, halt)),
             // Other effects answer callers, or belong to features that the exploration omits.
             _ => {}
         }
@@ -258,15 +254,10 @@ impl Node {
 
     fn apply(&mut self, raft: &Raft, blocks: &[Block]) -> Result<(), Violation> {
         for entry in blocks.iter().flat_map(Block::entries) {
-            let in_turn = entry.id.index == self.applied.next() && entry.id.index <= raft.commit_index();
-            let is_durable = self.disk.term_at(entry.id.index) == Some(entry.id.term);
-            let what = || {
-                let (node, id, last) = (name(self.id), entry.id, self.applied);
-                format!(
-                    "{node} applies entry {id} after entry {last}, before it is committed, or before it is durable"
-                )
-            };
-            Rule::StateMachineSafety.require(in_turn && is_durable, what)?;
+            check_apply_order(self.applied, entry.id)?;
+            let what = || format!("{} applies entry {} before it is committed", name(self.id), entry.id);
+            Rule::StateMachineSafety.require(entry.id.index <= raft.commit_index(), what)?;
+            check_applied(self, entry.id)?;
             self.applied = entry.id.index;
         }
         Ok(())
@@ -357,6 +348,10 @@ impl Sender for Node {
         let length = usize::try_from(index.0).expect("explored logs are short");
         let (disk, log) = (tags(&self.disk), self.log_in_memory());
         length <= disk.len() && disk.get(..length) == log.get(..length)
+    }
+
+    fn disk_holds(&self, entry: EntryId) -> bool {
+        self.disk.term_at(entry.index) == Some(entry.term)
     }
 
     fn describe_disk(&self) -> String {

@@ -1,4 +1,4 @@
-//! Compares each message that a node sends with the node's disk at that moment. `[Raft Figure 2]`
+//! Compares the messages that a node sends and the entries that it applies with its disk. `[Raft Figure 2]`
 
 use super::{Rule, Violation, name};
 use crate::raft::message::{AppendOutcome, Message};
@@ -22,6 +22,8 @@ pub(in crate::testing) trait Sender {
     fn disk_hard_state(&self) -> HardState;
     /// Whether the log on disk equals the log in memory through `index`.
     fn has_on_disk(&self, index: LogIndex) -> bool;
+    /// Whether `entry` is on disk: in the log, or in a snapshot, even a damaged one.
+    fn disk_holds(&self, entry: EntryId) -> bool;
     fn describe_disk(&self) -> String;
 }
 
@@ -61,15 +63,16 @@ impl Needs {
             Self::Vote(candidate) => is_in_term && voted_for == Some(candidate),
             Self::Log(index) => is_in_term && sender.has_on_disk(index),
         };
-        if is_durable {
-            return Ok(());
-        }
-        Err(not_durable(sender, &format!("sends {message:?}")))
+        if is_durable { Ok(()) } else { Err(not_durable(sender, &format!("sends {message:?}"))) }
     }
 }
 
-/// Creates the `Violation` for a node that acts before the necessary data is on its disk. `does` describes
-/// the action for the error message, for example "applies entry 5".
+/// An applied entry can become part of a snapshot, so a power failure must not remove the entry.
+pub(in crate::testing) fn check_applied(node: &impl Sender, entry: EntryId) -> Result<(), Violation> {
+    if node.disk_holds(entry) { Ok(()) } else { Err(not_durable(node, &format!("applies entry {entry}"))) }
+}
+
+/// A node acts before the necessary data is on its disk. `does` is the action, such as "applies entry 5".
 pub(in crate::testing) fn not_durable(node: &impl Sender, does: &str) -> Violation {
     let what = format!("{} {does}, but its disk holds {}", name(node.id()), node.describe_disk());
     Violation::new(Rule::Durability, what)

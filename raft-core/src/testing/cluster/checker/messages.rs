@@ -93,6 +93,11 @@ impl Sender for SimNode {
         }
     }
 
+    fn disk_holds(&self, entry: EntryId) -> bool {
+        self.with_disk(|image| image.term_at(entry.index) == Some(entry.term))
+            || entry.index <= self.snapshot_on_disk().max(self.damaged_snapshot)
+    }
+
     fn describe_disk(&self) -> String {
         let disk = self.with_disk(|image| describe_disk(image.hard_state, image.last()));
         match self.snapshot_on_disk() {
