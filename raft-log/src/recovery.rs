@@ -426,8 +426,10 @@ impl<F: Fs> Recovery<F> {
     /// the entry before the batch's first entry.
     fn move_to_base(&mut self, header: &BatchHeader) -> Result<(), BatchFault> {
         let base = header.base;
-        // The recovered log starts empty at `base` in three cases: this is the first batch left after
-        // compaction, the batch is a reset, or the batch truncates to a point before the start of the log.
+        // The recovered log starts empty at `base` in three cases:
+        // * This is the first batch left after compaction.
+        // * The batch is a reset.
+        // * The batch truncates to a point before the start of the log.
         let starts_here = self.link.is_none()
             || header.kind == BatchKind::Reset
             || header.kind == BatchKind::Truncate && base.index < self.span.base().index;

@@ -110,8 +110,8 @@ fn a_node_without_a_cluster_changes_no_members() {
 
 /// Regression test for the bug in single-server changes that Ongaro reported in 2015. A new leader starts no
 /// change before it has committed an entry of its own term. Here the old leader adds node 5, and the new one
-/// removes node 1. If the new leader did not wait for that commit, two disjoint majorities could commit:
-/// nodes 1, 4 and 5 out of {1, 2, 3, 4, 5}, and nodes 2 and 3 out of {2, 3, 4}.
+/// removes node 1. If the new leader did not wait for that commit, two disjoint majorities could commit.
+/// One is nodes 1, 4 and 5 out of {1, 2, 3, 4, 5}. The other is nodes 2 and 3 out of {2, 3, 4}.
 #[test]
 fn a_new_leader_changes_no_members_before_its_first_commit() {
     let mut net = cluster(4, 5);

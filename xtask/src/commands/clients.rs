@@ -63,7 +63,6 @@ impl ClientArgs {
         self.clients.is_some()
     }
 
-    /// The selected clients.
     fn selected(&self) -> Result<Vec<&'static Client>> {
         let names = self.clients.as_deref().unwrap_or_default();
         if names.is_empty() {
