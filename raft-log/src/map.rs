@@ -1,4 +1,4 @@
-//! Read-only memory maps of segment files. This file contains all `unsafe` code of the crate.
+//! Read-only memory maps of segment files. This file contains all `unsafe` code of the workspace.
 //!
 //! Invariant (immutable prefix): the durable bytes at the start of a segment never change. Other processes do
 //! not change them either, because this process holds the lock of the folder.

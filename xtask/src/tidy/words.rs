@@ -5,8 +5,8 @@ use super::tokens::{self, Token};
 use super::tree::{Rust, SourceFile};
 use super::{Finding, Tree};
 
-/// The only files that may switch off the lint `unsafe_code`.
-const UNSAFE_FILES: [&str; 2] = ["raft-log/src/map.rs", "kv-service/src/bin/kvd/allocator.rs"];
+/// The only file that may switch off the lint `unsafe_code`.
+const UNSAFE_FILE: &str = "raft-log/src/map.rs";
 
 /// One ban: the token sequences that it forbids, where it applies, and what to do instead.
 struct BannedCode {
@@ -62,18 +62,17 @@ const BANNED_TEXT: [(&str, &str); 9] = [
 /// The only source of packages that Cargo.lock may contain.
 const PACKAGE_SOURCE: &str = "source = \"registry+https://github.com/rust-lang/crates.io-index\"";
 
-/// The lint `unsafe_code` denies unsafe code, but any file could switch it off. Only the [`UNSAFE_FILES`] may
+/// The lint `unsafe_code` denies unsafe code, but any file could switch it off. Only [`UNSAFE_FILE`] may
 /// name the lint.
 pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (file, rust) in tree.rust().filter(|(file, _)| !UNSAFE_FILES.contains(&file.path.as_str())) {
+    for (file, rust) in tree.rust().filter(|(file, _)| file.path != UNSAFE_FILE) {
         for line in tokens::find(&rust.tokens, &["unsafe_code"]) {
             findings.push(Finding::new(
                 &file.path,
                 line,
                 format!(
-                    "names the lint unsafe_code; write safe code, because only {} may switch it off",
-                    UNSAFE_FILES.join(" and ")
+                    "names the lint unsafe_code; write safe code, because only {UNSAFE_FILE} may switch it off"
                 ),
             ));
         }

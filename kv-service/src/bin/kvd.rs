@@ -1,7 +1,5 @@
 //! `kvd`: a node of the replicated key-value store.
 
-mod allocator;
-
 use std::env;
 use std::error::Error;
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -20,6 +18,11 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tracing::Level;
 
+/// The program uses mimalloc because each put allocates and frees several small blocks, often on
+/// different threads.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The exit code after a panic. The state in memory may be wrong, so the process must not continue.
 const EXIT_BUG: i32 = 101;
 /// The exit code if the operator does not confirm the recovery.
@@ -29,7 +32,6 @@ const EXIT_NOT_CONFIRMED: u8 = 4;
 const EXIT_DAMAGED: u8 = 8;
 
 fn main() -> ExitCode {
-    allocator::keep_free_memory();
     end_on_panic();
     let invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
     if !matches!(invocation.command, Command::Manual { .. }) {
