@@ -293,9 +293,9 @@ async fn transfer_leadership(node: &NodeHandle<Store>, patience: Duration) {
     }
     let began = Instant::now();
     match timeout(patience, node.transfer_leadership(None)).await {
-        Ok(Ok(to)) => tracing::info!(%to, took = ?began.elapsed(), "leadership handed over"),
+        Ok(Ok(to)) => tracing::info!(%to, took = ?began.elapsed(), "leadership transferred"),
         Ok(Err(error)) => {
-            tracing::info!(%error, "leadership was not handed over; the other members will elect a leader")
+            tracing::info!(%error, "leadership was not transferred; the other members will elect a leader")
         }
         Err(_elapsed) => {
             tracing::warn!("no node took over leadership in time; the other members will elect a leader")

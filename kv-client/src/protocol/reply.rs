@@ -229,7 +229,7 @@ pub enum Reason {
     NothingApplied,
     /// The node is transferring leadership, and does not know yet whether the successor has become
     /// the leader.
-    #[error("the node is handing leadership over")]
+    #[error("the node is transferring leadership")]
     Transferring,
     /// The newest configuration in the node's log does not contain the node. The node was removed
     /// from the cluster, or was not added yet, so its data may be outdated.

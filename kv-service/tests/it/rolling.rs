@@ -18,7 +18,7 @@ async fn a_leader_transfers_leadership_before_it_stops() {
         load.more(100).await;
         let outage = load.outage();
         println!("leader stopped: longest time without an acknowledged write {outage:.1?}");
-        cluster.nodes[leader].says("leadership handed over").await;
+        cluster.nodes[leader].says("leadership transferred").await;
         assert_eq!(cluster.led().await.term, term + 1, "there was only one election");
         let head = cluster.led().await.log.applied_index;
         cluster.nodes[leader].start();

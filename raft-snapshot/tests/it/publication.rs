@@ -278,7 +278,7 @@ fn on_a_small_disk_the_older_snapshot_is_removed_before_the_next_one_is_written(
     let newest = store.create(20);
     let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
     fs.set_capacity(Some(used + newest.length as usize));
-    store.files.create(meta_at(30), Box::new(Looking(fs.clone())));
+    store.files.create(meta_at(30), Box::new(Looking(fs)));
     let event = only(store.run());
     assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
 }
