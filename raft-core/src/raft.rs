@@ -378,7 +378,7 @@ impl Raft {
         &self.server.snapshot
     }
 
-    /// The first entry that is damaged, or may be missing at the end of the log.
+    /// The first entry that the node may have stored, but that is damaged or lost.
     pub(crate) fn first_hole(&self) -> Option<LogIndex> {
         self.server.first_hole()
     }

@@ -17,7 +17,8 @@
 //!    the example below.
 //! 4. To create a new cluster, call `NodeHandle::initialize` on one of its nodes.
 //!
-//! `testing/sim_log.rs` is a complete log store in memory that you can read as a model.
+//! `testing/sim_log.rs` is a complete log store in memory that you can read as a model. The program `kvd`
+//! always uses raft-log.
 //!
 //! ```
 //! # use std::{error::Error, io, path::Path};

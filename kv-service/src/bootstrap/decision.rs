@@ -39,7 +39,7 @@ pub(crate) struct Introduction {
 pub(crate) enum Contact {
     /// The node has not answered yet, or its connection broke after an answer.
     Dialing,
-    /// The node does not answer.
+    /// The last attempt to contact the node has failed, for example because the connection was refused.
     Silent {
         /// The error of the last attempt to contact the node.
         why: String,

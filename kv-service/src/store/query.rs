@@ -51,7 +51,8 @@ impl Store {
         Some(Found { meta: version.meta(), value: version.shared_value() })
     }
 
-    /// Returns one page of a range at a readable revision. The page contains as many keys as
+    /// Returns one page of a range, at the revision of `query`. That revision must be neither
+    /// compacted nor in the future. The page contains as many keys as
     /// `query`, [`MAX_PAGE_KEYS`] and [`MAX_PAGE_BYTES`] allow, but at least one if the range is
     /// not empty. A query normally takes O(log n + k) for n keys in the store and k keys in the
     /// page. A query takes longer if it requests an order other than ascending by key, filters the

@@ -136,8 +136,8 @@ pub struct AppendEntriesResponse {
     pub term: Term,
     /// Whether the logs of the follower and the leader match, and through which entry.
     pub outcome: AppendOutcome,
-    /// The first entry that is damaged in the follower's log, or may be missing from the end of that log. The
-    /// leader sends the follower this entry and the ones after it again.
+    /// The first entry that the follower may have stored, but that is damaged or lost. The leader sends the
+    /// follower this entry and the ones after it again.
     pub hole: Option<LogIndex>,
     /// The `read_seq` of the newest request that this response answers, or 0 if the response is unsolicited.
     pub read_seq: u64,

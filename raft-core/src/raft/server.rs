@@ -151,7 +151,7 @@ impl Server {
         self.writes.durable_hard_state() == self.hard_state
     }
 
-    /// The first entry that is damaged, or may be missing at the end of the log.
+    /// The first entry that the node may have stored, but that is damaged or lost.
     pub(super) fn first_hole(&self) -> Option<LogIndex> {
         self.damage.first_hole(self.terms.last())
     }

@@ -33,7 +33,7 @@ pub struct Status {
     pub commit_index: LogIndex,
     /// The last entry of the newest snapshot.
     pub snapshot: EntryId,
-    /// The first entry that is damaged, or may be missing at the end of the log. Until the node has this
+    /// The first entry that the node may have stored, but that is damaged or lost. Until the node has this
     /// entry again, it does not campaign, and acknowledges and applies only earlier entries.
     pub first_hole: Option<LogIndex>,
     /// False if the node must never vote again, because it has lost log entries and does not know which ones.

@@ -1,7 +1,7 @@
 //! Integration tests of raft-core.
 //!
-//! A name such as `etcd#1234` is an issue or a pull request of another Raft implementation. The test checks
-//! that raft-core does not have the same bug.
+//! Some tests cite an issue or a pull request of another Raft implementation, such as `etcd#1234`. Such a
+//! test checks that raft-core does not have the bug that is described there.
 
 #![cfg(test)]
 #![cfg(feature = "testing")]
