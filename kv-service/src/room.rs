@@ -91,6 +91,8 @@ async fn measure(dir: PathBuf) -> io::Result<Space> {
 struct Room {
     /// The size of the next snapshot at the last measurement, in bytes.
     needed: u64,
+    /// The size of the newest snapshot at the last measurement, in bytes.
+    newest: u64,
     /// While disk space is low: the safety margin that must be free in addition to `needed`, in
     /// bytes. `None` while there is enough space.
     margin: Option<u64>,
@@ -104,12 +106,15 @@ impl Room {
     /// Whether the node should take its next snapshot now, so that it does not become low on space first.
     /// `newest` is the size of the newest snapshot, and the other arguments are those of `measured`.
     ///
-    /// A regular snapshot is due when the log has grown by `newest`. The node decides once, at half of this
-    /// growth. In the second half, the log can take up to `newest` more bytes, and `needed` grows to twice
-    /// `newest`.
-    const fn is_tight_at_halfway(&self, free: u64, needed: u64, newest: u64) -> bool {
+    /// In a large store, a regular snapshot is due when the log has grown by `newest`. The node decides once
+    /// for each snapshot, at half of this growth. In the second half, the log can take up to `newest` more
+    /// bytes, and `needed` grows to twice `newest`.
+    const fn is_tight_at_halfway(&mut self, free: u64, needed: u64, newest: u64) -> bool {
         let halfway = newest + newest / 2;
-        self.needed < halfway && halfway <= needed && free < 3 * newest
+        // Under heavy load, the log can be past halfway when the newest snapshot is published.
+        let was_before = self.needed < halfway || self.newest != newest;
+        self.newest = newest;
+        was_before && halfway <= needed && free < 3 * newest
     }
 
     /// Decides whether disk space is low, given the `free` bytes and the bytes `needed` for the
@@ -160,7 +165,7 @@ mod tests {
 
     #[test]
     fn a_node_with_a_small_disk_takes_one_early_snapshot() {
-        for (free, expected) in [(1100, [false, true, false]), (1200, [false; 3])] {
+        for (free, expected) in [(1100, [false, true, false]), (1300, [false; 3])] {
             let mut room = Room::default();
             let early = [590, 610, 630].map(|needed| {
                 let is_tight = room.is_tight_at_halfway(free, needed, 400);
@@ -168,6 +173,7 @@ mod tests {
                 is_tight
             });
             assert_eq!((early, room.is_low()), (expected, false));
+            assert_eq!(room.is_tight_at_halfway(free, 620, 401), expected[1], "after a slow snapshot");
         }
     }
 

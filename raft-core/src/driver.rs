@@ -362,6 +362,11 @@ where
         self.report_room(now);
     }
 
+    /// The size of the newest snapshot in bytes, or 0 if there is none.
+    pub const fn snapshot_bytes(&self) -> u64 {
+        self.applier.snapshot_bytes()
+    }
+
     /// The expected size of the next snapshot in bytes.
     pub fn next_snapshot_bytes(&self) -> u64 {
         self.applier.next_snapshot_bytes()

@@ -168,6 +168,10 @@ impl<M: StateMachine> Applier<M> {
         (self.snapshot_bytes, self.unsaved_bytes) = (bytes, 0);
     }
 
+    pub(super) const fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes
+    }
+
     /// The expected size of the next snapshot: the size of the newest snapshot, plus the bytes of all entries
     /// that were applied after it.
     pub(super) const fn next_snapshot_bytes(&self) -> u64 {

@@ -261,7 +261,7 @@ where
             Request::Status(asker) => {
                 let (raft, applied) = (self.driver.raft().status(), self.driver.applied());
                 let next_snapshot_bytes = self.driver.next_snapshot_bytes();
-                let snapshot_bytes = self.driver.snapshots().latest().map_or(0, |info| info.length);
+                let snapshot_bytes = self.driver.snapshot_bytes();
                 answer(asker, NodeStatus { raft, applied, snapshot_bytes, next_snapshot_bytes });
             }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),

@@ -51,7 +51,7 @@ impl LogSizes {
     }
 
     /// The earliest index after which the entries through `through` take at most `bytes`. The entries can
-    /// take up to [`MARK_BYTES`] more.
+    /// take up to twice [`MARK_BYTES`] more.
     pub(crate) fn earliest_within(&self, through: LogIndex, bytes: u64) -> LogIndex {
         let end = self.total - self.bytes_after(through);
         match end.checked_sub(bytes.saturating_add(MARK_BYTES)) {
