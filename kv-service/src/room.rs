@@ -46,11 +46,11 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
                     true => RESERVE_FOR_REPLACEMENT,
                     false => status.next_snapshot_bytes.saturating_sub(reusable),
                 });
-                let (free, needed) = (free + reusable, status.next_snapshot_bytes);
-                if room.is_tight_at_halfway(free, needed, status.snapshot_bytes) {
+                let sizes = Sizes { newest: status.snapshot_bytes, needed: status.next_snapshot_bytes };
+                if room.is_tight_at_halfway(free + reusable, sizes) {
                     node.trigger_snapshot().await;
                 }
-                room.measured(free, needed);
+                room.measured(free + reusable, sizes);
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
@@ -86,13 +86,19 @@ async fn measure(dir: PathBuf) -> io::Result<Space> {
     spawn_blocking(measure).await?
 }
 
+/// The sizes of a node's snapshots, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+struct Sizes {
+    newest: u64,
+    /// The expected size of the next snapshot.
+    needed: u64,
+}
+
 /// Compares the free space with the size of the next snapshot.
 #[derive(Debug, Default)]
 struct Room {
-    /// The size of the next snapshot at the last measurement, in bytes.
-    needed: u64,
-    /// The size of the newest snapshot at the last measurement, in bytes.
-    newest: u64,
+    /// The sizes at the last measurement.
+    last: Sizes,
     /// While disk space is low: the safety margin that must be free in addition to `needed`, in
     /// bytes. `None` while there is enough space.
     margin: Option<u64>,
@@ -104,16 +110,14 @@ impl Room {
     }
 
     /// Whether the node should take its next snapshot now, so that it does not become low on space first.
-    /// `newest` is the size of the newest snapshot, and the other arguments are those of `measured`.
     ///
     /// In a large store, a regular snapshot is due when the log has grown by `newest`. The node decides once
     /// for each snapshot, at half of this growth. In the second half, the log can take up to `newest` more
     /// bytes, and `needed` grows to twice `newest`.
-    const fn is_tight_at_halfway(&mut self, free: u64, needed: u64, newest: u64) -> bool {
+    const fn is_tight_at_halfway(&self, free: u64, Sizes { newest, needed }: Sizes) -> bool {
         let halfway = newest + newest / 2;
         // Under heavy load, the log can be past halfway when the newest snapshot is published.
-        let was_before = self.needed < halfway || self.newest != newest;
-        self.newest = newest;
+        let was_before = self.last.needed < halfway || self.last.newest != newest;
         was_before && halfway <= needed && free < 3 * newest
     }
 
@@ -125,12 +129,12 @@ impl Room {
     /// the last measurement. The margin is capped at half of `needed`. Without the cap, it would be far too
     /// large while the node replays its log, which grows the store much faster than clients can. While space
     /// is low, the margin stays fixed, so that `is_low` does not flip with each write.
-    fn measured(&mut self, free: u64, needed: u64) {
-        let growth = needed.saturating_sub(self.needed);
+    fn measured(&mut self, free: u64, sizes @ Sizes { needed, .. }: Sizes) {
+        let growth = needed.saturating_sub(self.last.needed);
         let margin = self.margin.unwrap_or((growth * 4).min(needed / 2));
         let enough = needed + margin + if self.is_low() { needed / 8 } else { 0 };
         self.margin = (free < enough).then_some(margin);
-        self.needed = needed;
+        self.last = sizes;
     }
 }
 
@@ -145,13 +149,13 @@ fn report(dir: &Path, is_low: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::Room;
+    use super::{Room, Sizes};
 
     /// Returns whether disk space is low after each `(free, needed)` measurement.
     fn lows(measurements: &[(u64, u64)]) -> Vec<bool> {
         let mut room = Room::default();
         let low = |(free, needed): &(u64, u64)| {
-            room.measured(*free, *needed);
+            room.measured(*free, Sizes { newest: 0, needed: *needed });
             room.is_low()
         };
         measurements.iter().map(low).collect()
@@ -168,12 +172,14 @@ mod tests {
         for (free, expected) in [(1100, [false, true, false]), (1300, [false; 3])] {
             let mut room = Room::default();
             let early = [590, 610, 630].map(|needed| {
-                let is_tight = room.is_tight_at_halfway(free, needed, 400);
-                room.measured(free, needed);
+                let sizes = Sizes { newest: 400, needed };
+                let is_tight = room.is_tight_at_halfway(free, sizes);
+                room.measured(free, sizes);
                 is_tight
             });
             assert_eq!((early, room.is_low()), (expected, false));
-            assert_eq!(room.is_tight_at_halfway(free, 620, 401), expected[1], "after a slow snapshot");
+            let after_a_slow_snapshot = Sizes { newest: 401, needed: 620 };
+            assert_eq!(room.is_tight_at_halfway(free, after_a_slow_snapshot), expected[1]);
         }
     }
 

@@ -10,6 +10,7 @@
 mod applier;
 mod performing;
 mod proposals;
+mod schedule;
 mod turns;
 mod unreadable;
 
@@ -36,6 +37,7 @@ use crate::types::{ClusterId, EntryId, LogIndex, NodeId};
 use applier::Applier;
 use performing::{answer, refused};
 use proposals::Proposals;
+use schedule::Schedule;
 use turns::Turns;
 use unreadable::Unreadable;
 
@@ -239,8 +241,7 @@ where
         }
         let applied = snapshot.last;
         let snapshot_bytes = snapshots.latest().map_or(0, |info| info.length);
-        let mut applier = Applier::new(state_machine, applied, policy, snapshot_bytes);
-        applier.log_has_written(log.written_bytes(), recovered.last.index);
+        let schedule = Schedule::new(policy, snapshot_bytes, recovered.last.index);
         let repair_pause = options.election_timeout.saturating_mul(REPAIR_PAUSE);
         let (batch_bytes, max_entry_bytes) = (options.max_message_bytes, options.max_entry_bytes);
         Ok(Self {
@@ -249,7 +250,7 @@ where
             log,
             transport,
             snapshots,
-            applier,
+            applier: Applier::new(state_machine, applied, schedule),
             proposals: Proposals::default(),
             gathering: BlockBuilder::with_capacity(GATHERED_ENTRIES, GATHERED_BYTES),
             tickets: Vec::new(),
@@ -364,12 +365,12 @@ where
 
     /// The size of the newest snapshot in bytes, or 0 if there is none.
     pub const fn snapshot_bytes(&self) -> u64 {
-        self.applier.snapshot_bytes()
+        self.applier.schedule.snapshot_bytes()
     }
 
     /// The expected size of the next snapshot in bytes.
     pub fn next_snapshot_bytes(&self) -> u64 {
-        self.applier.next_snapshot_bytes()
+        self.applier.schedule.next_snapshot_bytes()
     }
 
     /// Takes a snapshot of the applied state at the next flush. If another snapshot is being written, the new

@@ -7,7 +7,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use super::SnapshotPolicy;
+use super::schedule::Schedule;
 use crate::block::{Block, Blocks};
 use crate::error::Halt;
 use crate::snapshot::SnapshotView;
@@ -29,24 +29,12 @@ pub(super) struct Applier<M: StateMachine> {
     /// The last entry of the newest stored snapshot. A new snapshot is useful only once a later entry is
     /// applied.
     covered: LogIndex,
-    policy: SnapshotPolicy,
-    /// The size of the newest snapshot in bytes.
-    snapshot_bytes: u64,
-    /// The bytes of the entries applied since the last snapshot was taken.
-    applied_bytes: u64,
-    /// The bytes of the applied entries that are covered only by unsaved snapshots. A snapshot is unsaved if
-    /// the store has not written it yet, or has failed to write it.
-    unsaved_bytes: u64,
-    /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
-    written_bytes: u64,
-    written_before: u64,
-    /// The last entry that the log contained at the start of the node, and has not truncated since.
-    last_recovered: LogIndex,
+    pub(super) schedule: Schedule,
     /// The bytes of entries that the current call of `Driver::flush` may still apply.
     budget: usize,
     /// The total cost of entries that the current call of `Driver::flush` may still apply.
     cost_left: u64,
-    /// Whether a snapshot was requested, so that it is due regardless of `policy`.
+    /// Whether a snapshot was requested, so that it is due regardless of `schedule`.
     wanted: bool,
     /// The last entry of the snapshot that is being written.
     creating: Option<LogIndex>,
@@ -127,20 +115,14 @@ impl<M: StateMachine> fmt::Debug for Applier<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    pub(super) const fn new(state: M, applied: EntryId, policy: SnapshotPolicy, snapshot_bytes: u64) -> Self {
+    pub(super) const fn new(state: M, applied: EntryId, schedule: Schedule) -> Self {
         Self {
             state: Some(state),
             queue: VecDeque::new(),
             applied,
             replies: Vec::new(),
             covered: applied.index,
-            policy,
-            snapshot_bytes,
-            applied_bytes: 0,
-            unsaved_bytes: 0,
-            written_bytes: 0,
-            written_before: 0,
-            last_recovered: LogIndex(u64::MAX),
+            schedule,
             budget: 0,
             cost_left: 0,
             wanted: false,
@@ -162,27 +144,6 @@ impl<M: StateMachine> Applier<M> {
     /// Sets the last entry of the newest stored snapshot.
     pub(super) const fn covered_through(&mut self, index: LogIndex) {
         self.covered = index;
-    }
-
-    pub(super) const fn newest_snapshot_has(&mut self, bytes: u64) {
-        (self.snapshot_bytes, self.unsaved_bytes) = (bytes, 0);
-    }
-
-    pub(super) const fn snapshot_bytes(&self) -> u64 {
-        self.snapshot_bytes
-    }
-
-    /// The expected size of the next snapshot: the size of the newest snapshot, plus the bytes of all entries
-    /// that were applied after it.
-    pub(super) const fn next_snapshot_bytes(&self) -> u64 {
-        self.snapshot_bytes + self.unsaved_bytes + self.applied_bytes
-    }
-
-    /// Records the total bytes that the log store has written, and the last entry of the log. The driver
-    /// first calls this method with the recovered log.
-    pub(super) fn log_has_written(&mut self, bytes: u64, last: LogIndex) {
-        self.written_bytes = bytes;
-        self.last_recovered = self.last_recovered.min(last);
     }
 
     /// Resets the *budget*: the bytes and the cost of the entries that one flush may apply.
@@ -225,7 +186,7 @@ impl<M: StateMachine> Applier<M> {
             check_count(last, expected, self.replies.len())?;
             on_replies(&now, &mut self.replies);
             self.applied = last;
-            self.applied_bytes += payload_bytes(&now);
+            self.schedule.applied(payload_bytes(&now));
             self.budget = self.budget.saturating_sub(bytes);
         }
         Ok((self.applied != before).then_some(self.applied.index))
@@ -236,31 +197,18 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// The last index that the next batch may apply. If a snapshot is about to become due, the batch stops at
-    /// the next multiple of `policy.alignment`, where the snapshot can be taken.
+    /// the next aligned index, where the snapshot can be taken.
     fn boundary(&self) -> LogIndex {
         let next = match self.queue.front() {
             Some(Job::Apply(blocks)) => payload_bytes(blocks),
             _ => 0,
         };
-        if self.creating.is_some() || !self.has_grown_by(next) {
-            return LogIndex(u64::MAX);
-        }
-        let alignment = self.policy.alignment.max(1);
-        LogIndex((self.applied.index.0 / alignment + 1) * alignment)
+        let stop = self.schedule.next_stop(self.applied.index, next).filter(|_| self.creating.is_none());
+        stop.unwrap_or(LogIndex(u64::MAX))
     }
 
     fn is_snapshot_due(&self) -> bool {
-        let is_aligned = self.applied.index.0.is_multiple_of(self.policy.alignment.max(1));
-        self.could_snapshot() && (self.wanted || (is_aligned && self.has_grown_by(0)))
-    }
-
-    /// Whether a snapshot is due after `bytes` more bytes are applied. See [`SnapshotPolicy`].
-    fn has_grown_by(&self, bytes: u64) -> bool {
-        let enough = (self.policy.every_bytes as u64).max(self.snapshot_bytes);
-        let written = self.written_bytes - self.written_before;
-        // `written` includes the recovered entries. A snapshot frees their disk space only if it covers them.
-        let has_replayed = self.applied.index >= self.last_recovered;
-        self.applied_bytes + bytes >= enough || (has_replayed && written / 2 >= enough)
+        self.could_snapshot() && (self.wanted || self.schedule.is_due(self.applied.index))
     }
 
     /// Whether a snapshot is possible and useful now. A new snapshot is not useful if a snapshot from a
@@ -296,8 +244,7 @@ impl<M: StateMachine> Applier<M> {
         let view = self.state.as_ref()?.freeze();
         self.creating = Some(self.applied.index);
         self.wanted = false;
-        self.unsaved_bytes += self.applied_bytes;
-        (self.applied_bytes, self.written_before) = (0, self.written_bytes);
+        self.schedule.frozen();
         Some((self.applied, view))
     }
 
@@ -339,9 +286,9 @@ impl<M: StateMachine> Applier<M> {
         match &applied {
             Some((blocks, replies)) => {
                 check_count(at, 1, replies.len())?;
-                self.applied_bytes += payload_bytes(blocks);
+                self.schedule.applied(payload_bytes(blocks));
             }
-            None => (self.applied_bytes, self.written_before) = (0, self.written_bytes),
+            None => self.schedule.reset_growth(),
         }
         Ok(applied)
     }

@@ -91,7 +91,7 @@ where
             self.newest_snapshots = [info.meta.last.index, newest];
         }
         self.unreadable = Unreadable::default();
-        self.applier.newest_snapshot_has(info.length);
+        self.applier.schedule.published(info.length);
     }
 
     fn restore(&mut self, at: EntryId) {
@@ -225,7 +225,7 @@ where
         // is unreadable, subtracting 1 lets the applier replace it without waiting for new entries.
         let covered = self.raft.snapshot().last.index;
         applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
-        applier.log_has_written(self.log.written_bytes(), self.raft.last_entry().index);
+        applier.schedule.log_has_written(self.log.written_bytes(), self.raft.last_entry().index);
         let applied = applier.run(|blocks, replies| answer(proposals, outcomes, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
         if let Some((at, view)) = self.applier.freeze_if_due() {

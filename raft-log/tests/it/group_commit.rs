@@ -178,6 +178,20 @@ fn a_reused_segment_is_not_filled_with_zeros() {
     assert_eq!(opening.log.stats().unprepared_segments.get(), 1, "only the first rotation had no spare");
 }
 
+/// The driver takes a snapshot when the log occupies much space. A repair must not hide that space.
+#[test]
+fn recovery_counts_the_bytes_from_the_original_batch_of_a_repaired_entry() {
+    let (fs, mut opening) = log(&ROOMY);
+    let repair = Write { id: WriteId(4), fill: entry(1).append.into_iter().collect(), ..Write::default() };
+    for write in [entry(1), entry(2), entry(3), repair] {
+        opening.log.submit(write);
+        opening.run();
+    }
+    drop(opening);
+    let opening = open_log(&fs, Path::new(DIR), &ROOMY, &SnapshotMeta::NONE).unwrap();
+    assert!(opening.log.stats().bytes_recovered.get() >= 4 * 4096, "four batches of one page");
+}
+
 #[test]
 fn a_segment_created_in_advance_is_extended_if_it_is_too_small() {
     let (fs, mut opening) = log(&SMALL);

@@ -1,0 +1,126 @@
+//! Decides when the log has grown enough for the next snapshot. See [`SnapshotPolicy`].
+
+use super::SnapshotPolicy;
+use crate::types::LogIndex;
+
+/// The growth of the log since the last snapshot.
+pub(super) struct Schedule {
+    policy: SnapshotPolicy,
+    /// The size of the newest snapshot in bytes.
+    snapshot_bytes: u64,
+    /// The bytes of the entries applied since the last snapshot was taken.
+    applied_bytes: u64,
+    /// The bytes of the applied entries that are covered only by unsaved snapshots. A snapshot is unsaved if
+    /// the store has not written it yet, or has failed to write it.
+    unsaved_bytes: u64,
+    /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
+    written_bytes: u64,
+    written_before: u64,
+    /// The last entry that the log contained at the start of the node, and has not truncated since.
+    last_recovered: LogIndex,
+}
+
+impl Schedule {
+    /// Starts with a newest snapshot of `snapshot_bytes`, and a log that ends at `last_recovered`.
+    pub(super) const fn new(policy: SnapshotPolicy, snapshot_bytes: u64, last_recovered: LogIndex) -> Self {
+        Self {
+            policy,
+            snapshot_bytes,
+            applied_bytes: 0,
+            unsaved_bytes: 0,
+            written_bytes: 0,
+            written_before: 0,
+            last_recovered,
+        }
+    }
+
+    /// Records the total bytes that the log store has written, and the last entry of the log.
+    pub(super) fn log_has_written(&mut self, bytes: u64, last: LogIndex) {
+        self.written_bytes = bytes;
+        self.last_recovered = self.last_recovered.min(last);
+    }
+
+    /// Records that the state machine has applied entries of this total size.
+    pub(super) const fn applied(&mut self, bytes: u64) {
+        self.applied_bytes += bytes;
+    }
+
+    /// Records that the node has taken a snapshot, which the store still has to write.
+    pub(super) const fn frozen(&mut self) {
+        self.unsaved_bytes += self.applied_bytes;
+        self.reset_growth();
+    }
+
+    /// Sets the growth of the log to zero, because a snapshot covers all applied entries.
+    pub(super) const fn reset_growth(&mut self) {
+        (self.applied_bytes, self.written_before) = (0, self.written_bytes);
+    }
+
+    /// Records that the store has published a snapshot of this size.
+    pub(super) const fn published(&mut self, bytes: u64) {
+        (self.snapshot_bytes, self.unsaved_bytes) = (bytes, 0);
+    }
+
+    /// Whether a snapshot is due if the entry `applied` is the last applied one.
+    pub(super) fn is_due(&self, applied: LogIndex) -> bool {
+        applied.0.is_multiple_of(self.policy.alignment.max(1)) && self.has_grown(applied, 0)
+    }
+
+    /// If the next `bytes` of entries after `applied` make a snapshot due, returns the first index at which
+    /// the node can take that snapshot.
+    pub(super) fn next_stop(&self, applied: LogIndex, bytes: u64) -> Option<LogIndex> {
+        let alignment = self.policy.alignment.max(1);
+        self.has_grown(applied, bytes).then(|| LogIndex((applied.0 / alignment + 1) * alignment))
+    }
+
+    fn has_grown(&self, applied: LogIndex, more_bytes: u64) -> bool {
+        let enough = (self.policy.every_bytes as u64).max(self.snapshot_bytes);
+        let written = self.written_bytes - self.written_before;
+        // `written` includes the recovered entries. A snapshot frees their disk space only if it covers them.
+        let has_replayed = applied >= self.last_recovered;
+        self.applied_bytes + more_bytes >= enough || (has_replayed && written / 2 >= enough)
+    }
+
+    pub(super) const fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes
+    }
+
+    /// The expected size of the next snapshot: the size of the newest snapshot, plus the bytes of all entries
+    /// that were applied after it.
+    pub(super) const fn next_snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes + self.unsaved_bytes + self.applied_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the schedule of a node that has recovered 20 small entries, which occupy `bytes` on the disk.
+    fn recovered(bytes: u64) -> Schedule {
+        let mut schedule = Schedule::new(SnapshotPolicy { every_bytes: 100, alignment: 4 }, 0, LogIndex(20));
+        schedule.log_has_written(bytes, LogIndex(20));
+        schedule
+    }
+
+    fn first_due(schedule: &Schedule) -> Option<u64> {
+        (1..100).find(|index| schedule.is_due(LogIndex(*index)))
+    }
+
+    #[test]
+    fn a_log_that_occupies_twice_the_limit_gets_one_snapshot_after_its_replay() {
+        assert_eq!(first_due(&recovered(199)), None);
+        let mut schedule = recovered(200);
+        assert_eq!(first_due(&schedule), Some(20));
+        schedule.frozen();
+        assert_eq!(first_due(&schedule), None);
+    }
+
+    #[test]
+    fn a_snapshot_does_not_wait_for_recovered_entries_that_a_leader_has_replaced() {
+        let mut schedule = recovered(200);
+        schedule.log_has_written(200, LogIndex(10));
+        schedule.log_has_written(200, LogIndex(30));
+        assert_eq!(first_due(&schedule), Some(12));
+    }
+}
