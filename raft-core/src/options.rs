@@ -34,6 +34,7 @@ pub struct Options {
     pub max_uncommitted_bytes: usize,
     /// The maximum total size in bytes of the recent entries that stay in memory, so that a leader can send
     /// them without reading its disk. Entries that are not durable yet stay in memory even above this limit.
+    /// A node keeps only about 2 MiB of applied entries, unless it leads and a peer lacks them.
     pub cache_bytes: usize,
     /// The approximate maximum number of bytes in committed entries that wait for the state machine.
     pub max_applying_bytes: usize,

@@ -4,9 +4,14 @@
 //! [`Raft`] consists of a [`Server`] and a [`Role`]. `Server` holds the state that all roles share. `Role`
 //! holds the state of the current role, such as `Leader` or `Follower`. The rules of a role are methods of
 //! that role's type, so the compiler prevents a follower from running the code of a leader.
+//!
+//! The modules form layers. `log` is the lowest, followed by `server` and the roles `follower`, `candidate`
+//! and `leader`. Above these, `election`, `replication`, `reads` and `snapshots` pass each input to the
+//! current role, and change the role.
 
+mod candidate;
 pub(crate) mod effect;
-pub(crate) mod election;
+mod election;
 #[cfg(feature = "testing")]
 mod fingerprint;
 mod follower;
@@ -14,11 +19,11 @@ pub(crate) mod input;
 mod leader;
 pub(crate) mod log;
 pub mod message;
-pub(crate) mod reads;
-mod reconfiguration;
-pub(crate) mod replication;
+mod reads;
+mod replication;
 mod role;
 mod server;
+mod snapshots;
 mod start;
 mod status;
 
@@ -38,6 +43,10 @@ use crate::time::Time;
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
 use role::Role;
 use server::Server;
+
+/// Above this size in bytes, the cache removes entries that the state machine has received. A leader also
+/// waits until all peers have them. A new leader reads older entries from its log.
+const IDLE_CACHE_BYTES: usize = 2 << 20;
 
 /// The consensus state of one node, and the rules that change it.
 ///
@@ -185,7 +194,18 @@ impl Raft {
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
         server.emit_applies();
-        server.cache.evict(server.options.cache_bytes, server.writes.durable_last());
+        self.evict();
+    }
+
+    /// Removes old entries from the cache, so that the node can reuse their memory.
+    fn evict(&mut self) {
+        let Server { cache, options, writes, applying, .. } = &mut self.server;
+        let (durable, mut unneeded) = (writes.durable_last(), applying.emitted());
+        if let Role::Leader(leader) = &self.role {
+            unneeded = leader.progress.iter().map(|(_, peer)| peer.match_index).fold(unneeded, LogIndex::min);
+        }
+        cache.evict(options.cache_bytes, durable);
+        cache.evict(IDLE_CACHE_BYTES, durable.min(unneeded));
     }
 
     /// The latest time for the next [`Input::Tick`]. The caller can also send a tick earlier.

@@ -7,7 +7,8 @@
 //! # Use your own stores
 //!
 //! 1. Implement [`LogStore`], and a function that opens the log and returns [`Recovered`]. To store a
-//!    [`Block`], write its `header`, `table` and `payload`. To load it, call [`Block::from_parts`].
+//!    [`Block`], write its `header` (with `BlockHeader::encode`), `table` and `payload`. To load
+//!    it, call `BlockHeader::decode`, [`Block::from_parts`] and [`Block::verify`].
 //!    [`Configuration::decode`] reads the payload of a configuration entry.
 //! 2. Enable the feature `testing`. Implement `LogHarness` of `testing::log_store_suite`, and pass it to
 //!    `check_log_store`. If the harness implements `crash`, the suite also tests recovery from a crash at
@@ -17,8 +18,8 @@
 //!    the example below.
 //! 4. To create a new cluster, call `NodeHandle::initialize` on one of its nodes.
 //!
-//! `testing/sim_log.rs` is a complete log store in memory that you can read as a model. The program `kvd`
-//! always uses raft-log.
+//! `testing/sim_log/image.rs` shows what each write, read and recovery does to a log in memory. A real store
+//! also needs its own thread, because its methods must not block. The program `kvd` always uses raft-log.
 //!
 //! ```
 //! # use std::{error::Error, io, path::Path};

@@ -12,30 +12,16 @@
 //! requests votes. Otherwise the candidate could lose both in a crash and then vote for another node, and two
 //! nodes could win the same term.
 
-pub(crate) mod campaign;
-pub(crate) mod held;
-pub(crate) mod timer;
-pub(crate) mod transfer;
-
-use super::follower::Follower;
-use super::role::{Role, RoleName};
-use super::{Raft, Server};
-use crate::raft::election::campaign::Campaign;
-use crate::raft::election::timer::ElectionTimer;
+use crate::raft::Raft;
+use crate::raft::candidate::{Campaign, PreCandidate};
+use crate::raft::follower::Follower;
 use crate::raft::leader::Leader;
-use crate::raft::message::{Message, RequestVote, RequestVoteResponse};
+use crate::raft::message::{Message, RequestVote, RequestVoteResponse, TimeoutNow};
+use crate::raft::role::{Role, RoleName};
+use crate::raft::server::Server;
+use crate::raft::server::timer::ElectionTimer;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, NodeId, Term};
-
-/// A pre-candidate asks the voters whether it would win an election. A pre-candidate does not change its
-/// term, so a node that cannot win does not disturb the leader. `[Ongaro §9.6]`
-#[derive(Clone, Debug)]
-pub(super) struct PreCandidate {
-    pub(super) campaign: Campaign,
-    /// The node's follower state, kept so that the node can resume following if the leader is still alive.
-    /// The state remains valid, because a pre-vote does not change the term.
-    pub(super) follower: Follower,
-}
 
 impl Raft {
     /// The election timer has expired. If the node may campaign, it starts a campaign. Otherwise the node
@@ -76,7 +62,7 @@ impl Raft {
     ///
     /// `forced`: whether the leader has requested this campaign with `TimeoutNow`, to transfer leadership.
     /// That leader has disabled its lease reads, so voters need not wait for its lease to expire.
-    pub(in crate::raft) fn campaign(&mut self, forced: bool) {
+    fn campaign(&mut self, forced: bool) {
         self.leave_role();
         let server = &mut self.server;
         (server.leader_contact, server.refuses_votes_until) = (None, Time::ZERO);
@@ -89,6 +75,16 @@ impl Raft {
         server.restart_election_timer();
         let request = RequestVote { term, last_entry: server.terms.last(), pre: false, forced };
         self.role = Role::Candidate(Campaign::begin(server, request));
+    }
+
+    /// Handles `TimeoutNow`, with which the leader asks this node to campaign at once.
+    pub(super) fn on_timeout_now(&mut self, from: NodeId, order: TimeoutNow) {
+        let TimeoutNow { term, expires_at } = order;
+        let is_by_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
+        // Enforces invariant `order-expires`: the node ignores an expired `TimeoutNow`.
+        if is_by_leader && self.server.now < expires_at && self.server.can_take_over() {
+            self.campaign(true);
+        }
     }
 
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: RequestVote) {
@@ -167,6 +163,7 @@ impl Raft {
     /// node refusing to vote.
     fn hears_from_leader(&self) -> bool {
         let Server { now, refuses_votes_until, leader_contact, options, .. } = &self.server;
+        // Enforces invariant `lease`: a voter keeps its promise until `refuses_votes_until`.
         matches!(self.role, Role::Leader(_))
             || now < refuses_votes_until
             || leader_contact.is_some_and(|at| *now < at + options.election_timeout)
@@ -290,18 +287,6 @@ impl Raft {
 }
 
 impl Server {
-    /// Whether this node may campaign: it is a voter, its disk does not hang, and its log has lost no
-    /// entries.
-    ///
-    /// A voter that is being removed may campaign until its removal is committed. Before that commit, this
-    /// voter can be the only node whose log is long enough to win. `[Ongaro §4.2.2]`
-    pub(super) fn may_campaign(&self) -> bool {
-        let before = self.history.before_uncommitted(self.commit_index);
-        let is_still_needed = before.is_some_and(|members| members.quorum().contains(self.id));
-        // Enforces invariant `no-ack-over-hole`: a node that has lost entries does not campaign.
-        (self.is_voter() || is_still_needed) && !self.disk_hangs() && self.damage.is_whole(self.terms.last())
-    }
-
     /// `[Raft §5.4.1]`: "the voter denies its vote if its own log is more up-to-date than that of the
     /// candidate". Entries that the voter has acknowledged and then lost still count as part of its log.
     fn is_up_to_date(&self, last_entry: EntryId) -> bool {
@@ -315,7 +300,7 @@ impl Server {
         is_up_to_date
     }
 
-    /// Whether this node may vote for `candidate` in this term. This check enforces the invariant `one-vote`.
+    /// Whether this node may vote for `candidate` in this term. Enforces invariant `one-vote`.
     /// `[Raft Figure 2, RequestVote RPC, receiver rule 2]`: "votedFor is null or candidateId".
     fn may_vote_for(&self, candidate: NodeId) -> bool {
         self.hard_state.voted_for.is_none_or(|voted_for| voted_for == candidate)

@@ -9,14 +9,15 @@ mod values;
 
 use std::time::Duration;
 
-use super::election::PreCandidate;
-use super::election::transfer::Transfer;
-use super::follower::{Echo, Follower};
-use super::leader::Leader;
-use super::replication::fetch::Fetch;
-use super::role::Role;
-use super::{Raft, Server};
 use crate::fingerprint::{AsNamed, Mixer, Moment, Naming};
+use crate::raft::Raft;
+use crate::raft::candidate::PreCandidate;
+use crate::raft::follower::{Echo, Follower};
+use crate::raft::leader::Leader;
+use crate::raft::leader::transfer::Transfer;
+use crate::raft::role::Role;
+use crate::raft::server::Server;
+use crate::raft::server::fetch::Fetch;
 
 impl Raft {
     /// The fingerprint of the current state. The fingerprint does not depend on how or when the node has

@@ -1,5 +1,6 @@
 //! A follower appends the entries of its leader, and acknowledges them when they are durable.
-//! `[Raft Figure 2, AppendEntries RPC, receiver implementation]`
+//! `[Raft Figure 2, AppendEntries RPC, receiver implementation]` Rule 1, which checks the term, is in
+//! `raft/replication.rs`.
 //!
 //! Invariant (commit-what-matches): a follower commits only entries that are known to match the current
 //! leader's log, even if the leader reports a higher commit index. The follower's other entries may come from
@@ -7,18 +8,19 @@
 //! Invariant (truncate-on-conflict): a follower truncates its log only at an entry that conflicts with a
 //! received entry (same index, different term). A delayed message whose entries are already in the log
 //! removes nothing.
+//! Invariant (no-append-without-snapshot): a follower that has lost its snapshot appends no entries until it
+//! has stored the leader's snapshot. The node cannot campaign without a snapshot. If its log grew longer than
+//! the logs of the other voters, it would also refuse to vote for them, which could block elections.
 
-use super::role::Role;
-use super::{Raft, Server};
+mod reads;
+
 use crate::block::Block;
-use crate::error::{Halt, ReadError};
-use crate::raft::message::{
-    AppendEntries, AppendEntriesResponse, AppendOutcome, Committed, Heartbeat, HeartbeatResponse, Message,
-};
-use crate::raft::reads::forwarded::Forwarded;
-use crate::raft::reads::rounds::Reader;
+use crate::error::Halt;
+use crate::raft::follower::reads::Forwarded;
+use crate::raft::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, HeartbeatResponse, Message};
+use crate::raft::server::Server;
 use crate::time::Time;
-use crate::types::{EntryId, LogIndex, NodeId, Term};
+use crate::types::{EntryId, LogIndex, NodeId};
 
 /// The state that only a follower has.
 #[derive(Clone, Debug)]
@@ -48,76 +50,6 @@ impl Echo {
     pub(super) const NONE: Self = Self { read_seq: 0, sent_at: Time::ZERO };
 }
 
-impl Raft {
-    pub(super) fn on_append_entries(&mut self, from: NodeId, request: AppendEntries) {
-        let echo = Echo { read_seq: request.read_seq, sent_at: request.sent_at };
-        if request.term < self.server.hard_state.current_term {
-            // Receiver rule 1: "Reply false if term < currentTerm". The reply is a `HeartbeatResponse`, which
-            // says nothing about the log. If the sender has since been re-elected in the current term, it
-            // would mistake an `AppendEntriesResponse` for the reply to one of its new requests.
-            self.server.refuse_earlier_term(from);
-        } else if request.is_well_formed()
-            && let Some((server, follower)) = self.follow(from, request.term)
-        {
-            follower.on_append_entries(server, from, request, echo);
-        }
-    }
-
-    pub(super) fn on_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
-        let Heartbeat { term, leader_commit, read_seq, sent_at } = heartbeat;
-        let echo = Echo { read_seq, sent_at };
-        if term < self.server.hard_state.current_term {
-            self.server.refuse_earlier_term(from);
-        } else if let Some((server, follower)) = self.follow(from, term) {
-            follower.follow_leader_commit(server, leader_commit);
-            // In two cases, a heartbeat also triggers an `AppendEntriesResponse`. First, `matched` is before
-            // the leader's commit index, for example 0 after a restart. The response makes the leader check
-            // again how far the logs match. Second, the log is damaged. The response reports the damage
-            // again, in case the previous report was lost.
-            if follower.matched < leader_commit || server.first_hole().is_some() {
-                follower.answer_soon();
-            }
-            server.answer_heartbeat(from, echo);
-        }
-    }
-
-    pub(super) fn on_committed(&mut self, from: NodeId, message: Committed) {
-        if message.term < self.server.hard_state.current_term {
-            self.server.refuse_earlier_term(from);
-        } else if let Some((server, follower)) = self.follow(from, message.term) {
-            follower.follow_leader_commit(server, message.leader_commit);
-        }
-    }
-
-    /// Makes this node a follower of `from`, which leads `term`. `term` must not be earlier than the current
-    /// term. Returns `None` if this node leads the term itself, or already follows another leader in that
-    /// term.
-    pub(super) fn follow(&mut self, from: NodeId, term: Term) -> Option<(&mut Server, &mut Follower)> {
-        let is_current = term == self.server.hard_state.current_term;
-        // Enforces invariant `leader-append-only`: a leader accepts no entries from another node in its own
-        // term.
-        if is_current && self.leader_id().is_some_and(|leader| leader != from) {
-            return None;
-        }
-        self.become_follower(term, Some(from));
-        let Self { server, role: Role::Follower(follower) } = self else { return None };
-        server.leader_contact = Some(server.now);
-        if server.options.lease.is_some() {
-            server.refuses_votes_until = server.now + server.options.election_timeout;
-        }
-        server.restart_election_timer();
-        Some((server, follower))
-    }
-
-    /// Reports to the leader that this node has found or repaired damaged log entries. The report is a field
-    /// of `AppendEntriesResponse`, so the node sends that response even without new entries to acknowledge.
-    pub(super) fn report_hole(&mut self) {
-        if let Role::Follower(follower) = &mut self.role {
-            follower.answer_soon();
-        }
-    }
-}
-
 impl Follower {
     pub(super) fn new(leader: Option<NodeId>) -> Self {
         let (matched, acknowledged) = (LogIndex::ZERO, LogIndex::ZERO);
@@ -130,18 +62,18 @@ impl Follower {
         Self { leader, matched, acknowledged, unanswered, forwarded: Forwarded::default() }
     }
 
-    pub(super) fn refuse_reads(&mut self, server: &mut Server) {
-        for ticket in self.forwarded.take() {
-            server.answer_read(Reader::Local(ticket), Err(ReadError::NotLeader { leader: None }));
-        }
-    }
-
     /// Schedules an `AppendEntriesResponse` for the next `Raft::drain`, even if no request awaits a response.
     pub(super) fn answer_soon(&mut self) {
         self.unanswered.get_or_insert(Echo::NONE);
     }
 
-    fn on_append_entries(&mut self, server: &mut Server, from: NodeId, request: AppendEntries, echo: Echo) {
+    pub(super) fn on_append_entries(
+        &mut self,
+        server: &mut Server,
+        from: NodeId,
+        request: AppendEntries,
+        echo: Echo,
+    ) {
         // Enforces invariant `no-append-without-snapshot`: a node that has lost its snapshot ignores the
         // entries. Its response asks the leader for a snapshot.
         if server.lost_snapshot().is_some() {
@@ -267,7 +199,7 @@ impl Server {
     /// Invariant (echo-in-term): an answer echoes `read_seq` and `sent_at` only to the leader of the current
     /// term. `read_seq` starts again at 1 in each term. Without this rule, a re-elected leader could mistake
     /// an echo from its earlier term for a confirmation of new reads.
-    fn refuse_earlier_term(&mut self, from: NodeId) {
+    pub(super) fn refuse_earlier_term(&mut self, from: NodeId) {
         // Enforces invariant `told-when-durable`: the answer reveals the current term, so this term must be
         // durable.
         if self.term_is_durable() {
@@ -276,7 +208,7 @@ impl Server {
         }
     }
 
-    fn answer_heartbeat(&mut self, to: NodeId, echo: Echo) {
+    pub(super) fn answer_heartbeat(&mut self, to: NodeId, echo: Echo) {
         let (answers, Echo { read_seq, sent_at }) = (echo.sent_at, self.promise(echo));
         let (term, clock, can_lead) = (self.hard_state.current_term, self.now, self.can_take_over());
         let (disk_is_full, votes_from) = (self.disk_is_full, self.votes_from());

@@ -8,15 +8,24 @@
 //!
 #![doc = include_str!("../../docs/figure-8.svg")]
 
-use super::Server;
+mod admission;
+mod lost_snapshot;
+pub(super) mod progress;
+mod reads;
+mod reconfiguration;
+mod replication;
+mod rounds;
+pub(super) mod transfer;
+
 use crate::block::{BlockBuilder, EntryKind};
 use crate::error::{ProposeError, ReadError};
 use crate::membership::quorum::VoteResult;
-use crate::raft::election::transfer::Transfer;
+use crate::raft::leader::admission::Admission;
+use crate::raft::leader::progress::{Peers, Progress, ProgressState};
+use crate::raft::leader::rounds::ReadRounds;
+use crate::raft::leader::transfer::Transfer;
 use crate::raft::message::{Committed, Heartbeat, HeartbeatResponse, Message};
-use crate::raft::reads::rounds::ReadRounds;
-use crate::raft::replication::admission::Admission;
-use crate::raft::replication::progress::{Peers, Progress, ProgressState};
+use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
@@ -106,7 +115,7 @@ impl Leader {
     }
 
     /// Appends one entry that the leader itself creates.
-    pub(super) fn append_one(&mut self, server: &mut Server, kind: EntryKind, payload: &[u8]) -> EntryId {
+    fn append_one(&mut self, server: &mut Server, kind: EntryKind, payload: &[u8]) -> EntryId {
         let mut entry = BlockBuilder::new();
         entry.push(kind, &[payload]);
         self.append(server, entry)
@@ -168,7 +177,7 @@ impl Leader {
     }
 
     /// Raises the commit index to `index`.
-    pub(super) fn commit_through(&mut self, server: &mut Server, index: LogIndex) {
+    fn commit_through(&mut self, server: &mut Server, index: LogIndex) {
         let before = std::mem::replace(&mut server.commit_index, index);
         self.progress.iter_mut().for_each(|(_, progress)| progress.knows_commit = false);
         if (before.next()..=index).contains(&server.history.latest_index()) {
@@ -178,12 +187,7 @@ impl Leader {
 
     /// The highest `x` such that a quorum of voters has a value (for example a match index) of at least `x`.
     /// `own` is the value of this node, and `of` returns the value of another voter.
-    pub(super) fn reached<T: Ord + Copy + Default>(
-        &self,
-        server: &Server,
-        own: T,
-        of: impl Fn(&Progress) -> T,
-    ) -> T {
+    fn reached<T: Ord + Copy + Default>(&self, server: &Server, own: T, of: impl Fn(&Progress) -> T) -> T {
         let value = |voter: NodeId| match self.progress.get(voter) {
             Some(progress) => of(progress),
             None if voter == server.id => own,
@@ -289,7 +293,7 @@ impl Leader {
 
     /// Records an answer of the current term, which shows that the peer still follows this leader. `read_seq`
     /// and `sent_at` are the values that the peer has echoed from the leader's message.
-    pub(super) fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64, sent_at: Time) {
+    fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64, sent_at: Time) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         if !progress.is_heard(server) {
             progress.end_snapshot_backoff(server.now);

@@ -1,293 +1,100 @@
-//! For each follower, the leader finds the last entry that both logs share, and then sends the entries after
-//! it. `[Raft §5.3]`
+//! Log replication: the leader sends its entries, and the followers append them. `[Raft §5.3]`
 //!
-//! The leader sends several messages without waiting for answers. Recent entries come from the cache, and
-//! older ones from the log, see [`fetch`]. If the log no longer contains the entries that a follower needs,
-//! the leader sends a snapshot. `[Raft §7]` Until it has found the last shared entry, the leader *probes*: it
-//! sends one AppendEntries at a time.
+//! This module checks the term of a leader's message, and makes the node a follower of that leader.
+//! `follower.rs` contains the rules of the receiver, and `leader/replication.rs` those of the sender.
+//! The module also passes entries that were read from the disk to the leader or the state machine.
 
-pub(crate) mod admission;
-pub(crate) mod apply;
-pub(crate) mod fetch;
-mod lost_snapshot;
-pub(crate) mod progress;
-pub(crate) mod snapshots;
-
-use super::Server;
-use crate::block::{Block, Blocks};
-use crate::raft::effect::Effect;
-use crate::raft::leader::Leader;
-use crate::raft::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Message};
-use crate::raft::replication::fetch::Fetch;
-use crate::raft::replication::progress::ProgressState;
+use crate::block::Block;
+use crate::raft::Raft;
+use crate::raft::follower::{Echo, Follower};
+use crate::raft::message::{AppendEntries, Committed, Heartbeat};
+use crate::raft::role::Role;
+use crate::raft::server::Server;
+use crate::raft::server::fetch::Fetch;
 use crate::storage::ReadFailure;
-use crate::time::Time;
-use crate::types::{EntryId, LogIndex, NodeId};
+use crate::types::{NodeId, Term};
 
-/// The maximum exponent of the backoff after failed snapshot transfers: 2⁴ = 16 election timeouts.
-const LONGEST_PAUSE: u32 = 4;
+impl Raft {
+    pub(super) fn on_append_entries(&mut self, from: NodeId, request: AppendEntries) {
+        let echo = Echo { read_seq: request.read_seq, sent_at: request.sent_at };
+        if request.term < self.server.hard_state.current_term {
+            // Receiver rule 1: "Reply false if term < currentTerm". The reply is a `HeartbeatResponse`, which
+            // says nothing about the log. If the sender has since been re-elected in the current term, it
+            // would mistake an `AppendEntriesResponse` for the reply to one of its new requests.
+            self.server.refuse_earlier_term(from);
+        } else if request.is_well_formed()
+            && let Some((server, follower)) = self.follow(from, request.term)
+        {
+            follower.on_append_entries(server, from, request, echo);
+        }
+    }
 
-/// The next action for one peer.
-enum Next {
-    Nothing,
-    Snapshot,
-    Fetch(LogIndex),
-    Send(EntryId, Blocks),
-}
+    pub(super) fn on_heartbeat(&mut self, from: NodeId, heartbeat: Heartbeat) {
+        let Heartbeat { term, leader_commit, read_seq, sent_at } = heartbeat;
+        let echo = Echo { read_seq, sent_at };
+        if term < self.server.hard_state.current_term {
+            self.server.refuse_earlier_term(from);
+        } else if let Some((server, follower)) = self.follow(from, term) {
+            follower.follow_leader_commit(server, leader_commit);
+            // In two cases, a heartbeat also triggers an `AppendEntriesResponse`. First, `matched` is before
+            // the leader's commit index, for example 0 after a restart. The response makes the leader check
+            // again how far the logs match. Second, the log is damaged. The response reports the damage
+            // again, in case the previous report was lost.
+            if follower.matched < leader_commit || server.first_hole().is_some() {
+                follower.answer_soon();
+            }
+            server.answer_heartbeat(from, echo);
+        }
+    }
 
-impl Leader {
-    /// Sends each peer as many entries as the limits on in-flight messages and bytes allow.
-    pub(super) fn replicate(&mut self, server: &mut Server) {
-        let peers: smallvec::SmallVec<[NodeId; 8]> = self.progress.ids().collect();
-        for peer in peers {
-            loop {
-                match self.next_for(server, peer) {
-                    Next::Nothing => break,
-                    Next::Snapshot => self.needs_snapshot(server, peer),
-                    Next::Fetch(from) => self.fetch_for(server, peer, from),
-                    Next::Send(prev_entry, blocks) => self.send_append(server, peer, prev_entry, blocks),
+    pub(super) fn on_committed(&mut self, from: NodeId, message: Committed) {
+        if message.term < self.server.hard_state.current_term {
+            self.server.refuse_earlier_term(from);
+        } else if let Some((server, follower)) = self.follow(from, message.term) {
+            follower.follow_leader_commit(server, message.leader_commit);
+        }
+    }
+
+    /// Makes this node a follower of `from`, which leads `term`. `term` must not be earlier than the current
+    /// term. Returns `None` if this node leads the term itself, or already follows another leader in that
+    /// term.
+    pub(super) fn follow(&mut self, from: NodeId, term: Term) -> Option<(&mut Server, &mut Follower)> {
+        let is_current = term == self.server.hard_state.current_term;
+        // Enforces invariant `leader-append-only`: a leader accepts no entries from another node in its own
+        // term.
+        if is_current && self.leader_id().is_some_and(|leader| leader != from) {
+            return None;
+        }
+        self.become_follower(term, Some(from));
+        let Self { server, role: Role::Follower(follower) } = self else { return None };
+        server.leader_contact = Some(server.now);
+        if server.options.lease.is_some() {
+            server.refuses_votes_until = server.now + server.options.election_timeout;
+        }
+        server.restart_election_timer();
+        Some((server, follower))
+    }
+
+    /// Reports to the leader that this node has found or repaired damaged log entries. The report is a field
+    /// of `AppendEntriesResponse`, so the node sends that response even without new entries to acknowledge.
+    pub(super) fn report_hole(&mut self) {
+        if let Role::Follower(follower) = &mut self.role {
+            follower.answer_soon();
+        }
+    }
+
+    pub(super) fn on_log_read(&mut self, id: u64, answer: Result<Vec<Block>, ReadFailure>) {
+        match (self.server.fetches.remove(&id), &mut self.role) {
+            (Some(Fetch::Apply), _) => {
+                let found_hole = self.server.on_apply_read(answer);
+                if found_hole {
+                    self.report_hole();
                 }
             }
-        }
-    }
-
-    fn next_for(&self, server: &Server, peer: NodeId) -> Next {
-        let Some(progress) = self.progress.get(peer) else { return Next::Nothing };
-        let options = &server.options;
-        let allowed =
-            progress.may_send(server.now, options.max_inflight_messages, options.max_inflight_bytes);
-        if !allowed || progress.fetching.is_some() {
-            return Next::Nothing;
-        }
-        let last = server.terms.last().index;
-        let nothing_new = progress.next_index > last;
-        if nothing_new && matches!(progress.state, ProgressState::Replicate(_)) {
-            return Next::Nothing;
-        }
-        let prev = progress.next_index.prev();
-        let Some(term) = server.terms.term_at(prev) else { return Next::Snapshot };
-        let prev_entry = EntryId::new(term, prev);
-        let asks = matches!(progress.state, ProgressState::Probe { .. });
-        // If the leader's copy of `prev_entry` is damaged, the leader sends an empty AppendEntries to ask
-        // whether the peer has that entry. Including later entries would be wasted if the peer lacks it.
-        if nothing_new || (asks && server.damage.next_hole(prev) == Some(prev)) {
-            return Next::Send(prev_entry, Blocks::new());
-        }
-        match server.cache.get(progress.next_index, last, options.max_message_bytes) {
-            Some(blocks) => Next::Send(prev_entry, blocks),
-            None if progress.next_index <= server.readable_from(progress.next_index) => {
-                Next::Fetch(progress.next_index)
+            (Some(Fetch::Peer(peer)), Role::Leader(leader)) => {
+                leader.on_fetched(&mut self.server, id, peer, answer);
             }
-            // The leader cannot send the next entry, because its copy is damaged. It sends an empty
-            // AppendEntries instead, to learn whether the logs match through `prev_entry`.
-            None if asks && progress.match_index < prev => Next::Send(prev_entry, Blocks::new()),
-            None => Next::Nothing,
-        }
-    }
-
-    /// Lets replication continue past entries that are damaged in the leader's own log. The leader cannot
-    /// send such an entry, so it checks whether the peer already has one with the same index and term. If the
-    /// peer does, the leader continues with the next entry. The leader repeats the check at each heartbeat.
-    pub(super) fn skip_own_holes(&mut self, server: &Server) {
-        self.progress.iter_mut().for_each(|(_, progress)| progress.skip_hole(&server.damage));
-    }
-
-    fn send_append(&mut self, server: &mut Server, to: NodeId, prev_entry: EntryId, blocks: Blocks) {
-        let Some(progress) = self.progress.get_mut(to) else { return };
-        let message = AppendEntries {
-            term: server.hard_state.current_term,
-            prev_entry,
-            leader_commit: server.commit_index,
-            read_seq: self.reads.round(),
-            sent_at: server.now,
-            blocks,
-        };
-        progress.knows_commit = true;
-        match &mut progress.state {
-            ProgressState::Probe { retry_at } => {
-                *retry_at = Some(server.now + server.options.election_timeout);
-            }
-            ProgressState::Replicate(inflights) => {
-                let bytes = message.blocks.iter().map(Block::encoded_bytes).sum();
-                inflights.add(message.last_index(), bytes, server.now);
-                progress.next_index = message.last_index().next();
-            }
-            ProgressState::Snapshot { .. } => return,
-        }
-        server.send(to, Message::AppendEntries(message));
-    }
-
-    pub(super) fn on_append_entries_response(
-        &mut self,
-        server: &mut Server,
-        from: NodeId,
-        response: AppendEntriesResponse,
-    ) {
-        self.heard_from(server, from, response.read_seq, response.sent_at);
-        match response.outcome {
-            AppendOutcome::Matched { match_index } => {
-                self.on_matched(server, from, match_index, response.hole.is_some());
-            }
-            AppendOutcome::Conflict { prev_index, hint } => {
-                self.on_conflict(server, from, prev_index, hint, response.hole);
-            }
-            AppendOutcome::SnapshotLost { base } => return self.on_snapshot_lost(server, from, base),
-        }
-        self.on_hole(server, from, response.hole);
-    }
-
-    /// Resends entries from `hole` on, the first entry that the peer reports as damaged or missing. The match
-    /// index does not decrease, because the peer knows of the damage and votes as if it still had the entries.
-    fn on_hole(&mut self, server: &Server, from: NodeId, hole: Option<LogIndex>) {
-        let last = server.terms.last().index;
-        let Some(progress) = self.progress.get_mut(from) else { return };
-        progress.has_hole = hole.is_some();
-        let Some(hole) = hole else { return };
-        let gets_entries = !matches!(progress.state, ProgressState::Snapshot { .. });
-        if gets_entries && hole <= progress.match_index && hole <= last {
-            progress.probe();
-            progress.next_index = hole;
-        }
-    }
-
-    /// `[Raft Figure 2, Leaders]`: "If successful: update nextIndex and matchIndex for follower".
-    fn on_matched(&mut self, server: &Server, from: NodeId, match_index: LogIndex, has_hole: bool) {
-        // A correct peer never acknowledges an entry that this leader does not have.
-        let is_possible = match_index <= server.terms.last().index;
-        let Some(progress) = self.progress.get_mut(from).filter(|_| is_possible) else { return };
-        // If a peer has answered all messages and then acknowledges fewer entries than before, it has
-        // restarted. A restarted peer has forgotten how far the logs match, so the leader repeats the
-        // consistency check (`probe`).
-        let has_forgotten = match_index < progress.match_index && progress.is_idle();
-        let has_advanced = progress.matched(match_index, has_hole);
-        if has_forgotten {
-            progress.probe();
-        } else if has_advanced {
-            progress.advanced(server.now);
-            progress.skip_hole(&server.damage);
-        }
-    }
-
-    /// `[Raft Figure 2, Leaders]`: "If AppendEntries fails because of log inconsistency: decrement nextIndex
-    /// and retry". This leader skips all conflicting entries of a term at once. `[Raft §5.3]`
-    fn on_conflict(
-        &mut self,
-        server: &mut Server,
-        from: NodeId,
-        prev_index: LogIndex,
-        hint: EntryId,
-        hole: Option<LogIndex>,
-    ) {
-        let Some(progress) = self.progress.get_mut(from) else { return };
-        let is_stale = match &progress.state {
-            ProgressState::Probe { .. } => prev_index != progress.next_index.prev(),
-            ProgressState::Replicate(_) => prev_index <= progress.match_index,
-            ProgressState::Snapshot { .. } => true,
-        };
-        // All logs match at index 0, so a correct peer never refuses there.
-        if is_stale || prev_index == LogIndex::ZERO {
-            return;
-        }
-        // The peer refuses the current probe at an entry that it had acknowledged, so it has lost entries.
-        if prev_index <= progress.match_index {
-            // If the peer reports lost entries up to here, `on_hole` resends them.
-            if hole.is_some_and(|hole| hole <= prev_index) {
-                return;
-            }
-            if progress.lost_through.is_none() {
-                server.effects.push(Effect::PeerLostEntries { peer: from, index: prev_index });
-            }
-            progress.forget_match();
-        }
-        let hint = EntryId { index: hint.index.min(prev_index.prev()), ..hint };
-        let common = server.terms.last_not_after(hint);
-        progress.probe();
-        // `base` is the last entry that the leader has compacted. If the logs can match only before `base`,
-        // the peer needs a snapshot. Setting `next_index` to `base` makes `next_for` send a snapshot, because
-        // the term of the entry before `base` is no longer known.
-        let base = server.terms.base().index;
-        let next = if hint.index < base { base } else { common.index.next() };
-        progress.next_index = next.max(progress.match_index.next());
-    }
-
-    /// Handles a report that messages to the peer may be lost. The leader pauses replication to the peer for
-    /// one heartbeat interval, and then retries with a single AppendEntries (a probe).
-    pub(super) fn on_unreachable(&mut self, server: &Server, peer: NodeId) {
-        let Some(progress) = self.progress.get_mut(peer) else { return };
-        match progress.state {
-            ProgressState::Snapshot { .. } => return,
-            ProgressState::Replicate(_) => progress.probe(),
-            // `next_index` stays unchanged, so that the leader repeats the probe that may be lost.
-            ProgressState::Probe { .. } => {}
-        }
-        let retry_at = Some(server.now + server.options.heartbeat_interval);
-        progress.state = ProgressState::Probe { retry_at };
-    }
-
-    /// The last entry that all reachable peers have. Compaction keeps the entries after this one, so that
-    /// these peers need no snapshot. The result ignores peers that are more than
-    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind. A silent peer counts as reachable
-    /// while the transport still tries to send it a snapshot.
-    pub(super) fn needed_after(&self, server: &Server) -> Option<LogIndex> {
-        let is_kept = |has: &LogIndex| server.sizes.bytes_after(*has) <= server.options.max_lag_bytes;
-        let reachable = self.progress.iter().filter(|(_, progress)| {
-            progress.is_heard(server)
-                || matches!(progress.state, ProgressState::Snapshot { retry_at: Time::MAX, .. })
-        });
-        reachable.filter_map(|(_, progress)| progress.has_through().into_iter().find(is_kept)).min()
-    }
-
-    fn needs_snapshot(&mut self, server: &mut Server, to: NodeId) {
-        let Some(progress) = self.progress.get_mut(to) else { return };
-        progress.state = ProgressState::Snapshot { retry_at: Time::MAX, last: server.snapshot.last.index };
-        server.effects.push(Effect::SendSnapshot { to, term: server.hard_state.current_term });
-    }
-
-    /// A transfer of a snapshot has ended. The leader now waits until the peer acknowledges the entries that
-    /// the snapshot covers. If no acknowledgement arrives in time, the leader offers a snapshot again. A peer
-    /// that is still installing the previous snapshot refuses the new offer. A peer that has installed it
-    /// answers the offer with an acknowledgement.
-    pub(super) fn on_snapshot_sent(&mut self, server: &Server, to: NodeId, is_complete: bool) {
-        let Some(progress) = self.progress.get_mut(to) else { return };
-        let ProgressState::Snapshot { retry_at, last } = &mut progress.state else { return };
-        if is_complete {
-            progress.received = *last;
-        }
-        // Backs off exponentially after failures, because their cause (such as a full disk) can persist.
-        let pause = if is_complete { 2 } else { 1 << progress.failed_snapshots.min(LONGEST_PAUSE) };
-        progress.failed_snapshots = if is_complete { 0 } else { progress.failed_snapshots + 1 };
-        *retry_at = server.now + server.options.election_timeout * pause;
-    }
-
-    fn fetch_for(&mut self, server: &mut Server, peer: NodeId, from: LogIndex) {
-        let id = server.fetch(Fetch::Peer(peer), from, server.terms.last().index);
-        if let Some(progress) = self.progress.get_mut(peer) {
-            progress.fetching = Some(id);
-        }
-    }
-
-    pub(super) fn on_fetched(
-        &mut self,
-        server: &mut Server,
-        id: u64,
-        peer: NodeId,
-        answer: Result<Vec<Block>, ReadFailure>,
-    ) {
-        let Some(progress) = self.progress.get_mut(peer).filter(|progress| progress.fetching == Some(id))
-        else {
-            return;
-        };
-        progress.fetching = None;
-        let from = progress.next_index;
-        match answer {
-            Ok(blocks) => {
-                let prev = server.terms.term_at(from.prev()).map(|term| EntryId::new(term, from.prev()));
-                if let Some(prev_entry) = prev.filter(|_| server.are_own(&blocks, from)) {
-                    self.send_append(server, peer, prev_entry, blocks.into());
-                }
-            }
-            Err(ReadFailure::Compacted { .. }) => self.needs_snapshot(server, peer),
-            Err(reason @ ReadFailure::Damaged { .. }) => drop(server.on_unreadable(from, reason)),
+            _ => {}
         }
     }
 }

@@ -4,10 +4,9 @@
 
 use std::fmt;
 
-use super::election::PreCandidate;
-use super::election::campaign::Campaign;
-use super::follower::Follower;
-use super::leader::Leader;
+use crate::raft::candidate::{Campaign, PreCandidate};
+use crate::raft::follower::Follower;
+use crate::raft::leader::Leader;
 
 /// A role and its data.
 #[derive(Clone, Debug)]

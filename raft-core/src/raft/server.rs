@@ -1,5 +1,13 @@
-//! The state that a node has in every role, and the methods that need only this state.
+//! The state that a node has in every role, and the rules that all roles share.
 //! `[Raft Figure 2, State]`
+
+pub(super) mod apply;
+pub(super) mod fetch;
+pub(super) mod held;
+pub(super) mod reader;
+mod readiness;
+pub(super) mod snapshots;
+pub(super) mod timer;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,17 +19,17 @@ use crate::membership::configuration::Configuration;
 use crate::membership::history::ConfigurationHistory;
 use crate::options::Options;
 use crate::raft::effect::Effect;
-use crate::raft::election::held::Held;
-use crate::raft::election::timer::ElectionTimer;
 use crate::raft::log::cache::Cache;
 use crate::raft::log::damage::Damage;
 use crate::raft::log::sizes::LogSizes;
 use crate::raft::log::terms::LogTerms;
 use crate::raft::log::writes::Writes;
 use crate::raft::message::Message;
-use crate::raft::replication::apply::Applying;
-use crate::raft::replication::fetch::Fetch;
-use crate::raft::replication::snapshots::Installing;
+use crate::raft::server::apply::Applying;
+use crate::raft::server::fetch::Fetch;
+use crate::raft::server::held::Held;
+use crate::raft::server::snapshots::Installing;
+use crate::raft::server::timer::ElectionTimer;
 use crate::rng::Rng;
 use crate::snapshot::SnapshotMeta;
 use crate::time::Time;
@@ -169,7 +177,7 @@ impl Server {
         self.disk_lags(self.options.election_timeout)
     }
 
-    pub(super) fn disk_lags(&self, by: Duration) -> bool {
+    fn disk_lags(&self, by: Duration) -> bool {
         self.writes.stalled_since().is_some_and(|at| self.now >= at + by)
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::Raft;
-use super::role::{Role, RoleName};
-use crate::raft::replication::progress::{Progress, ProgressState};
+use crate::raft::Raft;
+use crate::raft::leader::progress::{Progress, ProgressState};
+use crate::raft::role::{Role, RoleName};
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 

@@ -7,6 +7,7 @@
 #![cfg(feature = "testing")]
 
 mod applications;
+mod cache;
 mod damage;
 mod driver;
 mod driver_failures;

@@ -18,7 +18,7 @@ use crate::support::{
 };
 
 /// A leader of term 2. The logs of both followers equal its own log through entry 2, its no-op.
-fn leader(options: Options) -> Peer {
+pub(crate) fn leader(options: Options) -> Peer {
     let mut node = Peer::with_log(&[1]).with_options(options).elected();
     node.receives(2, matched(2, 2));
     node.receives(3, matched(2, 2));
@@ -369,34 +369,6 @@ fn older_entries_are_read_back_from_the_log() {
     assert_eq!(net.node(2).applied(), on_disk);
     let reads = net.node(1).effects().into_iter().filter(|effect| matches!(effect, Effect::Read(_)));
     assert!(reads.count() > 2);
-}
-
-/// The cache holds the newest entries up to its size limit. Entries that are not durable stay in memory even
-/// if they exceed the limit.
-#[test]
-fn the_cache_holds_only_the_newest_entries() {
-    let one = blocks(3, &[2])[0].encoded_bytes();
-    let mut node = leader(Options { cache_bytes: 3 * one, ..options() });
-    node.reads_stall();
-    for _ in 0..8 {
-        node.proposes("3@2").unwrap();
-    }
-    node.receives(2, matched(2, 7));
-    for peer in [2, 3] {
-        node.step(Input::Unreachable(id(peer)));
-    }
-    node.sent();
-    node.heartbeats();
-    let [append] = &node.appends_to(2)[..] else { panic!("one message") };
-    assert_eq!(
-        (append.prev_entry.index, append.last_index()),
-        (LogIndex(7), LogIndex(10)),
-        "these entries come from the cache"
-    );
-    assert_eq!(node.appends_to(3), []);
-    let reads = node.pending_reads();
-    let ranges: Vec<_> = reads.iter().map(|request| (request.from.0, request.through.0)).collect();
-    assert_eq!(ranges, [(3, 7), (3, 10)], "one read to apply entries, one for follower 3");
 }
 
 /// A leader of term 3 with the log `[1, 2, 2, 2]` and no cache. The leader has started a disk read of the

@@ -15,14 +15,6 @@ type Module = Vec<String>;
 /// Maps each pair of importing and imported module to the file and line of the first such import.
 type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 
-/// The only exception: the rule ignores what the types of Raft's roles import from their siblings.
-///
-/// A role, such as `Leader`, has fields from `election/`, `reads/` and `replication/`, and these folders add
-/// methods to the roles. So each folder can keep the state and the rules of one concept together. The folders
-/// must still form no cycle without the roles.
-const ROLE_TYPES: [&str; 3] =
-    ["raft-core/src/raft/role.rs", "raft-core/src/raft/leader.rs", "raft-core/src/raft/follower.rs"];
-
 /// There are no circular imports in any library or program.
 pub(crate) fn import_circles(tree: &Tree) -> Vec<Finding> {
     let roots = tree.rust().filter_map(|(file, _)| {
@@ -75,8 +67,7 @@ fn sibling_imports<'a>(tree: &'a Tree, root: &str, modules: &BTreeSet<Module>) -
         for path in &rust.shipped.paths {
             let Some(target) = resolved(&own, path, modules, &exports) else { continue };
             let common = own.iter().zip(&target).take_while(|(a, b)| a == b).count();
-            let is_excepted = common + 1 == own.len() && ROLE_TYPES.contains(&file.path.as_str());
-            if common < own.len() && common < target.len() && !is_excepted {
+            if common < own.len() && common < target.len() {
                 let edge = (own[..=common].to_vec(), target[..=common].to_vec());
                 imports.entry(edge).or_insert((&file.path, path.line));
             }

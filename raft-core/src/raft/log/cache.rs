@@ -39,10 +39,11 @@ impl Cache {
         }
     }
 
-    /// Removes the oldest durable blocks until at most `limit` bytes remain.
-    pub(crate) fn evict(&mut self, limit: usize, durable: LogIndex) {
+    /// Removes the oldest blocks until at most `limit` bytes remain, but no entry after `through`. All entries
+    /// up to `through` must be durable.
+    pub(crate) fn evict(&mut self, limit: usize, through: LogIndex) {
         // Enforces invariant `cache`: a block is evicted only after its last entry is durable.
-        while self.bytes > limit && self.blocks.front().is_some_and(|block| block.last_index() <= durable) {
+        while self.bytes > limit && self.blocks.front().is_some_and(|block| block.last_index() <= through) {
             if let Some(oldest) = self.blocks.pop_front() {
                 self.bytes -= oldest.encoded_bytes();
             }

@@ -13,7 +13,7 @@ pub(in crate::testing) struct SafetyHistory {
 }
 
 impl SafetyHistory {
-    /// The last entry that any node has committed.
+    /// The highest index that any node has committed.
     pub(in crate::testing) const fn commit_index(&self) -> LogIndex {
         LogIndex(self.committed.len() as u64)
     }

@@ -18,8 +18,8 @@ macro_rules! faults {
         }
 
         impl Fault {
-            /// All kinds of faults, each with its base interval in election timeouts. A plan scales this
-            /// interval by a random factor to get the time between two faults of the kind.
+            /// All kinds of faults, each with its base interval in election timeouts. Each run multiplies
+            /// it by a random factor. The result is the typical time between two faults of the same kind.
             pub(super) const ALL: &[(Self, u32)] = &[$((Self::$name, $timeouts),)*];
         }
     };

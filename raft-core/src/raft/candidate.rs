@@ -1,13 +1,25 @@
-//! One campaign of a candidate or pre-candidate: its request, the answers, and when to repeat the request.
+//! A candidate or pre-candidate runs one campaign: it requests votes, repeats the request, and counts the
+//! answers. `[Raft Figure 2, Candidates]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;
 
 use crate::membership::quorum::VoteResult;
-use crate::raft::Server;
+use crate::raft::follower::Follower;
 use crate::raft::message::{Message, RequestVote};
+use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::NodeId;
+
+/// A pre-candidate asks the voters whether it would win an election. A pre-candidate does not change its
+/// term, so a node that cannot win does not disturb the leader. `[Ongaro §9.6]`
+#[derive(Clone, Debug)]
+pub(super) struct PreCandidate {
+    pub(super) campaign: Campaign,
+    /// The node's follower state, kept so that the node can resume following if the leader is still alive.
+    /// The state remains valid, because a pre-vote does not change the term.
+    pub(super) follower: Follower,
+}
 
 /// A campaign for votes or pre-votes. `[Raft §5.2]`
 ///
@@ -15,7 +27,7 @@ use crate::types::NodeId;
 /// campaign, because they can be temporary. For example, a voter refuses for one election timeout after the
 /// last message of a failed leader.
 #[derive(Clone, Debug)]
-pub(crate) struct Campaign {
+pub(super) struct Campaign {
     request: RequestVote,
     /// The answers so far: each voter, and whether it has granted the vote. A voter that has refused can
     /// still grant its vote later. A refusal never replaces a granted vote, because a voter does not take its
@@ -28,7 +40,7 @@ pub(crate) struct Campaign {
 
 impl Campaign {
     /// Starts a campaign, and sends `request` to all other voters.
-    pub(in crate::raft) fn begin(server: &mut Server, request: RequestVote) -> Self {
+    pub(super) fn begin(server: &mut Server, request: RequestVote) -> Self {
         let ask_again_at = server.now + server.options.heartbeat_interval;
         let campaign = Self { request, answers: Vec::new(), ask_again_at };
         campaign.ask_all(server);
@@ -45,7 +57,7 @@ impl Campaign {
         }
     }
 
-    pub(in crate::raft) fn ask(&self, server: &mut Server, voter: NodeId) {
+    pub(super) fn ask(&self, server: &mut Server, voter: NodeId) {
         let request = Message::RequestVote(self.request);
         if self.is_pre() {
             server.send(voter, request);
@@ -57,7 +69,7 @@ impl Campaign {
     }
 
     /// Repeats the request when it is due, to each voter that has not granted its vote yet.
-    pub(in crate::raft) fn tick(&mut self, server: &mut Server) {
+    pub(super) fn tick(&mut self, server: &mut Server) {
         if server.now < self.ask_again_at {
             return;
         }
@@ -69,20 +81,20 @@ impl Campaign {
         }
     }
 
-    pub(in crate::raft) const fn ask_again_at(&self) -> Time {
+    pub(super) const fn ask_again_at(&self) -> Time {
         self.ask_again_at
     }
 
-    pub(in crate::raft) const fn is_pre(&self) -> bool {
+    pub(super) const fn is_pre(&self) -> bool {
         self.request.pre
     }
 
     /// Whether a competing pre-candidate, which has sent `request`, could still vote for this node.
-    pub(in crate::raft) fn can_win_against(&self, request: RequestVote) -> bool {
+    pub(super) fn can_win_against(&self, request: RequestVote) -> bool {
         request.term == self.request.term && (!self.is_pre() || request.last_entry < self.request.last_entry)
     }
 
-    pub(in crate::raft) fn record(&mut self, voter: NodeId, granted: bool) {
+    pub(super) fn record(&mut self, voter: NodeId, granted: bool) {
         match self.answers.iter_mut().find(|(id, _)| *id == voter) {
             Some((_, earlier)) => *earlier |= granted,
             None => self.answers.push((voter, granted)),
@@ -94,7 +106,7 @@ impl Campaign {
     }
 
     /// Whether a quorum of voters has granted the vote. Answers of nodes that are not voters do not count.
-    pub(in crate::raft) fn has_won(&self, server: &Server) -> bool {
+    pub(super) fn has_won(&self, server: &Server) -> bool {
         let quorum = server.configuration().map(|members| members.quorum());
         quorum.is_some_and(|quorum| quorum.vote(|voter| self.answer_of(voter)) == VoteResult::Won)
     }

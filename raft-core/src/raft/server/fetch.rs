@@ -7,35 +7,17 @@ use crate::block::Block;
 use crate::error::{Halt, ReadFailureText};
 use crate::membership::configuration::Member;
 use crate::raft::effect::Effect;
-use crate::raft::role::Role;
-use crate::raft::{Raft, Server};
+use crate::raft::server::Server;
 use crate::storage::{ReadFailure, ReadRequest};
 use crate::types::{LogIndex, NodeId};
 
 /// The purpose of a read from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fetch {
+pub(in crate::raft) enum Fetch {
     /// The entries are read for this node's state machine.
     Apply,
     /// The entries are read so that the leader can send them to this peer.
     Peer(NodeId),
-}
-
-impl Raft {
-    pub(in crate::raft) fn on_log_read(&mut self, id: u64, answer: Result<Vec<Block>, ReadFailure>) {
-        match (self.server.fetches.remove(&id), &mut self.role) {
-            (Some(Fetch::Apply), _) => {
-                let found_hole = self.server.on_apply_read(answer);
-                if found_hole {
-                    self.report_hole();
-                }
-            }
-            (Some(Fetch::Peer(peer)), Role::Leader(leader)) => {
-                leader.on_fetched(&mut self.server, id, peer, answer);
-            }
-            _ => {}
-        }
-    }
 }
 
 impl Server {

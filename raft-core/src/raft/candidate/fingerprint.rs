@@ -4,7 +4,7 @@ use super::Campaign;
 use crate::fingerprint::{Mixer, Moment};
 
 impl Campaign {
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
         // The hash omits the request's term and last entry, because the node's term and log determine them.
         let Self { request, answers, ask_again_at } = self;
         mixer.flag(request.forced);

@@ -14,13 +14,18 @@ mod fingerprint;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::error::ReadError;
+use crate::raft::follower::Follower;
 use crate::raft::input::Ticket;
-use crate::raft::message::ReadProof;
+use crate::raft::message::{Message, ReadIndex, ReadIndexResponse, ReadProof};
+use crate::raft::server::Server;
+use crate::raft::server::reader::Reader;
 use crate::time::Time;
+use crate::types::NodeId;
 
 /// The forwarded reads of a follower. The caller limits their number, see [`len`](Self::len).
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Forwarded {
+pub(in crate::raft) struct Forwarded {
     /// Reads of the current batch, which are not sent yet.
     gathered: Vec<Ticket>,
     /// How the leader must prove its leadership for the reads in `gathered`: by a quorum or by its lease.
@@ -40,12 +45,12 @@ struct Sent {
 
 impl Forwarded {
     /// The number of reads that wait for the leader.
-    pub(crate) fn len(&self) -> usize {
+    pub(in crate::raft) fn len(&self) -> usize {
         self.gathered.len() + self.sent_reads
     }
 
     /// Adds a read. If one read of a batch requires a quorum, the leader asks a quorum for the whole batch.
-    pub(crate) fn gather(&mut self, ticket: Ticket, proof: ReadProof) {
+    pub(in crate::raft) fn gather(&mut self, ticket: Ticket, proof: ReadProof) {
         if self.gathered.is_empty() || proof == ReadProof::Quorum {
             self.proof = proof;
         }
@@ -54,7 +59,7 @@ impl Forwarded {
 
     /// Records that the reads in `gathered` are sent in the request with the id `request`. Returns the
     /// `ReadProof` for that request, or `None` if there are no reads to send.
-    pub(crate) fn send(&mut self, request: u64, at: Time) -> Option<ReadProof> {
+    pub(in crate::raft) fn send(&mut self, request: u64, at: Time) -> Option<ReadProof> {
         if self.gathered.is_empty() {
             return None;
         }
@@ -65,7 +70,7 @@ impl Forwarded {
     }
 
     /// Removes and returns the reads of an answered request.
-    pub(crate) fn answered(&mut self, request: u64) -> Vec<Ticket> {
+    pub(super) fn answered(&mut self, request: u64) -> Vec<Ticket> {
         // A linear search is fast here, because responses usually arrive in the order of the requests.
         let at = self.sent.iter().position(|sent| sent.request == request);
         let tickets = at.and_then(|at| self.sent.remove(at)).map_or_else(Vec::new, |sent| sent.tickets);
@@ -74,12 +79,12 @@ impl Forwarded {
     }
 
     /// When the oldest request without an answer was sent.
-    pub(crate) fn oldest(&self) -> Option<Time> {
+    pub(in crate::raft) fn oldest(&self) -> Option<Time> {
         self.sent.front().map(|sent| sent.at)
     }
 
     /// Removes and returns the reads of the requests that were sent at least `timeout` ago.
-    pub(crate) fn expire(&mut self, now: Time, timeout: Duration) -> Vec<Ticket> {
+    pub(super) fn expire(&mut self, now: Time, timeout: Duration) -> Vec<Ticket> {
         let expired = self.sent.partition_point(|sent| sent.at + timeout <= now);
         let tickets: Vec<_> = self.sent.drain(..expired).flat_map(|sent| sent.tickets).collect();
         self.sent_reads -= tickets.len();
@@ -87,8 +92,51 @@ impl Forwarded {
     }
 
     /// Removes and returns all reads, so that the caller can refuse them.
-    pub(crate) fn take(&mut self) -> impl Iterator<Item = Ticket> {
+    pub(in crate::raft) fn take(&mut self) -> impl Iterator<Item = Ticket> {
         let Self { gathered, sent, .. } = std::mem::take(self);
         sent.into_iter().flat_map(|sent| sent.tickets).chain(gathered)
+    }
+}
+
+impl Follower {
+    pub(in crate::raft) fn on_read_index_response(
+        &mut self,
+        server: &mut Server,
+        from: NodeId,
+        response: ReadIndexResponse,
+    ) {
+        if self.leader != Some(from) {
+            return;
+        }
+        let outcome = response.index.ok_or(ReadError::Unconfirmed { leader: from });
+        for ticket in self.forwarded.answered(response.request) {
+            server.answer_read(Reader::Local(ticket), outcome);
+        }
+        // The read index is a commit index of the leader. So the follower advances its own commit index now,
+        // without waiting for the next heartbeat.
+        self.follow_leader_commit(server, response.index.unwrap_or_default());
+    }
+
+    /// Requests one read index from the leader for all reads that have arrived in the current batch.
+    pub(in crate::raft) fn forward_reads(&mut self, server: &mut Server) {
+        let (Some(leader), request) = (self.leader, server.next_request) else { return };
+        let Some(proof) = self.forwarded.send(request, server.now) else { return };
+        server.next_request = server.next_request.wrapping_add(1);
+        let term = server.hard_state.current_term;
+        server.send(leader, Message::ReadIndex(ReadIndex { term, request, proof }));
+    }
+
+    /// Refuses the reads that the leader has not answered within an election timeout.
+    pub(in crate::raft) fn expire_reads(&mut self, server: &mut Server) {
+        let Some(leader) = self.leader else { return };
+        for ticket in self.forwarded.expire(server.now, server.options.election_timeout) {
+            server.answer_read(Reader::Local(ticket), Err(ReadError::Unconfirmed { leader }));
+        }
+    }
+
+    pub(in crate::raft) fn refuse_reads(&mut self, server: &mut Server) {
+        for ticket in self.forwarded.take() {
+            server.answer_read(Reader::Local(ticket), Err(ReadError::NotLeader { leader: None }));
+        }
     }
 }

@@ -4,7 +4,7 @@ use super::{Forwarded, Sent};
 use crate::fingerprint::{Mixer, Moment};
 
 impl Forwarded {
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
         let Self { gathered, proof, sent, sent_reads: _ } = self;
         mixer.list(gathered, |mixer, ticket| mixer.add(ticket.0));
         // If `gathered` is empty, `proof` is left over from earlier reads, so the hash omits it.

@@ -16,26 +16,12 @@ mod fingerprint;
 
 use std::collections::VecDeque;
 
-use crate::raft::input::Ticket;
-use crate::types::{LogIndex, NodeId};
-
-/// The origin of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reader {
-    /// A caller on this node.
-    Local(Ticket),
-    /// A follower that has forwarded its own reads.
-    Follower {
-        /// The id of the follower.
-        id: NodeId,
-        /// The id of the follower's `ReadIndex` request, which the response must contain.
-        request: u64,
-    },
-}
+use crate::raft::server::reader::Reader;
+use crate::types::LogIndex;
 
 /// The reads that wait at a leader.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ReadRounds {
+pub(in crate::raft) struct ReadRounds {
     /// Reads that have no read index yet, because no entry of the leader's term is committed.
     parked: Vec<Reader>,
     /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a heartbeat
@@ -57,21 +43,21 @@ struct Waiting {
 impl ReadRounds {
     /// The number of the newest heartbeat round that has begun. Each heartbeat and AppendEntries contains
     /// this number.
-    pub(crate) const fn round(&self) -> u64 {
+    pub(super) const fn round(&self) -> u64 {
         self.round
     }
 
     /// Whether a read waits for a quorum.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub(super) fn is_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub(in crate::raft) fn len(&self) -> usize {
         self.parked.len() + self.waiting.len()
     }
 
     /// Adds a read. `commit_index` is `None` until an entry of the leader's own term is committed.
-    pub(crate) fn push(&mut self, reader: Reader, commit_index: Option<LogIndex>) {
+    pub(in crate::raft) fn push(&mut self, reader: Reader, commit_index: Option<LogIndex>) {
         match commit_index {
             Some(index) => self.waiting.push_back(Waiting { reader, round: self.round + 1, index }),
             None => self.parked.push(reader),
@@ -80,20 +66,20 @@ impl ReadRounds {
 
     /// Assigns `commit_index` as the read index of the reads that have none yet (`parked`). Call this only
     /// after an entry of the leader's term is committed.
-    pub(crate) fn unpark(&mut self, commit_index: LogIndex) {
+    pub(super) fn unpark(&mut self, commit_index: LogIndex) {
         for reader in std::mem::take(&mut self.parked) {
             self.push(reader, Some(commit_index));
         }
     }
 
     /// Whether reads wait for a new heartbeat round, and no round is under way.
-    pub(crate) fn wants_round(&self) -> bool {
+    pub(in crate::raft) fn wants_round(&self) -> bool {
         self.confirmed == self.round && self.waiting.back().is_some_and(|read| read.round > self.round)
     }
 
     /// Begins a new heartbeat round if reads wait for one, and no round is under way. Returns whether a round
     /// has begun.
-    pub(crate) fn begin_round(&mut self) -> bool {
+    pub(super) fn begin_round(&mut self) -> bool {
         let begins = self.wants_round();
         self.round += u64::from(begins);
         begins
@@ -101,14 +87,14 @@ impl ReadRounds {
 
     /// Records that a quorum has answered the heartbeat round `round`. Removes and returns the reads that
     /// were waiting for this round or an earlier one, oldest first.
-    pub(crate) fn confirm(&mut self, round: u64) -> impl Iterator<Item = (Reader, LogIndex)> {
+    pub(super) fn confirm(&mut self, round: u64) -> impl Iterator<Item = (Reader, LogIndex)> {
         self.confirmed = self.confirmed.max(round.min(self.round));
         let proven = self.waiting.partition_point(|read| read.round <= self.confirmed);
         self.waiting.drain(..proven).map(|read| (read.reader, read.index))
     }
 
     /// All reads that still wait, so that the caller can refuse them.
-    pub(crate) fn into_readers(self) -> impl Iterator<Item = Reader> {
+    pub(super) fn into_readers(self) -> impl Iterator<Item = Reader> {
         self.parked.into_iter().chain(self.waiting.into_iter().map(|read| read.reader))
     }
 }
@@ -116,6 +102,7 @@ impl ReadRounds {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::input::Ticket;
 
     const fn read(number: u64) -> Reader {
         Reader::Local(Ticket(number))

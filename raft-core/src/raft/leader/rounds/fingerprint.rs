@@ -21,7 +21,7 @@ impl Reader {
 }
 
 impl ReadRounds {
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>) {
         let Self { parked, waiting, round, confirmed } = self;
         mixer.list(parked, |mixer, reader| reader.mix(mixer));
         mixer.list(waiting, |mixer, read| {

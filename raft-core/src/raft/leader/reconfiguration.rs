@@ -1,5 +1,6 @@
 //! Membership changes: the leader appends one configuration at a time, and each takes effect as soon as it is
-//! appended. `[Raft §6]`
+//! appended. `[Raft §6]` `membership/configuration/change.rs` computes the next configuration, and
+//! `membership/quorum.rs` the majorities of a joint one.
 //!
 //! Invariant (one-change): a leader appends a configuration only when the previous configuration and an entry
 //! of the leader's term are committed. If leaders did not wait for an entry of their own term, two successive
@@ -11,16 +12,16 @@
 
 use std::sync::Arc;
 
-use super::Server;
 use crate::block::EntryKind;
 use crate::error::ProposeError;
 use crate::membership::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
 use crate::raft::leader::Leader;
-use crate::raft::replication::progress::{CatchUp, Progress};
+use crate::raft::leader::progress::{CatchUp, Progress};
+use crate::raft::server::Server;
 use crate::types::{EntryId, NodeId};
 
 impl Leader {
-    pub(super) fn change_members(
+    pub(in crate::raft) fn change_members(
         &mut self,
         server: &mut Server,
         changes: &[MemberChange],
@@ -83,7 +84,7 @@ impl Leader {
 
     /// Takes the next step of a membership change when the newest configuration is committed. The leader ends
     /// joint consensus, transfers leadership if it is no longer a voter, or promotes a learner.
-    pub(super) fn advance_configuration(&mut self, server: &mut Server) {
+    pub(in crate::raft) fn advance_configuration(&mut self, server: &mut Server) {
         let Some(latest) = server.history.latest() else { return };
         let is_committed = server.history.latest_index() <= server.commit_index;
         // Enforces invariant `one-change`: the newest configuration and an entry of this leader's term must

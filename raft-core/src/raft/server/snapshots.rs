@@ -1,5 +1,4 @@
-//! Snapshots: the log removes entries that a snapshot covers, and a received snapshot can replace a whole
-//! log. `[Raft §7]`
+//! Compacts the log after a snapshot, and installs a snapshot from the leader. `[Raft §7]`
 //!
 //! Invariant (publish-before-reset): a node removes its log only after the snapshot that replaces it is
 //! *published* (durable, and the newest one in the store). A crash between the two steps leaves a log that
@@ -15,12 +14,11 @@ use crate::membership::history::ConfigurationHistory;
 use crate::raft::effect::Effect;
 use crate::raft::log::cache::Cache;
 use crate::raft::log::sizes::LogSizes;
-use crate::raft::replication::apply::Applying;
-use crate::raft::replication::fetch::Fetch;
-use crate::raft::role::Role;
-use crate::raft::{Raft, Server};
-use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, TransferId};
-use crate::types::{LogIndex, NodeId, Term};
+use crate::raft::server::Server;
+use crate::raft::server::apply::Applying;
+use crate::raft::server::fetch::Fetch;
+use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer};
+use crate::types::{EntryId, LogIndex, Term};
 
 /// The progress of a snapshot that this node receives. A node receives at most one snapshot at a time.
 #[derive(Clone, Debug)]
@@ -32,73 +30,6 @@ pub(in crate::raft) enum Installing {
     Received(SnapshotInfo, Term),
     /// The snapshot store is publishing the snapshot.
     Publishing,
-}
-
-impl Raft {
-    pub(in crate::raft) fn on_snapshot_offered(
-        &mut self,
-        from: NodeId,
-        transfer: TransferId,
-        offer: SnapshotOffer,
-    ) {
-        let current_term = self.server.hard_state.current_term;
-        let is_current = (current_term..Term::LIMIT).contains(&offer.term)
-            && self.server.hard_state.cluster_id.is_some()
-            && self.follow(from, offer.term).is_some();
-        let last = offer.info.meta.last;
-        let is_needed = self.server.lacks(last.index);
-        if is_current && is_needed && self.server.installing.is_none() {
-            self.server.installing = Some(Installing::Receiving(offer.info.clone()));
-            return self.server.effects.push(Effect::AcceptSnapshot { transfer, offer });
-        }
-        self.server.effects.push(Effect::RefuseSnapshot { transfer });
-        if !is_current || is_needed {
-            return;
-        }
-        // The node has already committed all entries that this snapshot covers, so it acknowledges them.
-        match self.server.terms.term_at(last.index) {
-            Some(term) if term != last.term => self.server.halt(self.server.contradicted(from, last)),
-            _ => self.acknowledge_committed(),
-        }
-    }
-
-    /// Compacts the log after the snapshot store has durably stored a snapshot of this node's own state.
-    pub(in crate::raft) fn on_snapshot_created(&mut self, meta: SnapshotMeta) {
-        if meta.last.index > self.server.snapshot.last.index {
-            let needed_after = match &self.role {
-                Role::Leader(leader) if !self.server.disk_is_full => leader.needed_after(&self.server),
-                _ => None,
-            };
-            self.server.snapshot = meta;
-            self.server.compact(needed_after);
-        }
-    }
-
-    pub(in crate::raft) fn on_snapshot_published(&mut self, info: Option<SnapshotInfo>) {
-        self.server.installing = None;
-        let Some(SnapshotInfo { meta, .. }) = info else { return };
-        if meta.last.index <= self.server.snapshot.last.index {
-            return;
-        }
-        if self.server.terms.contains(meta.last) {
-            self.server.retain_after(meta);
-        } else if meta.last.index > self.server.commit_index {
-            // Enforces invariant `leader-append-only`: only a follower replaces its log.
-            if !matches!(self.role, Role::Follower(_)) {
-                self.become_follower(self.server.hard_state.current_term, None);
-            }
-            // Enforces invariant `publish-before-reset`: the log can be discarded, because the store has just
-            // reported that the snapshot is durable.
-            self.server.restart_from(meta);
-        }
-        self.acknowledge_committed();
-    }
-
-    fn acknowledge_committed(&mut self) {
-        if let Role::Follower(follower) = &mut self.role {
-            follower.acknowledge_committed(&self.server);
-        }
-    }
 }
 
 impl Server {
@@ -132,9 +63,16 @@ impl Server {
 
     /// Whether a snapshot through `index` covers entries that this node has not committed, or has lost.
     /// Returns false if a gap would remain between the snapshot and the start of the log.
-    fn lacks(&self, index: LogIndex) -> bool {
+    pub(in crate::raft) fn lacks(&self, index: LogIndex) -> bool {
         let is_lost = self.first_hole().is_some_and(|hole| hole <= index);
         index > self.commit_index || (is_lost && index >= self.terms.base().index)
+    }
+
+    /// If this node has lost its snapshot, returns the entry before the first one of its log. Only a snapshot
+    /// that covers this entry can replace the lost one.
+    pub(in crate::raft) fn lost_snapshot(&self) -> Option<EntryId> {
+        let base = self.terms.base();
+        (base.index > self.snapshot.last.index).then_some(base)
     }
 
     pub(in crate::raft) fn on_snapshot_received(&mut self, offer: SnapshotOffer, is_complete: bool) {
@@ -166,7 +104,7 @@ impl Server {
     ///
     /// `[Raft Figure 13, 6]`: "If existing log entry has same index and term as snapshot's last included
     /// entry, retain log entries following it and reply".
-    fn retain_after(&mut self, meta: SnapshotMeta) {
+    pub(in crate::raft) fn retain_after(&mut self, meta: SnapshotMeta) {
         self.commit_index = self.commit_index.max(meta.last.index);
         if self.first_hole().is_some_and(|hole| hole <= meta.last.index) {
             self.skip_damage(&meta);
@@ -194,7 +132,7 @@ impl Server {
 
     /// Handles a damaged entry. If the state machine has not received this entry yet, and the newest snapshot
     /// covers it, the node loads that snapshot into the state machine.
-    pub(in crate::raft) fn fall_back_on_snapshot(&mut self, damaged: LogIndex) {
+    pub(super) fn fall_back_on_snapshot(&mut self, damaged: LogIndex) {
         let meta = self.snapshot.clone();
         if damaged <= meta.last.index && damaged > self.applying.emitted() {
             self.skip_damage(&meta);
@@ -206,7 +144,7 @@ impl Server {
     ///
     /// `[Raft Figure 13, 7 and 8]`: "Discard the entire log. Reset state machine using snapshot contents (and
     /// load snapshot's cluster configuration)".
-    fn restart_from(&mut self, meta: SnapshotMeta) {
+    pub(in crate::raft) fn restart_from(&mut self, meta: SnapshotMeta) {
         // The write that discards the log queues behind earlier writes, which a full disk can block. To free
         // space for those writes, the node first compacts the entries that the state machine has received.
         let through = self.applying.emitted().min(self.writes.durable_last());

@@ -27,7 +27,7 @@ impl ElectionTimer {
 
     /// A timer that starts a campaign after one to two election timeouts. The time is random, so that votes
     /// are rarely split.
-    pub(in crate::raft) fn started(now: Time, options: &Options, rng: &mut Rng) -> Self {
+    pub(super) fn started(now: Time, options: &Options, rng: &mut Rng) -> Self {
         let spread = u64::try_from(options.election_timeout.as_nanos()).unwrap_or(u64::MAX);
         let jitter = Duration::from_nanos(rng.below(spread));
         // The first stage is one heartbeat interval shorter, because `has_expired` adds that interval as the

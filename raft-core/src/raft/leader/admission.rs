@@ -9,7 +9,7 @@ use crate::types::LogIndex;
 
 /// The uncommitted blocks of a leader, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Admission {
+pub(in crate::raft) struct Admission {
     /// The last index and the encoded bytes of each block.
     blocks: VecDeque<(LogIndex, usize)>,
     bytes: usize,
@@ -17,19 +17,19 @@ pub(crate) struct Admission {
 
 impl Admission {
     /// Adds a block that ends at `last`.
-    pub(crate) fn push(&mut self, last: LogIndex, bytes: usize) {
+    pub(in crate::raft) fn push(&mut self, last: LogIndex, bytes: usize) {
         self.blocks.push_back((last, bytes));
         self.bytes += bytes;
     }
 
     /// Stops counting the blocks that end at or before `commit_index`.
-    pub(crate) fn committed(&mut self, commit_index: LogIndex) {
+    pub(super) fn committed(&mut self, commit_index: LogIndex) {
         while let Some((_, bytes)) = self.blocks.pop_front_if(|(last, _)| *last <= commit_index) {
             self.bytes -= bytes;
         }
     }
 
-    pub(crate) const fn bytes(&self) -> usize {
+    pub(in crate::raft) const fn bytes(&self) -> usize {
         self.bytes
     }
 }

@@ -5,7 +5,7 @@ use crate::fingerprint::{Mixer, Moment};
 use crate::time::Time;
 
 impl Progress {
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, moment: Moment) {
         let Self {
             match_index,
             next_index,

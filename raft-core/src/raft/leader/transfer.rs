@@ -12,9 +12,9 @@
 use crate::error::TransferError;
 use crate::membership::quorum::VoteResult;
 use crate::raft::leader::Leader;
+use crate::raft::leader::progress::Progress;
 use crate::raft::message::{HeartbeatResponse, Message, TimeoutNow};
-use crate::raft::replication::progress::Progress;
-use crate::raft::{Raft, Server};
+use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
@@ -98,12 +98,7 @@ impl Leader {
     /// transfer. The expiry time is on the successor's clock: `response.clock` plus the time left for the
     /// transfer. `response.clock` is already slightly old when it arrives, so the message expires a little
     /// before the leader gives up.
-    pub(in crate::raft) fn note_readiness(
-        &mut self,
-        server: &Server,
-        from: NodeId,
-        response: &HeartbeatResponse,
-    ) {
+    pub(super) fn note_readiness(&mut self, server: &Server, from: NodeId, response: &HeartbeatResponse) {
         if let Some(progress) = self.progress.get_mut(from) {
             (progress.can_lead, progress.votes_from) = (response.can_lead, response.votes_from);
             progress.disk_is_full = response.disk_is_full;
@@ -118,7 +113,7 @@ impl Leader {
     }
 
     /// Sends `TimeoutNow` once the successor can lead and has all entries that the leader can send.
-    pub(in crate::raft) fn send_timeout_now_if_ready(&mut self, server: &mut Server) {
+    pub(super) fn send_timeout_now_if_ready(&mut self, server: &mut Server) {
         let Some(Transfer { to, expires_at: Some(expires_at), ordered: false, .. }) = self.transfer else {
             return;
         };
@@ -139,7 +134,7 @@ impl Leader {
     /// Continues a transfer at each heartbeat. The leader resends `TimeoutNow`, because the message may be
     /// lost. The leader gives up a transfer that takes too long. If no transfer is under way, the leader
     /// starts one if necessary.
-    pub(in crate::raft) fn tick_transfer(&mut self, server: &mut Server) {
+    pub(super) fn tick_transfer(&mut self, server: &mut Server) {
         match &mut self.transfer {
             Some(transfer) if server.now < transfer.until => transfer.ordered = false,
             Some(Transfer { to, .. }) => {
@@ -156,7 +151,7 @@ impl Leader {
     /// Starts a transfer if this node should not lead: its disk hangs or is full, it has lost entries, or it
     /// is no longer a voter. If no other node could win an election, this node continues to lead, and tries
     /// again at the next heartbeat.
-    pub(in crate::raft) fn transfer_if_necessary(&mut self, server: &mut Server) {
+    pub(super) fn transfer_if_necessary(&mut self, server: &mut Server) {
         let must_leave = self.must_leave(server);
         if !must_leave && !server.disk_is_full {
             return;
@@ -197,41 +192,5 @@ impl Progress {
         let index = self.last_sendable(server);
         let sent = server.terms.term_at(index).map(|term| EntryId::new(term, index));
         sent.max(self.votes_from).unwrap_or_default()
-    }
-
-    /// Whether the peer has answered within the last election timeout.
-    pub(in crate::raft) fn is_heard(&self, server: &Server) -> bool {
-        server.now < self.heard_at + server.options.election_timeout
-    }
-}
-
-impl Server {
-    /// Returns this node's voting threshold: a candidate's last entry must be at least as up-to-date as this
-    /// entry. `None` if the disk is too slow to store a vote soon. Also `None` if the node must never vote,
-    /// because it does not know which entries it has lost.
-    pub(in crate::raft) fn votes_from(&self) -> Option<EntryId> {
-        let lags = self.disk_lags(self.options.election_timeout / 2);
-        self.damage.floor_above(self.terms.last()).filter(|_| !lags)
-    }
-
-    /// Whether this node would campaign if it received `TimeoutNow`.
-    ///
-    /// The node refuses if its disk has stalled for half an election timeout. A leader starts a transfer only
-    /// after its own disk has stalled for a whole election timeout. So if all disks stall at the same time,
-    /// the followers already refuse, and no useless transfer takes place.
-    pub(in crate::raft) fn can_take_over(&self) -> bool {
-        self.may_campaign() && !self.disk_lags(self.options.election_timeout / 2)
-    }
-}
-
-impl Raft {
-    /// Handles `TimeoutNow`, with which the leader asks this node to campaign at once.
-    pub(in crate::raft) fn on_timeout_now(&mut self, from: NodeId, order: TimeoutNow) {
-        let TimeoutNow { term, expires_at } = order;
-        let is_by_leader = term == self.server.hard_state.current_term && self.leader_id() == Some(from);
-        // Enforces invariant `order-expires`: the node ignores an expired `TimeoutNow`.
-        if is_by_leader && self.server.now < expires_at && self.server.can_take_over() {
-            self.campaign(true);
-        }
     }
 }

@@ -4,7 +4,7 @@ use super::Admission;
 use crate::fingerprint::Mixer;
 
 impl Admission {
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>) {
         let Self { blocks, bytes: _ } = self;
         mixer.list(blocks, |mixer, (last, bytes)| {
             mixer.index(*last);

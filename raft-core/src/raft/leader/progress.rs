@@ -1,5 +1,5 @@
 //! What a leader knows about each peer: how far the logs match, which entry to send next, and which messages
-//! have no answer yet.
+//! have no answer yet. `replication.rs` updates this state, for example `next_index` in `on_conflict`.
 //!
 //! Invariant (progress): only an acknowledgement of this term raises `match_index`. `match_index` decreases
 //! only if the peer turns out to lack an entry that it has acknowledged. `next_index` is after `match_index`,
@@ -12,23 +12,28 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::raft::log::damage::Damage;
+use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::{EntryId, LogIndex, NodeId};
 
 /// All peers, ascending by id. There are only a few peers, so a linear search is faster than a tree.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Peers(Vec<(NodeId, Progress)>);
+pub(in crate::raft) struct Peers(Vec<(NodeId, Progress)>);
 
 impl Peers {
-    pub(crate) fn get(&self, id: NodeId) -> Option<&Progress> {
+    pub(in crate::raft) fn get(&self, id: NodeId) -> Option<&Progress> {
         self.iter().find(|(peer, _)| *peer == id).map(|(_, progress)| progress)
     }
 
-    pub(crate) fn get_mut(&mut self, id: NodeId) -> Option<&mut Progress> {
+    pub(super) fn get_mut(&mut self, id: NodeId) -> Option<&mut Progress> {
         self.iter_mut().find(|(peer, _)| *peer == id).map(|(_, progress)| progress)
     }
 
-    pub(crate) fn get_or_insert_with(&mut self, id: NodeId, new: impl FnOnce() -> Progress) -> &mut Progress {
+    pub(in crate::raft) fn get_or_insert_with(
+        &mut self,
+        id: NodeId,
+        new: impl FnOnce() -> Progress,
+    ) -> &mut Progress {
         let at = self.0.binary_search_by_key(&id, |(peer, _)| *peer).unwrap_or_else(|at| {
             self.0.insert(at, (id, new()));
             at
@@ -36,69 +41,69 @@ impl Peers {
         &mut self.0[at].1
     }
 
-    pub(crate) fn retain(&mut self, mut stays: impl FnMut(NodeId) -> bool) {
+    pub(in crate::raft) fn retain(&mut self, mut stays: impl FnMut(NodeId) -> bool) {
         self.0.retain(|(peer, _)| stays(*peer));
     }
 
-    pub(crate) fn ids(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.iter().map(|(peer, _)| peer)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
+    pub(in crate::raft) fn iter(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
         self.0.iter().map(|(peer, progress)| (*peer, progress))
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (NodeId, &mut Progress)> {
+    pub(in crate::raft) fn iter_mut(&mut self) -> impl Iterator<Item = (NodeId, &mut Progress)> {
         self.0.iter_mut().map(|(peer, progress)| (*peer, progress))
     }
 }
 
 /// The state of replication to one peer.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress {
+pub(in crate::raft) struct Progress {
     /// The last entry that is known to be durable on the peer (`matchIndex` of `[Raft Figure 2]`).
-    pub(crate) match_index: LogIndex,
+    pub(in crate::raft) match_index: LogIndex,
     /// The next entry to send (`nextIndex` of `[Raft Figure 2]`).
-    pub(crate) next_index: LogIndex,
-    pub(crate) state: ProgressState,
+    pub(in crate::raft) next_index: LogIndex,
+    pub(in crate::raft) state: ProgressState,
     /// The time of the peer's last answer. Before the first answer, the time at which replication began.
-    pub(crate) heard_at: Time,
+    pub(in crate::raft) heard_at: Time,
     /// The highest `read_seq` that the peer has echoed. Once a quorum has echoed a number, the leader can
     /// serve the reads that wait for that round of heartbeats.
-    pub(crate) read_seq: u64,
+    pub(in crate::raft) read_seq: u64,
     /// The newest `sent_at` that the peer has echoed, which is the basis of the leader's lease. The peer has
     /// promised to vote for no other candidate for one election timeout after this time.
-    pub(crate) answered_at: Time,
+    pub(in crate::raft) answered_at: Time,
     /// The round-trip time of the last heartbeat that the peer has answered.
-    pub(crate) round_trip: Option<Duration>,
+    pub(in crate::raft) round_trip: Option<Duration>,
     /// Measures whether a `Promotable` learner has caught up and can become a voter. `None` for other peers.
-    pub(crate) catch_up: Option<CatchUp>,
+    pub(in crate::raft) catch_up: Option<CatchUp>,
     /// If the peer has lost entries that it had acknowledged, its match index from before the loss. `None` if
     /// the peer has lost nothing, or has caught up to that index again.
-    pub(crate) lost_through: Option<LogIndex>,
+    pub(in crate::raft) lost_through: Option<LogIndex>,
     /// Whether the peer has reported damaged or missing entries.
-    pub(crate) has_hole: bool,
+    pub(in crate::raft) has_hole: bool,
     /// Whether the peer has answered since the leader started to replicate to it.
-    pub(crate) was_heard: bool,
+    pub(in crate::raft) was_heard: bool,
     /// Whether the peer can take over leadership, according to its last heartbeat response.
-    pub(crate) can_lead: bool,
+    pub(in crate::raft) can_lead: bool,
     /// Whether the peer's disk was full or nearly full when it last answered a heartbeat.
-    pub(crate) disk_is_full: bool,
+    pub(in crate::raft) disk_is_full: bool,
     /// The peer votes only for a candidate whose last entry is at least as up-to-date as this entry. `None`
     /// if the peer could not vote when it last answered a heartbeat.
-    pub(crate) votes_from: Option<EntryId>,
+    pub(in crate::raft) votes_from: Option<EntryId>,
     /// After a failed leadership transfer to this peer, the earliest time at which the leader picks the peer
     /// for an automatic transfer (one that no operator has requested).
-    pub(crate) transfer_backoff_until: Time,
+    pub(in crate::raft) transfer_backoff_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
-    pub(crate) knows_commit: bool,
+    pub(in crate::raft) knows_commit: bool,
     /// The last entry of the newest snapshot that the peer has received. The peer may still be installing
     /// this snapshot.
-    pub(crate) received: LogIndex,
+    pub(in crate::raft) received: LogIndex,
     /// The number of snapshot transfers to the peer that have failed since the last success or outage.
-    pub(crate) failed_snapshots: u32,
+    pub(in crate::raft) failed_snapshots: u32,
     /// The id of the pending log read, while the leader loads entries for the peer from its disk.
-    pub(crate) fetching: Option<u64>,
+    pub(in crate::raft) fetching: Option<u64>,
 }
 
 /// One round in which a learner catches up. `[Ongaro §4.2.1]`
@@ -106,15 +111,15 @@ pub(crate) struct Progress {
 /// The round ends when the learner has all entries that the leader had when the round began. If the round has
 /// taken at most one election timeout, the learner is fast enough to become a voter.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CatchUp {
+pub(in crate::raft) struct CatchUp {
     /// The last entry of the leader's log when the round began.
-    pub(crate) target: LogIndex,
-    pub(crate) began: Time,
+    pub(in crate::raft) target: LogIndex,
+    pub(in crate::raft) began: Time,
 }
 
 /// How the leader sends entries to the peer.
 #[derive(Clone, Debug)]
-pub(crate) enum ProgressState {
+pub(in crate::raft) enum ProgressState {
     /// The leader does not know the last entry that both logs share. The leader sends one message (a
     /// *probe*), and the next one after an answer or at `retry_at`.
     Probe {
@@ -139,7 +144,7 @@ pub(crate) enum ProgressState {
 impl Progress {
     /// The initial state. The leader assumes that the peer has all entries of the leader's log, and verifies
     /// this assumption with a probe. `[Raft §5.3]`
-    pub(crate) const fn new(next_index: LogIndex, now: Time) -> Self {
+    pub(in crate::raft) const fn new(next_index: LogIndex, now: Time) -> Self {
         Self {
             match_index: LogIndex::ZERO,
             next_index,
@@ -167,7 +172,7 @@ impl Progress {
     /// Each is the peer's match index, or the last index of a snapshot sent to the peer. The caller prefers
     /// the first, lower index, and falls back to the second if the first would keep too much of the log. The
     /// two differ, for example, while the peer is still installing a snapshot.
-    pub(crate) fn has_through(&self) -> [LogIndex; 2] {
+    pub(super) fn has_through(&self) -> [LogIndex; 2] {
         let received = self.match_index.max(self.received);
         match self.state {
             ProgressState::Snapshot { last, .. } if self.received <= self.match_index => [last, last],
@@ -177,18 +182,18 @@ impl Progress {
     }
 
     /// Whether the state is `Replicate`, and the peer has acknowledged all AppendEntries messages.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         matches!(&self.state, ProgressState::Replicate(inflights) if inflights.sent.is_empty())
     }
 
     /// Whether the peer has acknowledged all entries that were sent, but does not know the current commit
     /// index.
-    pub(crate) fn lacks_commit(&self) -> bool {
+    pub(super) fn lacks_commit(&self) -> bool {
         !self.knows_commit && self.is_idle()
     }
 
     /// Switches to the state `Probe`: the leader resends from `match_index + 1`, one AppendEntries at a time.
-    pub(crate) fn probe(&mut self) {
+    pub(super) fn probe(&mut self) {
         self.next_index = self.match_index.next();
         self.state = ProgressState::Probe { retry_at: None };
         self.fetching = None;
@@ -197,7 +202,7 @@ impl Progress {
     /// Forgets the acknowledgements of a peer that has lost entries. The leader then searches for the last
     /// common entry, as it does after an election. Committed entries stay committed. The peer's old
     /// acknowledgements no longer count towards the quorum for uncommitted entries.
-    pub(crate) fn forget_match(&mut self) {
+    pub(super) fn forget_match(&mut self) {
         self.lost_through = self.lost_through.max(Some(self.match_index));
         self.match_index = LogIndex::ZERO;
         self.received = LogIndex::ZERO;
@@ -205,7 +210,7 @@ impl Progress {
 
     /// Skips the next entry if it is damaged in the leader's log. The next AppendEntries then has the damaged
     /// entry as its `prev_entry`, and so asks whether the peer already has that entry.
-    pub(crate) fn skip_hole(&mut self, damage: &Damage) {
+    pub(super) fn skip_hole(&mut self, damage: &Damage) {
         let has_answered = matches!(self.state, ProgressState::Probe { .. }) || self.is_idle();
         if has_answered && damage.next_hole(self.next_index) == Some(self.next_index) {
             self.next_index = self.next_index.next();
@@ -216,7 +221,7 @@ impl Progress {
 
     /// Ends the pause after failed snapshot transfers, so that the next heartbeat repeats the offer. The
     /// leader calls this when a silent peer answers again, because the outage may have caused the failures.
-    pub(crate) fn end_snapshot_backoff(&mut self, now: Time) {
+    pub(super) fn end_snapshot_backoff(&mut self, now: Time) {
         let has_failed = std::mem::take(&mut self.failed_snapshots) > 0;
         if let ProgressState::Snapshot { retry_at, .. } = &mut self.state
             && has_failed
@@ -227,7 +232,7 @@ impl Progress {
     }
 
     /// Whether the leader may send an AppendEntries now.
-    pub(crate) fn may_send(&self, now: Time, max_messages: usize, max_bytes: usize) -> bool {
+    pub(super) fn may_send(&self, now: Time, max_messages: usize, max_bytes: usize) -> bool {
         match &self.state {
             ProgressState::Probe { retry_at } => retry_at.is_none_or(|at| at <= now),
             ProgressState::Replicate(inflights) => !inflights.is_full(max_messages, max_bytes),
@@ -237,7 +242,7 @@ impl Progress {
 
     /// Records an acknowledgement through `match_index`. Returns whether the match index has increased.
     /// `has_hole` means that the peer has lost an entry, and acknowledges only the entries before it.
-    pub(crate) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
+    pub(in crate::raft) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
         let has_advanced = match_index > self.match_index;
         self.lost_through = self.lost_through.filter(|lost| match_index < *lost);
         // Enforces invariant `progress`: a delayed acknowledgement does not lower the match index.
@@ -266,19 +271,24 @@ impl Progress {
 
     /// Restarts the acknowledgement timeout, because the peer has made progress. Otherwise, on a slow link,
     /// messages that are queued behind others would time out although none is lost.
-    pub(crate) fn advanced(&mut self, now: Time) {
+    pub(super) fn advanced(&mut self, now: Time) {
         if let ProgressState::Replicate(inflights) = &mut self.state
             && let Some(next) = inflights.sent.front_mut()
         {
             next.since = now;
         }
     }
+
+    /// Whether the peer has answered within the last election timeout.
+    pub(super) fn is_heard(&self, server: &Server) -> bool {
+        server.now < self.heard_at + server.options.election_timeout
+    }
 }
 
 /// The AppendEntries messages that a peer has not acknowledged yet, oldest first. The number and the total
 /// size of these messages are limited.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Inflights {
+pub(in crate::raft) struct Inflights {
     sent: VecDeque<Inflight>,
     bytes: usize,
 }
@@ -293,7 +303,7 @@ struct Inflight {
 }
 
 impl Inflights {
-    pub(crate) fn add(&mut self, last: LogIndex, bytes: usize, sent_at: Time) {
+    pub(in crate::raft) fn add(&mut self, last: LogIndex, bytes: usize, sent_at: Time) {
         self.bytes += bytes;
         self.sent.push_back(Inflight { last, bytes, since: sent_at });
     }
@@ -309,7 +319,7 @@ impl Inflights {
     }
 
     /// When the leader started to wait for the next acknowledgement.
-    pub(crate) fn waiting_since(&self) -> Option<Time> {
+    pub(super) fn waiting_since(&self) -> Option<Time> {
         self.sent.front().map(|message| message.since)
     }
 }

@@ -6,31 +6,18 @@
 //! [`AppendOutcome::SnapshotLost`], and the leader sends a snapshot that covers all entries before the node's
 //! log.
 //!
-//! Invariant (no-append-without-snapshot): the node appends no entries until it has stored the leader's
-//! snapshot. The node cannot campaign without a snapshot. If its log grew longer than the logs of the other
-//! voters, it would also refuse to vote for them, which could block elections.
-//!
 //! [`AppendOutcome::SnapshotLost`]: crate::raft::message::AppendOutcome::SnapshotLost
 
-use crate::raft::Server;
 use crate::raft::effect::Effect;
 use crate::raft::leader::Leader;
-use crate::raft::replication::progress::ProgressState;
+use crate::raft::leader::progress::ProgressState;
+use crate::raft::server::Server;
 use crate::types::{EntryId, NodeId};
-
-impl Server {
-    /// If this node has lost its snapshot, returns the entry before the first one of its log. Only a snapshot
-    /// that covers this entry can replace the lost one.
-    pub(in crate::raft) fn lost_snapshot(&self) -> Option<EntryId> {
-        let base = self.terms.base();
-        (base.index > self.snapshot.last.index).then_some(base)
-    }
-}
 
 impl Leader {
     /// Sends `peer` a snapshot that covers `base`, or first creates such a snapshot. The peer reports its
     /// lost snapshot again after each heartbeat, so the leader need not remember the request.
-    pub(in crate::raft) fn on_snapshot_lost(&mut self, server: &mut Server, peer: NodeId, base: EntryId) {
+    pub(super) fn on_snapshot_lost(&mut self, server: &mut Server, peer: NodeId, base: EntryId) {
         let Some(progress) = self.progress.get_mut(peer) else { return };
         progress.has_hole = true;
         if base.index <= server.snapshot.last.index {

@@ -5,13 +5,13 @@
 #[cfg(feature = "testing")]
 mod fingerprint;
 
-use crate::raft::Server;
 use crate::raft::message::Message;
+use crate::raft::server::Server;
 use crate::types::{NodeId, Term, WriteId};
 
 /// The waiting messages, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Held(Vec<HeldMessage>);
+pub(in crate::raft) struct Held(Vec<HeldMessage>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HeldMessage {
@@ -47,7 +47,7 @@ impl Held {
 
     /// Removes and returns the messages whose write `until` is now durable. Discards the messages of terms
     /// before `term`, because those elections are over.
-    pub(crate) fn release(
+    pub(in crate::raft) fn release(
         &mut self,
         term: Term,
         durable: impl Fn(WriteId) -> bool,

@@ -5,7 +5,7 @@ use crate::fingerprint::Mixer;
 use crate::types::WriteId;
 
 impl Held {
-    pub(crate) fn mix(&self, mixer: &mut Mixer<'_>, age: impl Fn(WriteId) -> u64) {
+    pub(in crate::raft) fn mix(&self, mixer: &mut Mixer<'_>, age: impl Fn(WriteId) -> u64) {
         mixer.set(&self.0, |mixer, held| {
             let HeldMessage { until, term, to, message } = held;
             mixer.add(age(*until));

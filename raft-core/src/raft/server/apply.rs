@@ -10,9 +10,9 @@ mod fingerprint;
 use std::collections::VecDeque;
 
 use crate::block::{Block, Blocks};
-use crate::raft::Server;
 use crate::raft::effect::Effect;
-use crate::raft::replication::fetch::Fetch;
+use crate::raft::server::Server;
+use crate::raft::server::fetch::Fetch;
 use crate::storage::ReadFailure;
 use crate::types::LogIndex;
 
