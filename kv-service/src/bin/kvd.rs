@@ -19,7 +19,7 @@ use rustix::process::umask;
 use tracing::Level;
 
 /// The program uses mimalloc because each put allocates and frees several small blocks, often on
-/// different threads.
+/// different threads. If the kernel allows it, mimalloc also keeps the heap in huge pages.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

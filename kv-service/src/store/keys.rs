@@ -26,7 +26,8 @@ pub(super) use version::Version;
 /// a key does not exist.
 const FIRST_REVISION: u64 = 1;
 
-/// The minimum number of changes that one call of [`Keys::release`] removes from memory.
+/// One call of [`Keys::release`] removes at most this many compacted changes from memory, plus two for each
+/// change that the last batch of entries has added.
 const RELEASED_AT_ONCE: usize = 1024;
 
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
@@ -236,7 +237,7 @@ impl Keys {
             Some(old) => old.revision(),
             None => self.gone.remove(key).map_or(0, |tombstone| tombstone.revision()),
         };
-        self.changes.add(draft, old, new, changed_at)
+        draft.add(old, new, changed_at)
     }
 
     /// Deletes a key. Returns its last version, or `None` if it does not exist.
@@ -245,7 +246,7 @@ impl Keys {
         self.replaced(key, Some(&old), None);
         let (_, tombstone) = self.gone.set(key, |_| Version::tombstone(key, draft.revision));
         let changed_at = old.revision();
-        self.changes.add(draft, Some(old), tombstone, changed_at)
+        draft.add(Some(old), tombstone, changed_at)
     }
 
     /// Adds the version that a key had at the oldest readable revision. Returns `None` if the
@@ -290,12 +291,6 @@ impl Keys {
     /// Returns all changes after the oldest readable revision.
     pub(super) fn history(&self) -> impl Iterator<Item = &Change> {
         self.changes_from(self.oldest_revision() + 1, &[])
-    }
-
-    /// Returns the version that `change` has replaced, if the key had this version at the oldest readable
-    /// revision. The call does not access the version's memory, which may be outside the cache.
-    pub(super) fn base_of<'a>(&self, change: &'a Change) -> Option<&'a Version> {
-        change.old.as_ref().filter(|_| self.changes.is_first_of_its_key(change))
     }
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns

@@ -75,7 +75,8 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
             base += 1;
         }
     }
-    for group in prefetch::groups(keys.history().map(|change| (keys.base_of(change), &change.new))) {
+    let history = keys.history().map(|change| (change.old_since(keys.oldest_revision()), &change.new));
+    for group in prefetch::groups(history) {
         prefetch::values(group.iter().flat_map(|&(old, new)| old.into_iter().chain([new])));
         for (old, new) in group {
             if let Some(old) = old {

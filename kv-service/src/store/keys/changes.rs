@@ -1,7 +1,9 @@
 //! The history: the changes of each revision since the last compaction.
 
+use std::iter::successors;
 use std::ops::Range;
 
+use arrayvec::ArrayVec;
 use smallvec::SmallVec;
 
 use super::prefetch;
@@ -17,11 +19,16 @@ const NOWHERE: u64 = 0;
 /// The number of new changes whose `earlier` links are computed together.
 const LINKED_AT_ONCE: u64 = 32;
 
+/// A change gets no `earlier` link if the previous change of its key is more than this many revisions old.
+/// Reading such an old change misses the processor's cache. A key has at most one such gap in this many
+/// revisions, so a search can cross the gaps one by one.
+const LONGEST_LINKED_GAP: u64 = 1 << 16;
+
 /// The changes of all revisions after the oldest readable revision, sorted by revision and key.
 ///
-/// Each change links to the previous change of the same key, and to a still earlier one. With these
-/// two links, a search finds the version of a key at any revision in O(log n) steps, if the key has
-/// n changes.
+/// Each change refers to the previous change of the same key, and most changes of a busy key also link to a
+/// still earlier one. So a search finds the version of a key at any revision in O(log n) steps, if the key
+/// has n changes. Each gap of more than [`LONGEST_LINKED_GAP`] revisions between them adds O(log n) steps.
 ///
 /// Invariant (ends): `ends` has an item for every readable revision.
 #[derive(Clone, Debug)]
@@ -52,11 +59,12 @@ pub(in crate::store) struct Change {
     pub(in crate::store) new: Version,
     /// The version of the key before the change, or `None` if the key did not exist.
     pub(in crate::store) old: Option<Version>,
-    /// The position of the key's previous change.
+    /// The revision of the key's previous change, or 0 if there is none.
     previous: u64,
-    /// The position of an earlier change of the key. A search uses it to skip changes.
+    /// The position of an earlier change of the key, or [`NOWHERE`]. A search uses it to skip changes.
     earlier: u64,
-    /// The number of changes of the key after `earlier`, up to and including this change.
+    /// The number of changes of the key after `earlier`, up to and including this change. 0 until `link` has
+    /// processed the change, and after a long gap.
     skipped: u64,
 }
 
@@ -107,20 +115,6 @@ impl Changes {
         Draft { revision: self.newest() + 1, changes: SmallVec::new() }
     }
 
-    /// Adds the change of a key to a new revision. `changed_at` is the revision of the key's previous
-    /// change, or 0 if there is none. Returns a reference to `old`.
-    pub(super) fn add<'d>(
-        &self,
-        draft: &'d mut Draft,
-        old: Option<Version>,
-        new: Version,
-        changed_at: u64,
-    ) -> Option<&'d Version> {
-        let previous = self.position(changed_at, new.key());
-        draft.changes.push(Change { new, old, previous, earlier: previous, skipped: 1 });
-        draft.changes.last()?.old.as_ref()
-    }
-
     /// Adds the changes of the draft to the history as one revision. A draft without changes
     /// creates no revision.
     pub(super) fn commit(&mut self, mut draft: Draft) {
@@ -140,30 +134,41 @@ impl Changes {
         self.ends.push(End { position: self.changes.end(), added: self.added });
     }
 
-    /// Computes the `earlier` links of new changes. Before this call, `earlier` equals `previous`,
-    /// so searches are correct but skip nothing.
+    /// Computes the `earlier` links of new changes. Searches are correct without these links, but skip
+    /// nothing.
     fn link(&mut self, positions: Range<u64>) {
-        // Prefetches the older changes for the loop below, because they are rarely in the processor's cache.
-        let links = positions.clone().filter_map(|position| self.last_two_links(position));
-        prefetch::load(links.map(|(_, earlier)| earlier.skipped));
-        for position in positions {
-            // The previous change has an `earlier` link, and the target of that link has one too.
-            // If both links skip the same number of changes, the new link jumps to the target of
-            // the second. This scheme (skew-binary jump pointers) gives searches in O(log n).
-            if let Some((last, &Change { earlier, skipped, .. })) = self.last_two_links(position)
-                && last.skipped == skipped
-                && let Some(Some(change)) = self.changes.get_mut(position)
-            {
-                (change.earlier, change.skipped) = (earlier, 1 + 2 * skipped);
+        // The older changes are rarely in the processor's cache. Reading them in separate short loops lets
+        // the processor overlap the cache misses.
+        let previous: ArrayVec<_, { LINKED_AT_ONCE as usize }> =
+            positions.filter_map(|position| Some((position, self.recent_previous(position)?))).collect();
+        prefetch::load(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.skipped)));
+        prefetch::load(previous.iter().filter_map(|(_, at)| Some(self.get(self.get(*at)?.earlier)?.skipped)));
+        for (position, previous) in previous {
+            let link = self.link_after(previous);
+            if let Some(Some(change)) = self.changes.get_mut(position) {
+                (change.earlier, change.skipped) = link;
             }
         }
     }
 
-    /// Returns the previous change of the key that changed at `position`, and the `earlier` change of
-    /// that previous change.
-    fn last_two_links(&self, position: u64) -> Option<(&Change, &Change)> {
-        let last = self.get(self.get(position)?.previous)?;
-        Some((last, self.get(last.earlier)?))
+    /// Returns the position of the previous change of the key that changed at `position`, or [`NOWHERE`] if
+    /// no such change is readable. Returns `None` if the gap is above [`LONGEST_LINKED_GAP`].
+    fn recent_previous(&self, position: u64) -> Option<u64> {
+        let Change { new, previous, .. } = self.get(position)?;
+        (new.revision() - previous <= LONGEST_LINKED_GAP).then(|| self.position(*previous, new.key()))
+    }
+
+    /// Returns `earlier` and `skipped` for the change that follows the change at `previous`.
+    ///
+    /// If the link of that change and the link of its target skip the same number of changes, the new link
+    /// jumps over both. This scheme (skew-binary jump pointers) gives searches in O(log n).
+    fn link_after(&self, previous: u64) -> (u64, u64) {
+        match self.get(previous).and_then(|first| Some((first, self.get(first.earlier)?))) {
+            Some((first, second)) if first.skipped == second.skipped => {
+                (second.earlier, 1 + first.skipped + second.skipped)
+            }
+            _ => (previous, 1),
+        }
     }
 
     /// Returns the version of a key at a readable revision, or `None` if the key did not exist.
@@ -172,12 +177,18 @@ impl Changes {
         if newest.revision() <= revision {
             return Some(newest).filter(|version| !version.is_tombstone());
         }
-        let later = self.end_of(revision);
-        let mut change = self.get(self.position(newest.revision(), newest.key()))?;
-        while change.previous >= later {
-            change = self.get(if change.earlier >= later { change.earlier } else { change.previous })?;
-        }
-        change.old.as_ref()
+        self.search(newest, revision).last()?.old_since(revision)
+    }
+
+    /// Returns the changes that a search visits, from the change that has created `newest` back to the key's
+    /// first change after `revision`.
+    fn search<'a>(&'a self, newest: &'a Version, revision: u64) -> impl Iterator<Item = &'a Change> {
+        let (later, key) = (self.end_of(revision), newest.key());
+        successors(self.get(self.position(newest.revision(), key)), move |change| match change {
+            Change { earlier, .. } if *earlier >= later => self.get(*earlier),
+            Change { previous, .. } if *previous > revision => self.get(self.position(*previous, key)),
+            _ => None,
+        })
     }
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
@@ -210,11 +221,6 @@ impl Changes {
             }
             released(change);
         }
-    }
-
-    /// Whether no readable change of the same key precedes `change`.
-    pub(super) fn is_first_of_its_key(&self, change: &Change) -> bool {
-        change.previous < self.end_of(self.oldest)
     }
 
     fn get(&self, position: u64) -> Option<&Change> {
@@ -257,6 +263,12 @@ fn partition_point(Range { mut start, mut end }: Range<u64>, is_before: impl Fn(
 }
 
 impl Change {
+    /// Returns the replaced version, if the key already had this version at `revision`. The call does not
+    /// access the version's memory, which may be outside the processor's cache.
+    pub(in crate::store) fn old_since(&self, revision: u64) -> Option<&Version> {
+        self.old.as_ref().filter(|_| self.previous <= revision)
+    }
+
     fn bytes(&self) -> u64 {
         let old_value = self.old.as_ref().map_or(0, |old| old.value().len());
         CHANGE_BYTES + (self.new.key().len() + old_value) as u64
@@ -270,6 +282,14 @@ impl Draft {
         Self { revision: last.revision + 1, changes: SmallVec::new() }
     }
 
+    /// Adds the change of a key. `previous` is the revision of the key's previous change, or 0 if there is
+    /// none. Returns a reference to `old`.
+    pub(super) fn add(&mut self, old: Option<Version>, new: Version, previous: u64) -> Option<&Version> {
+        debug_assert!(previous < self.revision, "a revision changes each key at most once");
+        self.changes.push(Change { new, old, previous, earlier: NOWHERE, skipped: 0 });
+        self.changes.last()?.old.as_ref()
+    }
+
     pub(in crate::store) fn last_key(&self) -> Option<&[u8]> {
         self.changes.last().map(|change| change.new.key())
     }
@@ -281,22 +301,47 @@ impl Draft {
 
 #[cfg(test)]
 mod tests {
-    use std::iter::successors;
-
+    use super::{LONGEST_LINKED_GAP, NOWHERE};
     use crate::store::keys::Keys;
+
+    fn put(keys: &mut Keys, key: u8) {
+        let mut draft = keys.draft();
+        keys.put(&mut draft, &[key], Some(b""), None);
+        keys.commit(draft);
+    }
 
     #[test]
     fn few_links_lead_through_a_long_history_and_each_version_is_found() {
         let mut keys = Keys::default();
         for revision in 2..10_000_u64 {
-            let mut draft = keys.draft();
-            keys.put(&mut draft, &[(revision % 3) as u8], Some(b""), None);
-            keys.commit(draft);
+            put(&mut keys, (revision % 3) as u8);
         }
         for revision in 3..10_000 {
             assert_eq!(keys.get_at(&[0], revision).unwrap().revision(), revision / 3 * 3);
         }
-        let links = successors(keys.history().last(), |change| keys.changes.get(change.earlier));
-        assert!(links.count() < 30);
+        assert!(steps_to_the_first_change(&keys) < 50);
+    }
+
+    #[test]
+    fn a_search_crosses_gaps_that_have_no_links() {
+        let (mut keys, mut revisions) = (Keys::default(), Vec::new());
+        for _ in 0..3 {
+            (0..LONGEST_LINKED_GAP).for_each(|_| put(&mut keys, 1));
+            for _ in 0..1000 {
+                put(&mut keys, 0);
+                revisions.push(keys.revision());
+            }
+        }
+        for (before, revision) in revisions.iter().zip(&revisions[1..]) {
+            assert_eq!(keys.get_at(&[0], revision - 1).unwrap().revision(), *before);
+        }
+        assert!(keys.get_at(&[0], revisions[0] - 1).is_none());
+        assert_eq!(keys.changes_from(revisions[1000], &[]).next().unwrap().earlier, NOWHERE);
+        assert!(steps_to_the_first_change(&keys) < 100);
+    }
+
+    /// Returns the number of changes that a search for the first version of the key 0 visits.
+    fn steps_to_the_first_change(keys: &Keys) -> usize {
+        keys.changes.search(keys.get(&[0]).unwrap(), 1).count()
     }
 }

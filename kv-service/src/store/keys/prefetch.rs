@@ -57,7 +57,5 @@ impl Keys {
         }
         let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, AT_ONCE>>());
         values(versions.iter().copied());
-        // A put also looks up the old version's revision in the history. `count_after` loads the same data.
-        load(versions.iter().map(|version| self.changes.count_after(version.revision()) as u64));
     }
 }

@@ -76,22 +76,23 @@ impl Tree {
     /// tree after the other. Returns a guess of each key's version. A guess can be wrong, because
     /// the search compares only a few bytes of each key.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&Version, AT_ONCE> {
-        let mut paths: ArrayVec<_, AT_ONCE> = keys.iter().map(|key| (*key, &self.root)).collect();
-        let mut versions = ArrayVec::new();
-        while !paths.is_empty() {
-            prefetch::load(paths.iter().map(|(_, node)| node.touch() as u64));
-            paths.retain(|(key, node)| match *node {
-                Node::Leaf(leaf) => {
-                    versions.extend(leaf.guess(key));
-                    false
-                }
-                Node::Branch(children) => {
+        let mut nodes: ArrayVec<_, AT_ONCE> = keys.iter().map(|_| &self.root).collect();
+        // All leaves have the same depth, so all paths reach a leaf in the same iteration.
+        while let Some(Node::Branch(_)) = nodes.first() {
+            for (node, key) in nodes.iter_mut().zip(keys) {
+                if let Node::Branch(children) = *node {
                     *node = &children[children.containing(key).unwrap_or(0)].node;
-                    true
                 }
-            });
+            }
+            // The first call loads the pointers to the nodes, and the second call loads the nodes.
+            prefetch::load(nodes.iter().map(|node| matches!(node, Node::Leaf(_)).into()));
+            prefetch::load(nodes.iter().map(|node| node.touch() as u64));
         }
-        versions
+        let guesses = nodes.iter().zip(keys).filter_map(|(node, key)| match node {
+            Node::Leaf(versions) => versions.guess(key),
+            Node::Branch(_) => None,
+        });
+        guesses.collect()
     }
 
     /// Calls `create` with the current version of `key`, and stores the result as the new version.

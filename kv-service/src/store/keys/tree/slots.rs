@@ -112,7 +112,13 @@ impl<T: Keyed> Slots<T> {
 /// Returns the first four bytes as a number, with zeros for missing bytes. If the heads of two keys
 /// differ, comparing the heads gives the same result as comparing the keys.
 fn head(bytes: &[u8]) -> u32 {
-    u32::from_be_bytes(std::array::from_fn(|at| bytes.get(at).copied().unwrap_or(0)))
+    u32::from_be_bytes(match *bytes {
+        [a, b, c, d, ..] => [a, b, c, d],
+        [a, b, c] => [a, b, c, 0],
+        [a, b] => [a, b, 0, 0],
+        [a] => [a, 0, 0, 0],
+        [] => [0; 4],
+    })
 }
 
 impl<T> Deref for Slots<T> {

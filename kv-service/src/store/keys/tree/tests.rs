@@ -99,13 +99,15 @@ fn a_tree_merges_its_nodes_when_most_keys_are_removed() {
 }
 
 #[test]
-fn a_prefetch_finds_keys_whose_heads_differ() {
+fn a_prefetch_finds_keys_whose_heads_differ_in_their_leaves() {
     let key = |number: u64| format!("key/{number:08}").into_bytes();
     let mut tree = Tree::default();
     for number in 0..5000 {
         tree.set(&key(number), |_| Version::tombstone(&key(number), number));
     }
-    let numbers = [0, 4999, 17, 17, 2048];
+    // This key makes all other heads in the root equal, so a branch must also compare whole keys.
+    tree.set(b"a", |_| Version::tombstone(b"a", 0));
+    let numbers = [100, 4999, 117, 117, 2048];
     let found = tree.prefetch(&numbers.map(key).each_ref().map(Vec::as_slice));
     assert_eq!(found.into_iter().map(Version::revision).collect::<Vec<_>>(), numbers);
 }
