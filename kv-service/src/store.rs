@@ -285,7 +285,9 @@ impl Store {
                 .state
                 .apply_command(entry.id, entry.payload)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
-            EntryKind::NoOp | EntryKind::Configuration => self.state.reply(Outcome::Done),
+            EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => {
+                self.state.reply(Outcome::Done)
+            }
         };
         self.state.applied = index;
         if self.state.access.revision() != access {

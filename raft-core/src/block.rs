@@ -48,6 +48,9 @@ pub enum EntryKind {
     /// A [`Configuration`](crate::Configuration). A configuration is in effect as soon as it is appended.
     /// `[Raft §6]`
     Configuration = 2,
+    /// An empty entry at which each member takes a snapshot. A leader appends it before it sends a snapshot,
+    /// if its newest one is outdated. The entry does not change the state of the application.
+    SnapshotRequest = 3,
 }
 
 impl EntryKind {
@@ -56,6 +59,7 @@ impl EntryKind {
             0 => Some(Self::Normal),
             1 => Some(Self::NoOp),
             2 => Some(Self::Configuration),
+            3 => Some(Self::SnapshotRequest),
             _ => None,
         }
     }
@@ -279,6 +283,12 @@ impl Block {
     pub(crate) fn holds_configuration(&self) -> bool {
         let configuration = EntryKind::Configuration as u8;
         self.0.table.chunks_exact(ROW_BYTES).any(|row| Row::read(row).kind == configuration)
+    }
+
+    /// Whether the last entry is a [`SnapshotRequest`](EntryKind::SnapshotRequest).
+    pub(crate) fn ends_with_snapshot_request(&self) -> bool {
+        let last = self.0.table.chunks_exact(ROW_BYTES).next_back();
+        last.is_some_and(|row| Row::read(row).kind == EntryKind::SnapshotRequest as u8)
     }
 
     /// Returns the entries `from..=through`. The new block shares the bytes of this one. The cost is

@@ -50,10 +50,13 @@ use unreadable::Unreadable;
 /// A snapshot is also due when the log store has written twice the limit to disk since the newest snapshot.
 /// This rule matters for small writes, because each write takes a whole page of the disk.
 ///
+/// A snapshot is *outdated* after a sixteenth of the limit. If a member needs a snapshot and the newest one is
+/// outdated, the leader normally asks all members for a new one, see [`EntryKind::SnapshotRequest`].
+///
 /// Members with the same policy take their snapshots at the same log indexes, so their snapshot files are
 /// identical. A new leader can therefore resume sending a file that the previous leader has partly sent. The
-/// indexes can differ after a member has taken an extra snapshot: on request, to repair damage, or because of
-/// small writes.
+/// indexes can differ after a member has taken an extra snapshot: for [`Driver::trigger_snapshot`], to repair
+/// damage, or because of small writes. They are equal again after the next request of a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
     /// The minimum number of bytes of entries to apply before the next snapshot is due.
@@ -193,6 +196,8 @@ pub struct Driver<L, T, S, M: StateMachine> {
     max_entry_bytes: usize,
     told_configuration: Option<Arc<Configuration>>,
     told_cluster: Option<ClusterId>,
+    /// The value of the last [`Input::SnapshotOutdated`].
+    told_outdated: bool,
     /// The last entries of the newest snapshot and of the one before it.
     newest_snapshots: [LogIndex; 2],
     /// Whether reading the newest snapshot failed while the transport was sending it to a peer.
@@ -261,6 +266,7 @@ where
             max_entry_bytes,
             told_configuration: None,
             told_cluster: None,
+            told_outdated: false,
             newest_snapshots: [applied.index, LogIndex::ZERO],
             unreadable: Unreadable::default(),
             peer_needs: LogIndex::ZERO,
@@ -391,6 +397,7 @@ where
         // so it may return more entries once the driver has applied some. A failed send is reported to
         // `Raft`, and can also cause new effects.
         loop {
+            self.report_snapshot_age(now);
             let mut effects = std::mem::take(&mut self.effects);
             self.raft.drain(&mut effects);
             // The transport must know new members before the driver sends messages to them.

@@ -65,6 +65,7 @@ mod counters {
         ManyEntriesTruncated: "a follower removes at least ten entries at once",
         ConfigurationTruncated: "a follower removes a configuration that was not committed",
         // Snapshots.
+        SnapshotRequested: "a leader asks all members for a new snapshot, because a peer needs one",
         SnapshotOffered: "a leader offers a snapshot",
         SnapshotRefused: "a follower refuses a snapshot",
         SnapshotAccepted: "a follower accepts a snapshot",

@@ -92,6 +92,7 @@ impl Raft {
             }
             Input::Gone(peer) => self.on_gone(peer),
             Input::SnapshotCreated(meta) => self.on_snapshot_created(meta),
+            Input::SnapshotOutdated(is_outdated) => self.server.snapshot_is_outdated = is_outdated,
             Input::SnapshotOffered { from, transfer, offer } => {
                 if self.is_plausible(offer.term) && offer.info.meta.is_valid(offer.term) {
                     self.on_snapshot_offered(from, transfer, offer);
@@ -180,6 +181,7 @@ impl Raft {
         if let Role::Leader(leader) = role {
             leader.advance_commit(server);
             leader.advance_configuration(server);
+            leader.renew_snapshot(server);
         }
         let last = server.terms.last().index;
         if let Some(write) = server.writes.take(last, server.now) {

@@ -18,8 +18,8 @@ pub const LONG_COST: u64 = 1000;
 /// * **Determinism.** The state and the replies depend only on the entries, and not on clocks, random
 ///   numbers, the environment or memory addresses.
 /// * **Order.** The node applies each entry of the log once, in the order of the index. The state machine
-///   also receives no-ops and configurations, so it can track the log index by counting entries. After
-///   [`restore`](Self::restore), the node continues with the entry after the snapshot.
+///   also receives the entries that are not commands, so it can track the log index by counting entries.
+///   After [`restore`](Self::restore), the node continues with the entry after the snapshot.
 /// * **Errors.** If the application refuses a command, for example because a condition is false, it returns
 ///   the refusal as a *reply*. If [`apply`](Self::apply) returns `Err`, the node stops, because it must not
 ///   skip an entry.

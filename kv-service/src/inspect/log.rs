@@ -139,6 +139,8 @@ pub fn entries(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool,
 enum Contents {
     /// The empty entry that a new leader appends at the start of its term.
     NoOp,
+    /// The empty entry at which all members take a snapshot.
+    SnapshotRequest,
     /// A command, with its description as text.
     Command(Envelope, String),
     /// The members of the cluster.
@@ -151,6 +153,7 @@ impl Contents {
     fn of(entry: &EntryRef<'_>, words: Words) -> Self {
         match entry.kind {
             EntryKind::NoOp => Self::NoOp,
+            EntryKind::SnapshotRequest => Self::SnapshotRequest,
             EntryKind::Normal => command(entry.payload, words).map_or_else(
                 |error| Self::Unknown(error.to_string()),
                 |(envelope, text)| Self::Command(envelope, text),
@@ -165,6 +168,7 @@ impl Contents {
     const fn kind(&self) -> &'static str {
         match self {
             Self::NoOp => "no-op",
+            Self::SnapshotRequest => "new-snapshot",
             Self::Command(..) => "command",
             Self::Configuration(_) => "configuration",
             Self::Unknown(_) => "unknown",
@@ -183,7 +187,7 @@ fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Re
         let contents = Contents::of(entry, Words(format::text));
         let mut document = json!({ "index": index, "term": term, "kind": contents.kind() });
         match contents {
-            Contents::NoOp => {}
+            Contents::NoOp | Contents::SnapshotRequest => {}
             Contents::Command(envelope, text) => {
                 document["command"] = text.into();
                 document["session"] = json!(envelope.tag.map(|tag| tag.session));
@@ -197,7 +201,7 @@ fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Re
     }
     let contents = Contents::of(entry, Words(format::cell));
     let text = match &contents {
-        Contents::NoOp => String::new(),
+        Contents::NoOp | Contents::SnapshotRequest => String::new(),
         Contents::Command(_, text) | Contents::Unknown(text) => text.clone(),
         Contents::Configuration(members) => {
             let members: Vec<_> =

@@ -42,7 +42,7 @@ impl<A: Application> StateMachine for Simple<A> {
         for entry in batch.iter().flat_map(Block::entries) {
             replies.push(match entry.kind {
                 EntryKind::Normal => Some(self.0.apply(postcard::from_bytes(entry.payload)?)),
-                EntryKind::NoOp | EntryKind::Configuration => None,
+                EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => None,
             });
         }
         Ok(())

@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::schedule::Schedule;
-use crate::block::{Block, Blocks};
+use crate::block::{Block, Blocks, EntryKind};
 use crate::error::Halt;
 use crate::snapshot::SnapshotView;
 use crate::state_machine::{LONG_COST, StateMachine};
@@ -36,7 +36,9 @@ pub(super) struct Applier<M: StateMachine> {
     cost_left: u64,
     /// Whether a snapshot was requested, so that it is due regardless of `schedule`.
     wanted: bool,
-    /// The last entry of the snapshot that is being written.
+    /// Whether the last applied entry is a [`EntryKind::SnapshotRequest`] that has no snapshot yet.
+    is_at_request: bool,
+    /// The last entry of the newest snapshot that the store still has to write.
     creating: Option<LogIndex>,
 }
 
@@ -126,6 +128,7 @@ impl<M: StateMachine> Applier<M> {
             budget: 0,
             cost_left: 0,
             wanted: false,
+            is_at_request: false,
             creating: None,
         }
     }
@@ -186,10 +189,16 @@ impl<M: StateMachine> Applier<M> {
             check_count(last, expected, self.replies.len())?;
             on_replies(&now, &mut self.replies);
             self.applied = last;
-            self.schedule.applied(payload_bytes(&now));
+            self.record(&now);
             self.budget = self.budget.saturating_sub(bytes);
         }
         Ok((self.applied != before).then_some(self.applied.index))
+    }
+
+    /// Records how the applied `blocks` affect the next snapshot.
+    fn record(&mut self, blocks: &[Block]) {
+        self.schedule.applied(payload_bytes(blocks));
+        self.is_at_request = blocks.last().is_some_and(Block::ends_with_snapshot_request);
     }
 
     fn has_budget(&self) -> bool {
@@ -208,13 +217,17 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn is_snapshot_due(&self) -> bool {
-        self.could_snapshot() && (self.wanted || self.schedule.is_due(self.applied.index))
+        let is_scheduled =
+            self.creating.is_none() && (self.wanted || self.schedule.is_due(self.applied.index));
+        // A leader's request does not wait for an earlier snapshot, because all members must take the
+        // requested snapshot at the same entry.
+        (is_scheduled || self.is_at_request) && self.could_snapshot()
     }
 
     /// Whether a snapshot is possible and useful now. A new snapshot is not useful if a snapshot from a
     /// leader already covers the applied state.
     const fn could_snapshot(&self) -> bool {
-        self.creating.is_none() && self.state.is_some() && self.applied.index.0 > self.covered.0
+        self.state.is_some() && self.applied.index.0 > self.covered.0
     }
 
     /// Requests a snapshot at the next opportunity. Does nothing if the newest snapshot already covers the
@@ -232,8 +245,9 @@ impl<M: StateMachine> Applier<M> {
         self.state.is_some() && taken.0 < index.0 && index.0 <= self.applied.index.0
     }
 
+    /// Whether this node or a leader has requested a snapshot.
     pub(super) const fn wants_snapshot(&self) -> bool {
-        self.wanted
+        self.wanted || self.is_at_request
     }
 
     /// If a snapshot is due, returns the last applied entry and an immutable copy of the state.
@@ -243,14 +257,14 @@ impl<M: StateMachine> Applier<M> {
         }
         let view = self.state.as_ref()?.freeze();
         self.creating = Some(self.applied.index);
-        self.wanted = false;
+        (self.wanted, self.is_at_request) = (false, false);
         self.schedule.frozen();
         Some((self.applied, view))
     }
 
-    /// Records that the store has finished the last snapshot, with or without success.
-    pub(super) const fn snapshot_done(&mut self) {
-        self.creating = None;
+    /// Records that the store has finished the snapshot through `last`, with or without success.
+    pub(super) fn snapshot_done(&mut self, last: LogIndex) {
+        self.creating.take_if(|newest| *newest == last);
     }
 
     /// If a snapshot or an expensive entry is next in the queue, returns it as a job for a background thread.
@@ -286,7 +300,7 @@ impl<M: StateMachine> Applier<M> {
         match &applied {
             Some((blocks, replies)) => {
                 check_count(at, 1, replies.len())?;
-                self.schedule.applied(payload_bytes(blocks));
+                self.record(blocks);
             }
             None => self.schedule.reset_growth(),
         }
@@ -307,9 +321,9 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Returns the first entry at or before `boundary` that the current flush must not apply. An entry is
-/// excluded if it needs a background thread, or if the remaining cost budget `left` is zero. Subtracts the
-/// cost of each included entry from `left`.
+/// Returns the first entry that the next batch must not contain, unless `boundary` ends the batch first. An
+/// entry is excluded if it needs a background thread, if it follows a request for a snapshot, or if the
+/// remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],
@@ -322,6 +336,9 @@ fn first_excluded(
             return Some(entry.id.index);
         }
         *left = left.saturating_sub(cost);
+        if entry.kind == EntryKind::SnapshotRequest {
+            return Some(entry.id.index.next());
+        }
     }
     None
 }

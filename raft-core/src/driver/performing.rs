@@ -60,7 +60,7 @@ where
             Effect::PublishSnapshot(info) => {
                 // The store must publish snapshots in the order of their indexes. This node may have delayed
                 // writing an older snapshot of its own, so the driver submits that snapshot first.
-                self.write_snapshot(now, true);
+                self.write_snapshot(now);
                 self.snapshots.publish(info);
             }
             Effect::LogDamaged { reason, .. } => self.log_damage = Some(reason),
@@ -83,6 +83,14 @@ where
     pub(super) fn report_room(&mut self, now: Time) {
         self.raft.step(now, Input::DiskFull(self.log_is_full || self.is_low_on_room));
         self.compact_log();
+    }
+
+    /// Tells `Raft` when the newest snapshot has become outdated, or is no longer outdated.
+    pub(super) fn report_snapshot_age(&mut self, now: Time) {
+        let is_outdated = self.applier.schedule.is_outdated();
+        if std::mem::replace(&mut self.told_outdated, is_outdated) != is_outdated {
+            self.raft.step(now, Input::SnapshotOutdated(is_outdated));
+        }
     }
 
     fn has_published(&mut self, info: &SnapshotInfo) {
@@ -169,7 +177,7 @@ where
         match event {
             SnapshotEvent::Created(info) => {
                 self.turns.done(now);
-                self.applier.snapshot_done();
+                self.applier.snapshot_done(info.meta.last.index);
                 self.has_published(&info);
                 self.raft.step(now, Input::SnapshotCreated(info.meta));
             }
@@ -177,13 +185,15 @@ where
                 self.has_published(&info);
                 self.raft.step(now, Input::SnapshotPublished(Some(info)));
             }
-            SnapshotEvent::Failed { received, reason, .. } => {
+            SnapshotEvent::Failed { last, received, reason } => {
                 self.snapshot_failure = Some(reason);
                 self.check_snapshot_store();
                 if received {
                     self.raft.step(now, Input::SnapshotPublished(None));
                 } else {
-                    self.applier.snapshot_done();
+                    self.turns.failed();
+                    self.applier.snapshot_done(last.index);
+                    self.applier.schedule.failed();
                 }
             }
         }
@@ -231,7 +241,12 @@ where
         if let Some((at, view)) = self.applier.freeze_if_due() {
             self.turns.wait(now, self.raft.id(), (self.raft.snapshot_meta(at), view));
         }
-        self.write_snapshot(now, is_urgent);
+        if is_urgent {
+            self.turns.hurry();
+        }
+        if self.turns.may_start(now) {
+            self.write_snapshot(now);
+        }
         match applied {
             Ok(Some(through)) => {
                 self.raft.step(now, Input::Applied(through));
@@ -245,8 +260,9 @@ where
         }
     }
 
-    fn write_snapshot(&mut self, now: Time, is_urgent: bool) {
-        if let Some((meta, view)) = self.turns.start(now, is_urgent) {
+    fn write_snapshot(&mut self, now: Time) {
+        if let Some((meta, view)) = self.turns.start(now) {
+            self.applier.schedule.writing();
             self.snapshots.create(meta, view);
         }
     }

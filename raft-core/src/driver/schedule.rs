@@ -3,6 +3,9 @@
 use super::SnapshotPolicy;
 use crate::types::LogIndex;
 
+/// A snapshot is outdated after this fraction (1/16) of the growth that makes the next snapshot due.
+const OUTDATED_AFTER: u64 = 16;
+
 /// The growth of the log since the last snapshot.
 pub(super) struct Schedule {
     policy: SnapshotPolicy,
@@ -13,11 +16,15 @@ pub(super) struct Schedule {
     /// The bytes of the applied entries that are covered only by unsaved snapshots. A snapshot is unsaved if
     /// the store has not written it yet, or has failed to write it.
     unsaved_bytes: u64,
+    /// The part of `unsaved_bytes` that the store has begun to write.
+    saving_bytes: u64,
     /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
     written_bytes: u64,
     written_before: u64,
     /// The last entry that the log contained at the start of the node, and has not truncated since.
     last_recovered: LogIndex,
+    /// Whether the last attempt to write a snapshot has failed.
+    has_failed: bool,
 }
 
 impl Schedule {
@@ -28,9 +35,11 @@ impl Schedule {
             snapshot_bytes,
             applied_bytes: 0,
             unsaved_bytes: 0,
+            saving_bytes: 0,
             written_bytes: 0,
             written_before: 0,
             last_recovered,
+            has_failed: false,
         }
     }
 
@@ -56,9 +65,26 @@ impl Schedule {
         (self.applied_bytes, self.written_before) = (0, self.written_bytes);
     }
 
+    /// Records that the store has begun to write the snapshot that was frozen last.
+    pub(super) const fn writing(&mut self) {
+        self.saving_bytes = self.unsaved_bytes;
+    }
+
     /// Records that the store has published a snapshot of this size.
     pub(super) const fn published(&mut self, bytes: u64) {
-        (self.snapshot_bytes, self.unsaved_bytes) = (bytes, 0);
+        self.unsaved_bytes -= self.saving_bytes;
+        (self.snapshot_bytes, self.saving_bytes, self.has_failed) = (bytes, 0, false);
+    }
+
+    /// Records that the store could not write a snapshot.
+    pub(super) const fn failed(&mut self) {
+        self.has_failed = true;
+    }
+
+    /// Whether a peer should wait for a new snapshot instead of receiving the newest one. False after a failed
+    /// snapshot, because the next attempt can fail too.
+    pub(super) fn is_outdated(&self) -> bool {
+        !self.has_failed && self.unsaved_bytes + self.applied_bytes > self.limit() / OUTDATED_AFTER
     }
 
     /// Whether a snapshot is due if the entry `applied` is the last applied one.
@@ -73,8 +99,13 @@ impl Schedule {
         self.has_grown(applied, bytes).then(|| LogIndex((applied.0 / alignment + 1) * alignment))
     }
 
+    /// The bytes of entries that make the next snapshot due.
+    fn limit(&self) -> u64 {
+        (self.policy.every_bytes as u64).max(self.snapshot_bytes)
+    }
+
     fn has_grown(&self, applied: LogIndex, more_bytes: u64) -> bool {
-        let enough = (self.policy.every_bytes as u64).max(self.snapshot_bytes);
+        let enough = self.limit();
         let written = self.written_bytes - self.written_before;
         // `written` includes the recovered entries. A snapshot frees their disk space only if it covers them.
         let has_replayed = applied >= self.last_recovered;

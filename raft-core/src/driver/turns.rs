@@ -16,13 +16,15 @@ use crate::types::NodeId;
 /// The metadata and the frozen state of a snapshot that is not written yet.
 type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 
-/// Decides when this node starts to write a snapshot to disk.
+/// Decides when this node starts to write a snapshot to disk. The store gets one snapshot at a time.
 #[derive(Default)]
 pub(super) struct Turns {
     waiting: Option<Frozen>,
     frozen_at: Time,
-    /// The start time of this node's snapshot write: first the planned time, then the actual one.
+    /// The planned start of the waiting snapshot.
     starts_at: Time,
+    /// When the store began the snapshot that it is writing.
+    writing_since: Option<Time>,
     /// How long the store took to write the last snapshot.
     took: Duration,
 }
@@ -30,7 +32,7 @@ pub(super) struct Turns {
 impl Turns {
     /// Schedules the write of a snapshot. This node (`id`) waits one turn for each member with a lower id. If
     /// snapshots are frequent, the delay is shortened, so that the last member still finishes before the next
-    /// snapshot is due. The members' writes then overlap.
+    /// snapshot is due. The members' writes then overlap. The snapshot replaces an earlier one that still waits.
     pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) {
         let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
         let before = members.iter().filter(|member| member.id < id).count() as u32;
@@ -39,16 +41,31 @@ impl Turns {
         (self.waiting, self.frozen_at, self.starts_at) = (Some((meta, view)), now, now + turn * before);
     }
 
-    /// Returns the snapshot to write if its scheduled time has come, or if `is_urgent` is true.
-    pub(super) fn start(&mut self, now: Time, is_urgent: bool) -> Option<Frozen> {
-        let frozen = self.waiting.take_if(|_| is_urgent || now >= self.starts_at)?;
-        self.starts_at = now;
+    /// Lets the waiting snapshot start as soon as the store is idle.
+    pub(super) const fn hurry(&mut self) {
+        self.starts_at = Time::ZERO;
+    }
+
+    /// Whether the store is idle, and the planned time has come.
+    pub(super) fn may_start(&self, now: Time) -> bool {
+        self.writing_since.is_none() && now >= self.starts_at
+    }
+
+    /// Returns the waiting snapshot. The caller passes it to the store.
+    pub(super) fn start(&mut self, now: Time) -> Option<Frozen> {
+        let frozen = self.waiting.take()?;
+        self.writing_since = Some(now);
         Some(frozen)
     }
 
     /// Records that the store has published the snapshot.
     pub(super) fn done(&mut self, now: Time) {
-        self.took = now.saturating_since(self.starts_at);
+        self.took = self.writing_since.take().map_or(self.took, |since| now.saturating_since(since));
+    }
+
+    /// Records that the store could not write the snapshot.
+    pub(super) const fn failed(&mut self) {
+        self.writing_since = None;
     }
 }
 

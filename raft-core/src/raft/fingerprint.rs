@@ -14,6 +14,7 @@ use crate::raft::Raft;
 use crate::raft::candidate::PreCandidate;
 use crate::raft::follower::{Echo, Follower};
 use crate::raft::leader::Leader;
+use crate::raft::leader::renewal::Renewal;
 use crate::raft::leader::transfer::Transfer;
 use crate::raft::role::Role;
 use crate::raft::server::Server;
@@ -70,6 +71,7 @@ impl Raft {
             next_request,
             disk_is_full,
             snapshot,
+            snapshot_is_outdated,
             installing,
             election_timer,
             leader_contact,
@@ -96,6 +98,7 @@ impl Raft {
         mixer.request(*next_request);
         mixer.flag(*disk_is_full);
         snapshot.mix(mixer);
+        mixer.flag(*snapshot_is_outdated);
         mixer.option(installing.as_ref(), |mixer, installing| installing.mix(mixer));
         let leads = matches!(self.role, Role::Leader(_));
         mixer.flag(!leads && moment.is_past(election_timer.expires_at()));
@@ -170,6 +173,7 @@ impl Leader {
             admission,
             heartbeat_at,
             transfer,
+            renewal,
             lease_is_off,
             asks_since,
             disk_hung,
@@ -188,6 +192,10 @@ impl Leader {
             mixer.flag(moment.is_past(until));
             mixer.flag(expires_at.is_some());
             mixer.flag(ordered);
+        });
+        mixer.option(*renewal, |mixer, Renewal { entry, commit_by }| {
+            mixer.index(entry);
+            mixer.flag(moment.is_past(commit_by));
         });
         mixer.flag(*lease_is_off);
         mixer.flag(*disk_hung);

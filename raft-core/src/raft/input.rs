@@ -54,6 +54,11 @@ pub enum Input {
     Gone(NodeId),
     /// The snapshot store has published (durably stored) a snapshot of this node's own state.
     SnapshotCreated(SnapshotMeta),
+    /// Reports whether so many entries follow the newest snapshot that a peer should get a new one instead.
+    /// The initial value is `false`. While the value is `true`, a leader can append a
+    /// [`SnapshotRequest`](crate::block::EntryKind::SnapshotRequest), and let peers wait for that snapshot.
+    /// So the caller must take a snapshot at that entry, and must report `false` if the snapshot fails.
+    SnapshotOutdated(bool),
     /// A leader offers a snapshot. [`Effect::AcceptSnapshot`](crate::Effect::AcceptSnapshot) or
     /// [`Effect::RefuseSnapshot`](crate::Effect::RefuseSnapshot) answers it.
     SnapshotOffered {

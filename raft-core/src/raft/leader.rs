@@ -13,6 +13,7 @@ mod lost_snapshot;
 pub(super) mod progress;
 mod reads;
 mod reconfiguration;
+pub(super) mod renewal;
 mod replication;
 mod rounds;
 pub(super) mod transfer;
@@ -22,6 +23,7 @@ use crate::error::{ProposeError, ReadError};
 use crate::membership::quorum::VoteResult;
 use crate::raft::leader::admission::Admission;
 use crate::raft::leader::progress::{Peers, Progress, ProgressState};
+use crate::raft::leader::renewal::Renewal;
 use crate::raft::leader::rounds::ReadRounds;
 use crate::raft::leader::transfer::Transfer;
 use crate::raft::message::{Committed, Heartbeat, HeartbeatResponse, Message};
@@ -44,6 +46,7 @@ pub(super) struct Leader {
     pub(super) admission: Admission,
     pub(super) heartbeat_at: Time,
     pub(super) transfer: Option<Transfer>,
+    pub(super) renewal: Option<Renewal>,
     /// Whether lease reads are disabled for the rest of this term. The leader disables them when it sends
     /// `TimeoutNow`, because voters may then elect the successor before the lease ends.
     pub(super) lease_is_off: bool,
@@ -74,6 +77,7 @@ impl Leader {
             admission,
             heartbeat_at: server.now + server.options.heartbeat_interval,
             transfer: None,
+            renewal: None,
             lease_is_off: false,
             asks_since: None,
             announce_at: None,
@@ -81,6 +85,8 @@ impl Leader {
         };
         server.outcomes_expire_at = None;
         leader.follow_configuration(server);
+        // The previous leader may have begun to send the newest snapshot to any peer.
+        leader.progress.iter_mut().for_each(|(_, progress)| progress.offered = server.snapshot.last.index);
         leader.append_one(server, EntryKind::NoOp, &[]);
         leader
     }

@@ -66,6 +66,8 @@ pub(super) struct Server {
     pub(super) disk_is_full: bool,
     /// The newest snapshot that the snapshot store has published (made durable and available).
     pub(super) snapshot: SnapshotMeta,
+    /// See [`Input::SnapshotOutdated`](crate::Input::SnapshotOutdated).
+    pub(super) snapshot_is_outdated: bool,
     pub(super) installing: Option<Installing>,
     /// Starts a campaign when this node has not heard from a leader for long enough. A leader does not use
     /// this timer.

@@ -81,6 +81,7 @@ impl Raft {
             fetches: BTreeMap::new(),
             next_fetch: 1,
             snapshot,
+            snapshot_is_outdated: false,
             installing: None,
             election_timer: ElectionTimer::at(now),
             leader_contact: None,

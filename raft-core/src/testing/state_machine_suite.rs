@@ -1,7 +1,7 @@
 //! Tests an implementation of [`StateMachine`] against each requirement of its contract.
 //!
 //! An implementer calls [`check_state_machine`] with functions that create state machines and valid commands.
-//! The suite applies one log of commands, no-ops and configurations to several machines, in different
+//! The suite applies one log with entries of all kinds to several machines, in different
 //! batches. Then the suite compares the replies and snapshots of the machines.
 
 use std::fmt;
@@ -18,7 +18,7 @@ const ENTRIES: u64 = 240;
 sentences! {
     /// A requirement of the contract of [`StateMachine`].
     MachineSentence {
-        OneReply: "apply adds exactly one reply for each entry, no-ops and configurations included, after those that exist",
+        OneReply: "apply adds exactly one reply for each entry of any kind, after those that exist",
         Deterministic: "state and replies are a function of the entries alone",
         BatchesDoNotMatter: "the division of entries into blocks and batches changes nothing",
         Frozen: "freeze gives a frozen copy: entries that are applied later do not change it",
@@ -207,19 +207,20 @@ fn log(mut command: impl FnMut(u64) -> Vec<u8>) -> Vec<Vec<u8>> {
     (1..=ENTRIES)
         .map(|index| match kind(index) {
             EntryKind::Normal => command(index),
-            EntryKind::NoOp => Vec::new(),
+            EntryKind::NoOp | EntryKind::SnapshotRequest => Vec::new(),
             EntryKind::Configuration => suite::configuration_payload(1),
         })
         .collect()
 }
 
 /// The kind of the entry at `index`. Each term after the first starts with a no-op. Every second term also
-/// contains a configuration entry.
+/// contains a configuration entry and a request for a snapshot.
 const fn kind(index: u64) -> EntryKind {
     match index {
         1 => EntryKind::Configuration,
         _ if index % 20 == 2 => EntryKind::NoOp,
         _ if index % 40 == 23 => EntryKind::Configuration,
+        _ if index % 40 == 31 => EntryKind::SnapshotRequest,
         _ => EntryKind::Normal,
     }
 }

@@ -60,7 +60,7 @@ fn a_candidate_that_crashes_does_not_give_its_term_to_another() {
 }
 
 /// Regression test for openraft#1810 and openraft#808: an unreachable follower that needs a snapshot does not
-/// delay commits. The leader offers the snapshot to this follower about once per election timeout.
+/// delay commits. The leader repeats a failed offer only when the follower answers again.
 #[test]
 fn an_unreachable_follower_that_needs_a_snapshot_delays_no_commit() {
     let mut net = Network::of(3);
@@ -83,7 +83,10 @@ fn an_unreachable_follower_that_needs_a_snapshot_delays_no_commit() {
             net.node(1).step(Input::SnapshotSent { to: id(to), complete: false });
         }
     }
-    assert!((2..=5).contains(&offers), "{offers} offers in 20 heartbeats; expected one per election timeout");
+    assert_eq!(offers, 1);
+    net.heal();
+    net.heartbeats(1, 1);
+    assert_eq!(net.node(1).wants_to_send_snapshots_to(), [3]);
 }
 
 /// Regression test for openraft#1723: a follower was unreachable for a long time. After its first answer, the

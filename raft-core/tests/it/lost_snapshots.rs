@@ -82,6 +82,7 @@ fn a_leader_asks_for_a_new_snapshot_while_it_offers_one_that_is_too_old() {
     node.takes(Input::Unreachable(id(3)));
     node.time_passes(HEARTBEAT);
     node.heartbeats();
+    node.receives(3, matched(2, 1));
     assert_eq!(node.progress(3).state, "snapshot");
     node.receives(3, append_answer(2, AppendOutcome::SnapshotLost { base: entry(2, 3) }));
     let is_request = |effect: &Effect| matches!(effect, Effect::CreateSnapshot { through: LogIndex(3) });

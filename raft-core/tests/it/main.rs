@@ -28,6 +28,7 @@ mod membership_faults;
 #[cfg(feature = "node")]
 mod node;
 mod ongaro;
+mod outdated_snapshots;
 mod paper_5_1;
 mod paper_5_2;
 mod paper_5_3;

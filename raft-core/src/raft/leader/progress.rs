@@ -97,6 +97,11 @@ pub(in crate::raft) struct Progress {
     pub(in crate::raft) transfer_backoff_until: Time,
     /// Whether the leader has sent the current commit index to the peer.
     pub(in crate::raft) knows_commit: bool,
+    /// The last entry of the newest snapshot that a leader may have offered to the peer.
+    pub(in crate::raft) offered: LogIndex,
+    /// Whether the peer has waited for a new snapshot since its match index last increased. Such a peer causes
+    /// no other request. Otherwise a peer that cannot install snapshots would cause repeated requests.
+    pub(in crate::raft) has_caused_request: bool,
     /// The last entry of the newest snapshot that the peer has received. The peer may still be installing
     /// this snapshot.
     pub(in crate::raft) received: LogIndex,
@@ -162,6 +167,8 @@ impl Progress {
             votes_from: Some(EntryId::ZERO),
             transfer_backoff_until: Time::ZERO,
             knows_commit: false,
+            offered: LogIndex::ZERO,
+            has_caused_request: false,
             received: LogIndex::ZERO,
             failed_snapshots: 0,
             fetching: None,
@@ -244,6 +251,7 @@ impl Progress {
     /// `has_hole` means that the peer has lost an entry, and acknowledges only the entries before it.
     pub(in crate::raft) fn matched(&mut self, match_index: LogIndex, has_hole: bool) -> bool {
         let has_advanced = match_index > self.match_index;
+        self.has_caused_request &= !has_advanced;
         self.lost_through = self.lost_through.filter(|lost| match_index < *lost);
         // Enforces invariant `progress`: a delayed acknowledgement does not lower the match index.
         self.match_index = self.match_index.max(match_index);

@@ -58,7 +58,11 @@ impl Leader {
             return Next::Nothing;
         }
         let prev = progress.next_index.prev();
-        let Some(term) = server.terms.term_at(prev) else { return Next::Snapshot };
+        let Some(term) = server.terms.term_at(prev) else {
+            // A silent peer gets no offer, because the snapshot may be outdated when the peer returns.
+            let waits = !progress.is_heard(server) || self.awaits_renewal(server, progress);
+            return if waits { Next::Nothing } else { Next::Snapshot };
+        };
         let prev_entry = EntryId::new(term, prev);
         let asks = matches!(progress.state, ProgressState::Probe { .. });
         // If the leader's copy of `prev_entry` is damaged, the leader sends an empty AppendEntries to ask
@@ -232,7 +236,8 @@ impl Leader {
 
     pub(super) fn needs_snapshot(&mut self, server: &mut Server, to: NodeId) {
         let Some(progress) = self.progress.get_mut(to) else { return };
-        progress.state = ProgressState::Snapshot { retry_at: Time::MAX, last: server.snapshot.last.index };
+        let last = server.snapshot.last.index;
+        (progress.state, progress.offered) = (ProgressState::Snapshot { retry_at: Time::MAX, last }, last);
         server.effects.push(Effect::SendSnapshot { to, term: server.hard_state.current_term });
     }
 

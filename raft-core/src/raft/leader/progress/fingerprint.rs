@@ -23,6 +23,8 @@ impl Progress {
             votes_from,
             transfer_backoff_until,
             knows_commit,
+            offered,
+            has_caused_request,
             received,
             failed_snapshots,
             fetching,
@@ -44,6 +46,8 @@ impl Progress {
         mixer.option(*votes_from, Mixer::entry);
         mixer.flag(moment.is_past(*transfer_backoff_until));
         mixer.flag(*knows_commit);
+        mixer.index(*offered);
+        mixer.flag(*has_caused_request);
         mixer.index(*received);
         mixer.add(u64::from(*failed_snapshots));
         mixer.flag(fetching.is_some());
