@@ -27,7 +27,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::command::{MAX_COMMAND_BYTES, UserId};
 use crate::error::Problem;
 use crate::limit::Limit;
-use crate::protocol::{Body, ClientHello, Reply, Welcome};
+use crate::protocol::{Answer, Body, ClientHello, Reply, Welcome};
+use crate::store::Response;
 use raft_net::connector::BoxStream;
 
 /// The maximum size of frames in both directions. The head (the encoded message) must have room for
@@ -70,15 +71,15 @@ struct Caller {
 
 /// A reply with its raw payload (the tail of the frame).
 #[derive(Debug)]
-pub(crate) struct Answered {
-    pub(crate) reply: Reply,
-    pub(crate) tail: Bytes,
+struct Answered {
+    reply: Reply,
+    tail: Bytes,
 }
 
-/// The result of a request that got no valid reply.
+/// The result of a request that got a refusal, or no valid reply.
 #[derive(Debug)]
 pub(crate) struct Failed {
-    /// Whether the request may have been sent. If this is false, the request will never be sent.
+    /// Whether the node may have performed the request. If this is false, the node never performs it.
     pub(crate) sent: bool,
     pub(crate) problem: Problem,
 }
@@ -112,34 +113,50 @@ impl Connection {
         !self.calls.is_closed() && !self.is_logged_out.load(Ordering::Relaxed)
     }
 
-    /// Makes the client open a new connection for its next requests, so that it logs in again.
-    pub(crate) fn log_out(&self) {
-        self.is_logged_out.store(true, Ordering::Relaxed);
+    /// If the node has refused a request because of the login, makes the client open a new connection for its
+    /// next requests, so that it logs in again.
+    pub(crate) fn check_login(&self, failed: &Failed) {
+        if failed.problem.needs_login() {
+            self.is_logged_out.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Sends a request and waits for the reply within `limit`. `user` is set only when a node
-    /// forwards a request on behalf of that user.
+    /// forwards a request on behalf of that user. A refusal is returned as an error, which the caller can
+    /// pass to [`check_login`](Self::check_login).
     pub(crate) async fn call(
         &self,
         user: Option<UserId>,
-        body: Body,
-        tail: Bytes,
-        limit: Limit,
-    ) -> Result<Answered, Failed> {
-        let slot = match Arc::clone(&self.slots).try_acquire_owned() {
-            Ok(slot) => slot,
-            Err(_all_taken) => Box::pin(timeout_at(limit.ends_at, Arc::clone(&self.slots).acquire_owned()))
-                .await
-                .map_err(|_elapsed| Failed::unsent(Problem::NoReply(limit.length)))?
-                .expect("the semaphore is never closed"),
+        body: &Body,
+        tail: &Bytes,
+        limit: &Limit,
+    ) -> Result<Response<(Answer, Bytes)>, Failed> {
+        let ended = {
+            let slot = match Arc::clone(&self.slots).try_acquire_owned().ok() {
+                Some(slot) => slot,
+                None => Box::pin(self.wait_for_slot(limit)).await?,
+            };
+            let (end, ended) = oneshot::channel();
+            let caller = Caller { limit: *limit, end, _slot: slot };
+            self.calls
+                .send(Call { user, body: body.clone(), tail: tail.clone(), caller })
+                .map_err(|_driver_gone| Failed::unsent(Problem::Closed))?;
+            ended
         };
-        let (end, ended) = oneshot::channel();
-        let caller = Caller { limit, end, _slot: slot };
-        self.calls
-            .send(Call { user, body, tail, caller })
-            .map_err(|_driver_gone| Failed::unsent(Problem::Closed))?;
         // The driver answers each call that it has received. The channel closes without an answer
         // only when the runtime is shut down.
-        ended.await.unwrap_or(Err(Failed { sent: true, problem: Problem::Closed }))
+        let Answered { reply: Reply { result, revision, term, index, .. }, tail } =
+            ended.await.unwrap_or(Err(Failed { sent: true, problem: Problem::Closed }))?;
+        let answer = result.map_err(|refusal| Failed {
+            sent: refusal.may_be_applied(),
+            problem: Problem::Refused(refusal),
+        })?;
+        Ok(Response { value: (answer, tail), revision, term, index })
+    }
+
+    async fn wait_for_slot(&self, limit: &Limit) -> Result<OwnedSemaphorePermit, Failed> {
+        let slot = timeout_at(limit.ends_at, Arc::clone(&self.slots).acquire_owned()).await;
+        let slot = slot.map_err(|_elapsed| Failed::unsent(Problem::NoReply(limit.length)))?;
+        Ok(slot.expect("the semaphore is never closed"))
     }
 }

@@ -224,8 +224,8 @@ impl Cluster {
     /// fails, the client repeats it on the next new connection.
     pub(super) async fn discover(&self, connection: &Connection) {
         let limit = Limit::of(self.options.attempt_timeout);
-        let answered = connection.call(None, Body::Members, Bytes::new(), limit).await;
-        if let Ok(Ok(Answer::Members(members))) = answered.map(|answered| answered.reply.result) {
+        let answered = connection.call(None, &Body::Members, &Bytes::new(), &limit).await;
+        if let Ok((Answer::Members(members), _)) = answered.map(|response| response.value) {
             self.learn(&members);
         }
     }

@@ -10,8 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::Client;
 use super::node::Node;
 use super::trial::Trial;
-use crate::command::UserId;
-use crate::connection::{Answered, Connection, Failed};
+use crate::connection::{Connection, Failed};
 use crate::error::{Error, NodeError, Problem};
 use crate::limit::Limit;
 use crate::protocol::{Answer, Body, ChangeRefusal, HelloRefusal, Refusal};
@@ -20,12 +19,11 @@ use crate::store::Response;
 /// The time that a caller waits for one node before it also tries the next node.
 pub(super) const PATIENCE: Duration = Duration::from_millis(100);
 
-/// One attempt of a call, just before the client sends the request.
+/// One attempt of a call.
 struct Attempt {
     node: Arc<Node>,
     /// Whether `node` serves the client's other requests. Otherwise, the node is only a guess.
     is_known: bool,
-    connected: Result<Arc<Connection>, Failed>,
     limit: Limit,
     began: Instant,
 }
@@ -33,6 +31,9 @@ struct Attempt {
 impl Client {
     /// Sends a request to one node after the other until a node serves it. `view` builds the result
     /// from the answer and the reply's tail (its raw payload).
+    ///
+    /// Most calls find an open connection, and succeed at once. The futures of all other paths are boxed, so
+    /// that they do not enlarge the future of every call.
     pub(super) async fn perform<T>(
         &self,
         trial: &mut Trial,
@@ -40,70 +41,95 @@ impl Client {
         tail: &Bytes,
         view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
-        let is_write = body.is_write() && !trial.is_read_only;
         let mut attempt_timeout = self.cluster.options().attempt_timeout;
         loop {
-            let now = Instant::now();
-            // Most calls find an open connection and need no search. The future of `search` is boxed, so that
-            // it does not enlarge the future of every call.
-            let Attempt { node, is_known, connected, limit, began } =
-                match self.cluster.serving(&mut trial.round).filter(|_| now < trial.limit.ends_at) {
-                    Some((node, connection)) => {
-                        let limit = trial.attempt(now, attempt_timeout);
-                        Attempt { node, is_known: true, connected: Ok(connection), limit, began: now }
-                    }
-                    None => Box::pin(self.search(trial, attempt_timeout)).await?,
-                };
-            let limit = if connected.is_ok() && self.stays(trial) { trial.limit } else { limit };
-            let answered = match connected {
-                Ok(connection) => ask(&connection, trial.user, body, tail, limit).await,
-                Err(failed) => Err(failed),
+            let (mut attempt, connection) = match self.known_node(trial, attempt_timeout) {
+                Some(known) => known,
+                None => Box::pin(self.search(trial, body, &mut attempt_timeout)).await?,
             };
-            let Failed { sent, problem } = match answered {
+            if self.stays(trial) {
+                attempt.limit = trial.limit;
+            }
+            let failed = match connection.call(trial.user, body, tail, &attempt.limit).await {
                 Ok(response) => {
-                    node.has_served();
-                    if !is_known {
-                        self.cluster.serves(&node, is_write);
+                    let is_write = trial.is_write(body);
+                    attempt.node.has_served();
+                    if !attempt.is_known {
+                        self.cluster.serves(&attempt.node, is_write);
                     }
                     return response.try_map(|(answer, tail)| view(answer, tail)).map_err(|problem| {
                         trial.maybe_applied |= is_write;
-                        trial.refused(node.failure(problem))
+                        trial.refused(attempt.node.failure(problem))
                     });
                 }
                 Err(failed) => failed,
             };
-            trial.maybe_applied |= is_write && sent;
-            let failure = node.failure(problem);
-            if trial.user.is_none() && self.cluster.logs_in_again(&failure.problem, &mut trial.has_logged_in)
-            {
-                continue;
+            // If a forwarded request is refused, only its user's login is invalid, so the connection is kept.
+            if trial.user.is_none() {
+                connection.check_login(&failed);
             }
-            if is_final(&failure.problem) {
-                return Err(trial.refused(failure));
-            }
-            let error = trial.failed(&failure, limit).then(|| self.overdue(trial));
-            if error.is_none() && trial.maybe_applied && (trial.once || !may_be_repeated(body)) {
-                return Err(trial.refused(failure));
-            }
-            self.leave_if_failed(&node, &failure.problem, began);
-            if let Some(error) = error {
-                return Err(error);
-            }
-            // A retry restarts a read from scratch. The timeout doubles after a slow attempt, because a slow
-            // read would otherwise time out on every attempt.
-            if !is_write && began.elapsed() >= attempt_timeout / 2 {
-                attempt_timeout = attempt_timeout.saturating_mul(2);
-            }
-            Box::pin(self.turn(trial, &node, failure, is_known)).await;
+            drop(connection);
+            Box::pin(self.prepare_retry(trial, body, &attempt, failed, &mut attempt_timeout)).await?;
         }
     }
 
-    /// Chooses the node for the next attempt, and connects to it.
-    async fn search(&self, trial: &mut Trial, attempt_timeout: Duration) -> Result<Attempt, Error> {
+    /// Starts an attempt at the node that serves the client's requests, if its connection is open.
+    fn known_node(&self, trial: &mut Trial, attempt_timeout: Duration) -> Option<(Attempt, Arc<Connection>)> {
+        let began = Instant::now();
+        let (node, connection) =
+            self.cluster.serving(&mut trial.round).filter(|_| began < trial.limit.ends_at)?;
+        Some((
+            Attempt { node, is_known: true, limit: trial.attempt(began, attempt_timeout), began },
+            connection,
+        ))
+    }
+
+    /// Handles a failed attempt. Returns the error of the call if the client must not try again.
+    async fn prepare_retry(
+        &self,
+        trial: &mut Trial,
+        body: &Body,
+        Attempt { node, is_known, limit, began }: &Attempt,
+        Failed { sent, problem }: Failed,
+        attempt_timeout: &mut Duration,
+    ) -> Result<(), Error> {
+        let is_write = trial.is_write(body);
+        trial.maybe_applied |= is_write && sent;
+        let failure = node.failure(problem);
+        if trial.user.is_none() && self.cluster.logs_in_again(&failure.problem, &mut trial.has_logged_in) {
+            return Ok(());
+        }
+        if is_final(&failure.problem) {
+            return Err(trial.refused(failure));
+        }
+        let error = trial.failed(&failure, *limit).then(|| self.overdue(trial));
+        if error.is_none() && trial.maybe_applied && (trial.once || !may_be_repeated(body)) {
+            return Err(trial.refused(failure));
+        }
+        self.leave_if_failed(node, &failure.problem, *began);
+        if let Some(error) = error {
+            return Err(error);
+        }
+        // A retry restarts a read from scratch. The timeout doubles after a slow attempt, because a slow
+        // read would otherwise time out on every attempt.
+        if !is_write && began.elapsed() >= *attempt_timeout / 2 {
+            *attempt_timeout = attempt_timeout.saturating_mul(2);
+        }
+        self.turn(trial, node, failure, *is_known).await;
+        Ok(())
+    }
+
+    /// Chooses the node for the next attempt, and connects to it. A failure to connect is a failed attempt.
+    async fn search(
+        &self,
+        trial: &mut Trial,
+        body: &Body,
+        attempt_timeout: &mut Duration,
+    ) -> Result<(Attempt, Arc<Connection>), Error> {
         loop {
             let choice = self.cluster.choose(&mut trial.round, trial.limit).await;
             let (node, is_known) = choice.ok_or_else(|| self.overdue(trial))?;
-            let limit = trial.attempt(Instant::now(), attempt_timeout);
+            let limit = trial.attempt(Instant::now(), *attempt_timeout);
             let connected = tokio::select! {
                 biased;
                 connected = self.connect(&node, limit) => connected,
@@ -117,7 +143,11 @@ impl Client {
                     continue;
                 }
             };
-            return Ok(Attempt { node, is_known, connected, limit, began: Instant::now() });
+            let attempt = Attempt { node, is_known, limit, began: Instant::now() };
+            match connected {
+                Ok(connection) => return Ok((attempt, connection)),
+                Err(failed) => self.prepare_retry(trial, body, &attempt, failed, attempt_timeout).await?,
+            }
         }
     }
 
@@ -149,7 +179,8 @@ impl Client {
         tail: &Bytes,
         limit: Limit,
     ) -> Result<Response<(Answer, Bytes)>, Failed> {
-        ask(&*self.connect(node, limit).await?, None, body, tail, limit).await
+        let connection = self.connect(node, limit).await?;
+        connection.call(None, body, tail, &limit).await.inspect_err(|failed| connection.check_login(failed))
     }
 
     async fn connect(&self, node: &Arc<Node>, limit: Limit) -> Result<Arc<Connection>, Failed> {
@@ -186,31 +217,6 @@ impl Client {
     /// Returns the error for a call that has reached its time limit.
     pub(super) fn overdue(&self, trial: &Trial) -> Error {
         trial.overdue(self.cluster.trouble())
-    }
-}
-
-async fn ask(
-    connection: &Connection,
-    user: Option<UserId>,
-    body: &Body,
-    tail: &Bytes,
-    limit: Limit,
-) -> Result<Response<(Answer, Bytes)>, Failed> {
-    let Answered { reply, tail } = connection.call(user, body.clone(), tail.clone(), limit).await?;
-    match reply.result {
-        Ok(answer) => {
-            let (revision, term, index) = (reply.revision, reply.term, reply.index);
-            Ok(Response { value: (answer, tail), revision, term, index })
-        }
-        Err(refusal) => {
-            let (sent, problem) = (refusal.may_be_applied(), Problem::Refused(refusal));
-            // An invalid login normally makes the client reconnect and log in again. For a request forwarded
-            // on behalf of `user`, only that user's login is invalid, so the connection is kept.
-            if problem.needs_login() && user.is_none() {
-                connection.log_out();
-            }
-            Err(Failed { sent, problem })
-        }
     }
 }
 

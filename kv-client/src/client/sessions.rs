@@ -11,10 +11,13 @@ use super::Client;
 use super::session::{Session, SessionWrite};
 use super::trial::Trial;
 use super::view;
-use crate::command::{Command, CommandError, Outcome, SESSION_WINDOW, SessionTag};
+use crate::command::{Command, CommandError, Outcome, SESSION_WINDOW};
 use crate::error::{Cause, Error};
 use crate::protocol::Body;
 use crate::store::Response;
+
+/// The request of a write without a session.
+const UNTAGGED: Body = Body::Write { tag: None };
 
 /// The current session of a client.
 #[derive(Debug, Default)]
@@ -81,16 +84,18 @@ impl Client {
             matches!(command, Command::Transaction(transaction) if transaction.is_read_only());
         if trial.is_read_only || !self.cluster.options().exactly_once {
             trial.once = !trial.is_read_only;
-            return self.apply(&mut trial, None, &bytes).await;
+            return self.perform(&mut trial, &UNTAGGED, &bytes, view::outcome).await;
         }
         loop {
             // Most writes can begin without waiting. The future of `begin_write` is boxed, so that it does
             // not enlarge the future of every write.
-            let write = match self.sessions.open()?.and_then(Session::try_begin) {
+            let begun = self.sessions.open()?.and_then(Session::try_begin);
+            let write = match begun {
                 Some(write) => write,
                 None => Box::pin(self.begin_write(&trial)).await?,
             };
-            let response = self.apply(&mut trial, Some(write.tag()), &bytes).await?;
+            let body = Body::Write { tag: Some(write.tag()) };
+            let response = self.perform(&mut trial, &body, &bytes, view::outcome).await?;
             match response.value.0 {
                 // No attempt has been applied, so the write can be repeated in a new session.
                 Outcome::SessionUnknown { .. } if !trial.maybe_applied => {
@@ -138,7 +143,7 @@ impl Client {
     /// removes such sessions later.
     async fn open_session(&self, mut trial: Trial) -> Result<Arc<Session>, Error> {
         let command = encode(&Command::OpenSession).expect("it has no limits");
-        match self.apply(&mut trial, None, &command).await?.value.0 {
+        match self.perform(&mut trial, &UNTAGGED, &command, view::outcome).await?.value.0 {
             Outcome::SessionOpened { session } => {
                 let window = self.cluster.options().writes_in_flight.clamp(1, SESSION_WINDOW);
                 Ok(Session::new(session, window))
@@ -154,22 +159,13 @@ impl Client {
         let Some(session) = self.sessions.close() else { return Ok(()) };
         timeout_at(trial.limit.ends_at, session.idle()).await.map_err(|_elapsed| self.overdue(&trial))?;
         let command = encode(&Command::CloseSession { session: session.id() }).expect("it has no limits");
-        match self.apply(&mut trial, None, &command).await?.value.0 {
+        match self.perform(&mut trial, &UNTAGGED, &command, view::outcome).await?.value.0 {
             Outcome::Done | Outcome::SessionUnknown { .. } => {
                 *self.sessions.present() = Present::Closed(None);
                 Ok(())
             }
             found => Err(trial.fail(Cause::UnexpectedOutcome { found })),
         }
-    }
-
-    async fn apply(
-        &self,
-        trial: &mut Trial,
-        tag: Option<SessionTag>,
-        command: &Bytes,
-    ) -> Result<Response<(Outcome, Bytes)>, Error> {
-        self.perform(trial, &Body::Write { tag }, command, view::outcome).await
     }
 }
 

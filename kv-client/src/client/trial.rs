@@ -12,6 +12,7 @@ use super::search::Round;
 use crate::command::UserId;
 use crate::error::{Cause, Error, NodeError};
 use crate::limit::Limit;
+use crate::protocol::Body;
 
 /// The initial backoff between two attempts, before jitter. The backoff doubles with each pause.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(20);
@@ -38,7 +39,7 @@ pub(super) struct Trial {
     /// Whether the call has logged in again, because its first login was no longer valid.
     pub(super) has_logged_in: bool,
     /// The error of the last attempt.
-    pub(super) last: Option<NodeError>,
+    pub(super) last: Option<Box<NodeError>>,
     pauses: u32,
 }
 
@@ -59,6 +60,11 @@ impl Trial {
         }
     }
 
+    /// Whether the request of this call can change the cluster.
+    pub(super) const fn is_write(&self, body: &Body) -> bool {
+        body.is_write() && !self.is_read_only
+    }
+
     /// Returns the time limit of an attempt that starts at `now`. The attempt ends no later than
     /// the call.
     pub(super) fn attempt(&self, now: Instant, timeout: Duration) -> Limit {
@@ -71,7 +77,7 @@ impl Trial {
     pub(super) fn failed(&mut self, failure: &NodeError, attempt: Limit) -> bool {
         let is_cut_short = attempt == self.limit && failure.problem.is_timeout();
         if !is_cut_short || self.last.is_none() {
-            self.last = Some(failure.clone());
+            self.last = Some(Box::new(failure.clone()));
         }
         is_cut_short
     }
@@ -88,7 +94,7 @@ impl Trial {
     /// Returns the error for a call that has reached its time limit. `trouble` is the reason why no
     /// node serves requests, or `None` if the reason is unknown.
     pub(super) fn overdue(&self, trouble: Option<NodeError>) -> Error {
-        let last = trouble.or_else(|| self.last.clone()).map(Box::new);
+        let last = trouble.map(Box::new).or_else(|| self.last.clone());
         self.fail(Cause::DeadlinePassed { deadline: self.limit.length, last })
     }
 
