@@ -43,13 +43,11 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
-use kv_client::command::{
-    Command, CommandError, ENVELOPE_BYTES, Envelope, KeyValue, Operation, Outcome, Transaction,
-};
+use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
-use raft_core::types::LogIndex;
+use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
 pub use keys::{Lease, LeaseList};
@@ -57,7 +55,7 @@ use keys::{Version, prefetch};
 pub use query::{Found, Page};
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
-use state::State;
+use state::{Parsed, State};
 pub use watching::{Changed, Position};
 
 /// The number of log entries between two saved state hashes. The store saves its state hash at each
@@ -274,20 +272,19 @@ impl Store {
         self.checkpoints.clear();
     }
 
-    fn apply_entry(&mut self, entry: &EntryRef<'_>) -> Result<Applied, StoreError> {
-        let (applied, index) = (self.state.applied, entry.id.index);
+    /// Applies the entry `id`. `parsed` is `None` for the entries that contain no command.
+    fn apply_entry(&mut self, id: EntryId, parsed: Option<&Parsed<'_>>) -> Result<Applied, StoreError> {
+        let (applied, index) = (self.state.applied, id.index);
         if index != applied.next() {
             return Err(StoreError::OutOfOrder { applied, found: index });
         }
         let access = self.state.access.revision();
-        let reply = match entry.kind {
-            EntryKind::Normal => self
+        let reply = match parsed {
+            Some(parsed) => self
                 .state
-                .apply_command(entry.id, entry.payload)
+                .apply_command(id, parsed)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
-            EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => {
-                self.state.reply(Outcome::Done)
-            }
+            None => self.state.reply(Outcome::Done),
         };
         self.state.applied = index;
         if self.state.access.revision() != access {
@@ -303,10 +300,17 @@ impl Store {
     }
 }
 
-/// Returns the key of an entry whose transaction starts with a put.
-fn key_of_put<'a>(entry: &EntryRef<'a>) -> Option<&'a [u8]> {
-    let command = entry.payload.get(ENVELOPE_BYTES..)?;
-    let Ok(Command::Transaction(transaction)) = Command::parse(command) else { return None };
+/// Decodes an entry. Returns `None` for the entries that only Raft uses.
+fn parse<'a>(entry: &EntryRef<'a>) -> Option<Parsed<'a>> {
+    match entry.kind {
+        EntryKind::Normal => Some(state::parse(entry.payload)),
+        EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => None,
+    }
+}
+
+/// Returns the key of a transaction that starts with a put.
+fn key_of_put<'a>(parsed: &Parsed<'a>) -> Option<&'a [u8]> {
+    let Ok((_, Command::Transaction(transaction))) = parsed else { return None };
     if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
 }
 
@@ -315,12 +319,13 @@ impl StateMachine for Store {
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         let before = self.state.keys.revision();
-        for group in prefetch::groups(batch.iter().flat_map(Block::entries)) {
+        let entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
+        for group in prefetch::groups(entries) {
             if group.len() > 1 {
-                self.state.keys.prefetch(group.iter().filter_map(key_of_put));
+                self.state.keys.prefetch(group.iter().filter_map(|(_, parsed)| key_of_put(parsed.as_ref()?)));
             }
-            for entry in &group {
-                replies.push(self.apply_entry(entry)?);
+            for (id, parsed) in &group {
+                replies.push(self.apply_entry(*id, parsed.as_ref())?);
             }
         }
         self.state.keys.release(before);

@@ -27,34 +27,44 @@ pub(super) struct State {
     pub(super) access_sum: HashSum,
 }
 
+/// The content of an entry, or the reason why it cannot be decoded.
+pub(super) type Parsed<'a> = Result<(Envelope, Command<'a>), CommandError>;
+
+pub(super) fn parse(payload: &[u8]) -> Parsed<'_> {
+    let (envelope, command) = Envelope::split(payload)?;
+    Ok((envelope, Command::parse(command)?))
+}
+
 impl State {
-    /// Applies the entry `id`, which consists of an envelope and a command.
+    /// Applies the entry `id`. `parsed` is the result of [`parse`] for its payload.
     ///
     /// # Errors
     /// Fails if the entry contains a version, kind or flag that this program does not know. The
     /// state is unchanged after such an error.
-    pub(super) fn apply_command(&mut self, id: EntryId, payload: &[u8]) -> Result<Applied, CommandError> {
-        let parsed =
-            Envelope::split(payload).and_then(|(envelope, command)| Ok((envelope, Command::parse(command)?)));
+    pub(super) fn apply_command(
+        &mut self,
+        id: EntryId,
+        parsed: &Parsed<'_>,
+    ) -> Result<Applied, CommandError> {
         let (envelope, command) = match parsed {
             Ok(parsed) => parsed,
-            Err(error) if error.is_newer() => return Err(error),
+            Err(error) if error.is_newer() => return Err(error.clone()),
             Err(_) => return Ok(self.reply(Outcome::Malformed)),
         };
         self.cluster_time = self.cluster_time.max(envelope.cluster_time_micros);
         let user = envelope.user;
         let leased = |lease| self.keys.leases.keys_of(lease);
-        if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(&command, leased)) {
+        if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(command, leased)) {
             return Ok(self.reply(Outcome::Access(error)));
         }
         let Some(tag) = envelope.tag else {
-            return Ok(self.execute(id, user, &command));
+            return Ok(self.execute(id, user, command));
         };
         Ok(match self.sessions.admit(tag, self.owner(user), self.cluster_time) {
             Admission::Applied(applied) => applied,
             Admission::Refused(outcome) => self.reply(outcome),
             Admission::New => {
-                let applied = self.execute(id, user, &command);
+                let applied = self.execute(id, user, command);
                 self.sessions.remember(tag, &applied);
                 applied
             }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use arrayvec::ArrayVec;
 use smallvec::SmallVec;
 
-use super::prefetch;
+use super::prefetch::AT_ONCE;
 use super::queue::Queue;
 use super::version::Version;
 
@@ -17,7 +17,7 @@ const CHANGE_BYTES: u64 = 128;
 const NOWHERE: u64 = 0;
 
 /// The number of new changes whose `earlier` links are computed together.
-const LINKED_AT_ONCE: u64 = 32;
+const LINKED_AT_ONCE: u64 = AT_ONCE as u64;
 
 /// A change gets no `earlier` link if the previous change of its key is more than this many revisions old.
 /// Reading such an old change misses the processor's cache. A key has at most one such gap in this many
@@ -139,10 +139,13 @@ impl Changes {
     fn link(&mut self, positions: Range<u64>) {
         // The older changes are rarely in the processor's cache. Reading them in separate short loops lets
         // the processor overlap the cache misses.
-        let previous: ArrayVec<_, { LINKED_AT_ONCE as usize }> =
+        let revisions = positions.clone().filter_map(|position| self.get(position)?.recent_previous());
+        self.ends.prefetch(revisions, |end| end.position);
+        let previous: ArrayVec<_, AT_ONCE> =
             positions.filter_map(|position| Some((position, self.recent_previous(position)?))).collect();
-        prefetch::load(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.skipped)));
-        prefetch::load(previous.iter().filter_map(|(_, at)| Some(self.get(self.get(*at)?.earlier)?.skipped)));
+        let skipped = |change: &Option<Change>| change.as_ref().map_or(0, |change| change.skipped);
+        self.changes.prefetch(previous.iter().map(|(_, at)| *at), skipped);
+        self.changes.prefetch(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.earlier)), skipped);
         for (position, previous) in previous {
             let link = self.link_after(previous);
             if let Some(Some(change)) = self.changes.get_mut(position) {
@@ -154,8 +157,8 @@ impl Changes {
     /// Returns the position of the previous change of the key that changed at `position`, or [`NOWHERE`] if
     /// no such change is readable. Returns `None` if the gap is above [`LONGEST_LINKED_GAP`].
     fn recent_previous(&self, position: u64) -> Option<u64> {
-        let Change { new, previous, .. } = self.get(position)?;
-        (new.revision() - previous <= LONGEST_LINKED_GAP).then(|| self.position(*previous, new.key()))
+        let change = self.get(position)?;
+        Some(self.position(change.recent_previous()?, change.new.key()))
     }
 
     /// Returns `earlier` and `skipped` for the change that follows the change at `previous`.
@@ -267,6 +270,11 @@ impl Change {
     /// access the version's memory, which may be outside the processor's cache.
     pub(in crate::store) fn old_since(&self, revision: u64) -> Option<&Version> {
         self.old.as_ref().filter(|_| self.previous <= revision)
+    }
+
+    /// The revision of the key's previous change, unless the gap is above [`LONGEST_LINKED_GAP`].
+    fn recent_previous(&self) -> Option<u64> {
+        (self.new.revision() - self.previous <= LONGEST_LINKED_GAP).then_some(self.previous)
     }
 
     fn bytes(&self) -> u64 {

@@ -1,8 +1,9 @@
 //! Loads data into the processor's cache before the store needs it. Prefetching changes no result.
 //!
 //! In a large store, a put waits for about ten cache misses, and each miss depends on the previous
-//! one. The misses of different keys are independent. So this module performs each step of the
-//! lookup for many keys in one short loop, which lets the processor overlap their misses.
+//! one. Even a small store has misses, because its versions are scattered in memory.
+//! The misses of different keys are independent. So this module performs each step of the lookup
+//! for many keys in one short loop, which lets the processor overlap their misses.
 
 use std::hint::black_box;
 use std::iter;
@@ -13,9 +14,6 @@ use super::{Keys, Version};
 
 /// The maximum number of keys in one prefetch. Their data fits into the first-level cache.
 pub(super) const AT_ONCE: usize = 32;
-
-/// A store with fewer keys than this fits into the cache, so prefetching would only repeat work.
-const MANY_KEYS: u64 = 16_384;
 
 /// The number of bytes in a cache line.
 const LINE_BYTES: usize = 64;
@@ -52,9 +50,6 @@ pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version> +
 impl Keys {
     /// Loads the data that puts of these keys will read. `keys` has at most [`AT_ONCE`] items.
     pub(in crate::store) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        if self.len() < MANY_KEYS {
-            return;
-        }
         let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, AT_ONCE>>());
         values(versions.iter().copied());
     }

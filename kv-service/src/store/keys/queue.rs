@@ -3,7 +3,10 @@
 use std::collections::VecDeque;
 use std::{array, mem};
 
+use arrayvec::ArrayVec;
 use triomphe::Arc;
+
+use super::prefetch::{self, AT_ONCE};
 
 /// The number of items in a chunk.
 const CHUNK: usize = 256;
@@ -42,6 +45,14 @@ impl<T: Clone + Default> Queue<T> {
             let (chunk, slot) = self.locate(position);
             &self.chunks[chunk][slot]
         })
+    }
+
+    /// Loads at most [`AT_ONCE`] items into the processor's cache. `field` reads a field of an item.
+    pub(super) fn prefetch(&self, positions: impl Iterator<Item = u64>, field: impl Fn(&T) -> u64) {
+        // The addresses are computed first, so that the loop with the cache misses is as short as possible.
+        let items: ArrayVec<_, AT_ONCE> =
+            positions.filter_map(|position| self.get(position)).take(AT_ONCE).collect();
+        prefetch::load(items.into_iter().map(field));
     }
 
     pub(super) fn get_mut(&mut self, position: u64) -> Option<&mut T> {
