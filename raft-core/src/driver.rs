@@ -196,8 +196,6 @@ pub struct Driver<L, T, S, M: StateMachine> {
     max_entry_bytes: usize,
     told_configuration: Option<Arc<Configuration>>,
     told_cluster: Option<ClusterId>,
-    /// The value of the last [`Input::SnapshotOutdated`].
-    told_outdated: bool,
     /// The last entries of the newest snapshot and of the one before it.
     newest_snapshots: [LogIndex; 2],
     /// Whether reading the newest snapshot failed while the transport was sending it to a peer.
@@ -266,7 +264,6 @@ where
             max_entry_bytes,
             told_configuration: None,
             told_cluster: None,
-            told_outdated: false,
             newest_snapshots: [applied.index, LogIndex::ZERO],
             unreadable: Unreadable::default(),
             peer_needs: LogIndex::ZERO,

@@ -400,6 +400,11 @@ impl Raft {
         &self.server.snapshot
     }
 
+    /// The value of the last [`Input::SnapshotOutdated`].
+    pub(crate) const fn snapshot_is_outdated(&self) -> bool {
+        self.server.snapshot_is_outdated
+    }
+
     /// The first entry that the node may have stored, but that is damaged or lost.
     pub(crate) fn first_hole(&self) -> Option<LogIndex> {
         self.server.first_hole()

@@ -38,8 +38,6 @@ pub(super) struct Applier<M: StateMachine> {
     wanted: bool,
     /// Whether the last applied entry is a [`EntryKind::SnapshotRequest`] that has no snapshot yet.
     is_at_request: bool,
-    /// The last entry of the newest snapshot that the store still has to write.
-    creating: Option<LogIndex>,
 }
 
 enum Job {
@@ -129,7 +127,6 @@ impl<M: StateMachine> Applier<M> {
             cost_left: 0,
             wanted: false,
             is_at_request: false,
-            creating: None,
         }
     }
 
@@ -212,13 +209,12 @@ impl<M: StateMachine> Applier<M> {
             Some(Job::Apply(blocks)) => payload_bytes(blocks),
             _ => 0,
         };
-        let stop = self.schedule.next_stop(self.applied.index, next).filter(|_| self.creating.is_none());
-        stop.unwrap_or(LogIndex(u64::MAX))
+        self.schedule.next_stop(self.applied.index, next).unwrap_or(LogIndex(u64::MAX))
     }
 
     fn is_snapshot_due(&self) -> bool {
         let is_scheduled =
-            self.creating.is_none() && (self.wanted || self.schedule.is_due(self.applied.index));
+            self.schedule.creating().is_none() && (self.wanted || self.schedule.is_due(self.applied.index));
         // A leader's request does not wait for an earlier snapshot, because all members must take the
         // requested snapshot at the same entry.
         (is_scheduled || self.is_at_request) && self.could_snapshot()
@@ -238,7 +234,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Whether a snapshot that starts now would be the first one to cover the entry at `index`.
     pub(super) const fn could_cover(&self, index: LogIndex) -> bool {
-        let taken = match self.creating {
+        let taken = match self.schedule.creating() {
             Some(last) => last,
             None => self.covered,
         };
@@ -256,15 +252,9 @@ impl<M: StateMachine> Applier<M> {
             return None;
         }
         let view = self.state.as_ref()?.freeze();
-        self.creating = Some(self.applied.index);
         (self.wanted, self.is_at_request) = (false, false);
-        self.schedule.frozen();
+        self.schedule.frozen(self.applied.index);
         Some((self.applied, view))
-    }
-
-    /// Records that the store has finished the snapshot through `last`, with or without success.
-    pub(super) fn snapshot_done(&mut self, last: LogIndex) {
-        self.creating.take_if(|newest| *newest == last);
     }
 
     /// If a snapshot or an expensive entry is next in the queue, returns it as a job for a background thread.

@@ -88,7 +88,7 @@ where
     /// Tells `Raft` when the newest snapshot has become outdated, or is no longer outdated.
     pub(super) fn report_snapshot_age(&mut self, now: Time) {
         let is_outdated = self.applier.schedule.is_outdated();
-        if std::mem::replace(&mut self.told_outdated, is_outdated) != is_outdated {
+        if self.raft.snapshot_is_outdated() != is_outdated {
             self.raft.step(now, Input::SnapshotOutdated(is_outdated));
         }
     }
@@ -177,7 +177,7 @@ where
         match event {
             SnapshotEvent::Created(info) => {
                 self.turns.done(now);
-                self.applier.snapshot_done(info.meta.last.index);
+                self.applier.schedule.finished(info.meta.last.index);
                 self.has_published(&info);
                 self.raft.step(now, Input::SnapshotCreated(info.meta));
             }
@@ -192,8 +192,7 @@ where
                     self.raft.step(now, Input::SnapshotPublished(None));
                 } else {
                     self.turns.failed();
-                    self.applier.snapshot_done(last.index);
-                    self.applier.schedule.failed();
+                    self.applier.schedule.failed(last.index);
                 }
             }
         }

@@ -6,7 +6,7 @@ use crate::types::LogIndex;
 /// A snapshot is outdated after this fraction (1/16) of the growth that makes the next snapshot due.
 const OUTDATED_AFTER: u64 = 16;
 
-/// The growth of the log since the last snapshot.
+/// The growth of the log since the last snapshot, and the snapshot that is not written yet.
 pub(super) struct Schedule {
     policy: SnapshotPolicy,
     /// The size of the newest snapshot in bytes.
@@ -23,6 +23,8 @@ pub(super) struct Schedule {
     written_before: u64,
     /// The last entry that the log contained at the start of the node, and has not truncated since.
     last_recovered: LogIndex,
+    /// The last entry of the newest snapshot that the store still has to write.
+    creating: Option<LogIndex>,
     /// Whether the last attempt to write a snapshot has failed.
     has_failed: bool,
 }
@@ -39,6 +41,7 @@ impl Schedule {
             written_bytes: 0,
             written_before: 0,
             last_recovered,
+            creating: None,
             has_failed: false,
         }
     }
@@ -54,8 +57,9 @@ impl Schedule {
         self.applied_bytes += bytes;
     }
 
-    /// Records that the node has taken a snapshot, which the store still has to write.
-    pub(super) const fn frozen(&mut self) {
+    /// Records that the node has taken a snapshot through `last`, which the store still has to write.
+    pub(super) const fn frozen(&mut self, last: LogIndex) {
+        self.creating = Some(last);
         self.unsaved_bytes += self.applied_bytes;
         self.reset_growth();
     }
@@ -76,9 +80,20 @@ impl Schedule {
         (self.snapshot_bytes, self.saving_bytes, self.has_failed) = (bytes, 0, false);
     }
 
-    /// Records that the store could not write a snapshot.
-    pub(super) const fn failed(&mut self) {
+    /// Records that the store has stopped writing this node's snapshot through `last`.
+    pub(super) fn finished(&mut self, last: LogIndex) {
+        self.creating.take_if(|newest| *newest == last);
+    }
+
+    /// Records that the store could not write this node's snapshot through `last`.
+    pub(super) fn failed(&mut self, last: LogIndex) {
+        self.finished(last);
         self.has_failed = true;
+    }
+
+    /// The last entry of the newest snapshot that the store still has to write.
+    pub(super) const fn creating(&self) -> Option<LogIndex> {
+        self.creating
     }
 
     /// Whether a peer should wait for a new snapshot instead of receiving the newest one. False after a failed
@@ -93,10 +108,11 @@ impl Schedule {
     }
 
     /// If the next `bytes` of entries after `applied` make a snapshot due, returns the first index at which
-    /// the node can take that snapshot.
+    /// the node can take that snapshot. Returns `None` while the store still has to write a snapshot.
     pub(super) fn next_stop(&self, applied: LogIndex, bytes: u64) -> Option<LogIndex> {
         let alignment = self.policy.alignment.max(1);
-        self.has_grown(applied, bytes).then(|| LogIndex((applied.0 / alignment + 1) * alignment))
+        (self.creating.is_none() && self.has_grown(applied, bytes))
+            .then(|| LogIndex((applied.0 / alignment + 1) * alignment))
     }
 
     /// The bytes of entries that make the next snapshot due.
@@ -143,7 +159,7 @@ mod tests {
         assert_eq!(first_due(&recovered(199)), None);
         let mut schedule = recovered(200);
         assert_eq!(first_due(&schedule), Some(20));
-        schedule.frozen();
+        schedule.frozen(LogIndex(20));
         assert_eq!(first_due(&schedule), None);
     }
 

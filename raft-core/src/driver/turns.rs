@@ -16,7 +16,8 @@ use crate::types::NodeId;
 /// The metadata and the frozen state of a snapshot that is not written yet.
 type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 
-/// Decides when this node starts to write a snapshot to disk. The store gets one snapshot at a time.
+/// Decides when this node starts to write a snapshot to disk. A snapshot waits until the store has written the
+/// previous one. But before the driver publishes a leader's snapshot, it starts the waiting one at once.
 #[derive(Default)]
 pub(super) struct Turns {
     waiting: Option<Frozen>,

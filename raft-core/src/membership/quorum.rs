@@ -45,6 +45,11 @@ impl Quorum {
         all
     }
 
+    /// Whether the voters for which `holds` returns true form a quorum.
+    pub fn agrees(&self, mut holds: impl FnMut(NodeId) -> bool) -> bool {
+        self.vote(|voter| Some(holds(voter))) == VoteResult::Won
+    }
+
     /// Returns the highest `x` such that a quorum of voters has a value of at least `x`. `value` returns the
     /// value of one voter.
     ///

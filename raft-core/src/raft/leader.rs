@@ -20,7 +20,6 @@ pub(super) mod transfer;
 
 use crate::block::{BlockBuilder, EntryKind};
 use crate::error::{ProposeError, ReadError};
-use crate::membership::quorum::VoteResult;
 use crate::raft::leader::admission::Admission;
 use crate::raft::leader::progress::{Peers, Progress, ProgressState};
 use crate::raft::leader::renewal::Renewal;
@@ -207,8 +206,7 @@ impl Leader {
         let Some(members) = server.configuration() else { return false };
         let answers = |id| self.progress.get(id).map_or(id == server.id, |peer| peer.is_heard(server));
         let is_full = |id| self.progress.get(id).map_or(server.disk_is_full, |peer| peer.disk_is_full);
-        members.quorum().vote(|id| Some(answers(id))) == VoteResult::Won
-            && members.quorum().vote(|id| Some(answers(id) && !is_full(id))) != VoteResult::Won
+        members.quorum().agrees(answers) && !members.quorum().agrees(|id| answers(id) && !is_full(id))
     }
 
     /// Sends heartbeats and commit indexes that are due. Returns false if the leader has lost its quorum and

@@ -137,6 +137,32 @@ fn a_member_waits_one_election_timeout_for_the_commit_of_the_request() {
     assert_eq!((cluster.node(1).applied(), cluster.node(3).applied()), (5, 5));
 }
 
+#[test]
+fn the_next_leader_sends_the_requested_snapshot() {
+    let mut cluster = cluster_with_entries_after_the_snapshot(2_000);
+    cluster.node(1).snapshots_stall = true;
+    cluster.heal();
+    cluster.heartbeats(1, 2);
+    assert_eq!(snapshots(&mut cluster), [3, 5, 0]);
+    cluster.elect(2);
+    cluster.heartbeats(2, 4);
+    assert_eq!((snapshots(&mut cluster), cluster.node(3).applied()), ([3, 5, 5], 6), "6 is the no-op");
+}
+
+#[test]
+fn a_member_that_restarts_before_it_has_written_the_requested_snapshot_takes_it_again() {
+    let mut cluster = cluster_with_entries_after_the_snapshot(2_000);
+    cluster.node(2).snapshots_stall = true;
+    cluster.heal();
+    cluster.heartbeats(1, 4);
+    cluster.node(1).proposes("after");
+    cluster.heartbeats(1, 2);
+    assert_eq!(snapshots(&mut cluster), [5, 3, 5]);
+    cluster.restart(2);
+    cluster.heartbeats(1, 4);
+    assert_eq!((snapshots(&mut cluster), cluster.node(2).applied()), ([5; 3], 6));
+}
+
 // The following tests have no driver, so a node takes a snapshot only when the test says so.
 
 /// The last `absent` of five nodes are cut off. The snapshots of the others end at entry 3, and are outdated.
@@ -230,4 +256,15 @@ fn full_disks_prevent_the_request() {
         net.heartbeats(1, 1);
         assert_eq!(last_and_offers(&mut net, 1), expected);
     }
+}
+
+/// The leader cannot write the requested snapshot on a full disk.
+#[test]
+fn the_wait_ends_when_the_disk_of_the_leader_is_full() {
+    let mut net = net_without(1);
+    net.heal();
+    net.heartbeats(1, 2);
+    assert_eq!(last_and_offers(&mut net, 1), (4, vec![]));
+    net.node(1).step(Input::DiskFull(true));
+    assert_eq!(last_and_offers(&mut net, 1), (4, vec![5]));
 }

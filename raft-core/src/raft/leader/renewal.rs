@@ -8,7 +8,6 @@
 //! The quorum may need the peer to commit the request, and the leader may need the peer to repair its log.
 
 use crate::block::EntryKind;
-use crate::membership::quorum::VoteResult;
 use crate::raft::leader::Leader;
 use crate::raft::leader::progress::{Progress, ProgressState};
 use crate::raft::server::Server;
@@ -69,10 +68,10 @@ impl Leader {
         let replicates = |peer: &Progress| {
             peer.is_heard(server) && !lacks_entries(server, peer) && !peer.has_hole && !peer.disk_is_full
         };
-        let counts = |id| Some(self.progress.get(id).map_or(id == server.id, replicates));
+        let counts = |id| self.progress.get(id).map_or(id == server.id, replicates);
         server.snapshot_is_outdated
             && !server.disk_is_full
-            && server.configuration().is_some_and(|members| members.quorum().vote(counts) == VoteResult::Won)
+            && server.configuration().is_some_and(|members| members.quorum().agrees(counts))
     }
 }
 
@@ -92,5 +91,6 @@ fn lacks_entries(server: &Server, peer: &Progress) -> bool {
 
 /// Whether the peer receives or installs a snapshot. False during the pause after a failed transfer.
 fn is_receiving(peer: &Progress) -> bool {
-    matches!(peer.state, ProgressState::Snapshot { retry_at, .. } if retry_at == Time::MAX || peer.failed_snapshots == 0)
+    let ProgressState::Snapshot { retry_at, .. } = peer.state else { return false };
+    retry_at == Time::MAX || peer.failed_snapshots == 0
 }

@@ -10,7 +10,6 @@
 //! proposals again.
 
 use crate::error::TransferError;
-use crate::membership::quorum::VoteResult;
 use crate::raft::leader::Leader;
 use crate::raft::leader::progress::Progress;
 use crate::raft::message::{HeartbeatResponse, Message, TimeoutNow};
@@ -88,7 +87,7 @@ impl Leader {
         };
         // The successor counts votes according to the newest configuration in its own log.
         let (_, members) = server.history.at(last.index);
-        members.is_some_and(|members| members.quorum().vote(|id| Some(votes(id))) == VoteResult::Won)
+        members.is_some_and(|members| members.quorum().agrees(votes))
     }
 
     /// Records the state that a peer reports with a heartbeat response. If the peer is the successor, this
