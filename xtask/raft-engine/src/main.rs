@@ -12,9 +12,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use raft::eraftpb::Entry;
+use raft_core::EntryId;
 use raft_core::block::{BlockBuilder, EntryKind};
 use raft_core::fs::StdFs;
-use raft_core::EntryId;
 use raft_core::storage::{LogEvent, LogStore, Sink, Write};
 use raft_core::{LogIndex, NodeId, Term, WriteId};
 use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
@@ -44,9 +44,7 @@ impl MessageExt for Entries {
     }
 }
 
-/// Benchmarks raft-engine. Its writes block the calling thread, so the benchmark uses `in_flight` threads,
-/// each with its own Raft group.
-fn engine(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
+fn new_engine(folder: &Path) -> Engine {
     let dir = folder.to_str().expect("a UTF-8 path").to_owned();
     let config = Config {
         dir,
@@ -54,28 +52,59 @@ fn engine(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
         purge_threshold: ReadableSize::mb(256),
         ..Config::default()
     };
-    let engine = Engine::open(config).expect("a new folder");
-    let mut written = vec![0; in_flight as usize];
+    Engine::open(config).expect("a new folder")
+}
+
+fn write(engine: &Engine, batch: &mut LogBatch, group: u64, index: u64, payload: &[u8]) {
+    let entry = Entry { index, data: payload.to_vec().into(), ..Entry::default() };
+    batch.add_entries::<Entries>(group, &[entry]).expect("a small batch");
+    engine.write(batch, true).expect("a disk that works");
+    if index.is_multiple_of(KEPT) {
+        engine.compact_to(group, index - KEPT);
+    }
+}
+
+/// Benchmarks raft-engine. Its writes block the calling thread, so the benchmark uses `in_flight` threads,
+/// each with its own Raft group.
+fn engine(folder: &Path, payload: Vec<u8>, in_flight: u64) -> Turn {
+    let (engine, mut written) = (new_engine(folder), vec![0; in_flight as usize]);
     Box::new(move |end| {
-        let write = |group: u64, index: &mut u64| {
+        let write_all = |group: u64, index: &mut u64| {
             let mut batch = LogBatch::default();
             while Instant::now() < end {
                 *index += 1;
-                let entry = Entry { index: *index, data: payload.clone().into(), ..Entry::default() };
-                batch.add_entries::<Entries>(group, &[entry]).expect("a small batch");
-                engine.write(&mut batch, true).expect("a disk that works");
-                if index.is_multiple_of(KEPT) {
-                    engine.compact_to(group, *index - KEPT);
-                }
+                write(&engine, &mut batch, group, *index, &payload);
             }
         };
         thread::scope(|scope| {
             for (group, index) in (1..).zip(&mut written) {
-                scope.spawn(move || write(group, index));
+                scope.spawn(move || write_all(group, index));
             }
         });
         engine.purge_expired_files().expect("a disk that works");
         written.iter().sum()
+    })
+}
+
+/// Benchmarks raft-engine on a background thread, with one write in flight. A node needs such a thread if it
+/// must not block on its disk.
+fn threaded_engine(folder: &Path, payload: Vec<u8>) -> Turn {
+    let (engine, mut written) = (Arc::new(new_engine(folder)), 0);
+    let ((submit, submitted), (report, reports), shared) = (channel(), channel(), Arc::clone(&engine));
+    thread::spawn(move || {
+        let mut batch = LogBatch::default();
+        for index in submitted {
+            write(&shared, &mut batch, 1, index, &payload);
+            report.send(index).expect("the caller waits");
+        }
+    });
+    Box::new(move |end| {
+        while Instant::now() < end {
+            submit.send(written + 1).expect("the thread runs");
+            written = reports.recv().expect("the thread runs");
+        }
+        engine.purge_expired_files().expect("a disk that works");
+        written
     })
 }
 
@@ -172,6 +201,7 @@ fn compare(in_flight: u64, bytes: usize) {
     ];
     if in_flight == 1 {
         logs.push(Contender::new("SegmentedLog", stepped(&folder("stepped"), payload())));
+        logs.push(Contender::new("raft-engine on a thread", threaded_engine(&folder("behind"), payload())));
     }
     for log in &mut logs {
         (0..WARM_UP).for_each(|_| _ = log.run());
@@ -185,7 +215,7 @@ fn compare(in_flight: u64, bytes: usize) {
     }
     for Contender { name, rates, .. } in &logs {
         let ratio = median(std::array::from_fn(|round| rates[round] / logs[0].rates[round]));
-        println!("{in_flight:>2} in flight, {bytes:>4} B  {name:<12} {:>7.0}/s  {ratio:.2}x", median(*rates));
+        println!("{in_flight:>2} in flight, {bytes:>4} B  {name:<23} {:>7.0}/s  {ratio:.2}x", median(*rates));
     }
 }
 
