@@ -42,6 +42,7 @@ mod watching;
 use std::collections::VecDeque;
 use std::io;
 
+use arrayvec::ArrayVec;
 use bytes::Bytes;
 use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
@@ -50,8 +51,9 @@ use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
+use keys::Version;
+use keys::prefetch::AT_ONCE;
 pub use keys::{Lease, LeaseList};
-use keys::{Version, prefetch};
 pub use query::{Found, Page};
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
@@ -319,8 +321,13 @@ impl StateMachine for Store {
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         let before = self.state.keys.revision();
-        let entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
-        for group in prefetch::groups(entries) {
+        let mut entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
+        // A group has several KiB, so the loop refills it in place.
+        let mut group = ArrayVec::<_, AT_ONCE>::new();
+        while let Some(first) = entries.next() {
+            group.clear();
+            group.push(first);
+            group.extend(entries.by_ref().take(AT_ONCE - 1));
             if group.len() > 1 {
                 self.state.keys.prefetch(group.iter().filter_map(|(_, parsed)| key_of_put(parsed.as_ref()?)));
             }
