@@ -85,7 +85,7 @@ pub(crate) fn status(command: &mut Command) -> Result<ExitCode> {
 
 /// Formats a command as a shell line: its environment variables (except the one for cargo's target folder),
 /// the program and the arguments.
-fn typed(command: &Command) -> String {
+pub(crate) fn typed(command: &Command) -> String {
     let mut words = Vec::new();
     for (name, value) in command.get_envs() {
         if let Some(value) = value

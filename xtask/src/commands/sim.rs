@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Output};
 
 use anyhow::{Context, Result};
 
@@ -25,19 +25,31 @@ pub(crate) struct Args {
 impl Args {
     /// Arguments that run the default seeds, all of which must pass. Together, the seeds must reach every
     /// coverage mark (a rare situation that the simulator counts).
-    pub(crate) fn slice() -> Self {
+    fn slice() -> Self {
         Self { arguments: ["--report", "--require-marks"].map(OsString::from).to_vec() }
-    }
-
-    /// Seeds that must pass with the real log and snapshot stores.
-    pub(crate) fn real_log_slice() -> Self {
-        Self { arguments: ["--real-log", "--seeds", REAL_LOG_SEEDS].map(OsString::from).to_vec() }
     }
 }
 
-/// Runs the simulator that `cargo xtask test` has built. That build runs as fast as a release build.
-pub(crate) fn simulate_tested(programs: &Path, args: &Args) -> Result<ExitCode> {
-    command::status(Command::new(programs.join("examples/sim")).args(&args.arguments))
+/// Runs the seeds that every change must pass: first with the simulated stores, then with the real ones. Uses
+/// the simulator that `cargo xtask test` has built, which is as fast as a release build. Returns the output, and
+/// whether all seeds have passed.
+///
+/// The simulator has the lowest priority, so it can use the time in which other tests wait.
+pub(crate) fn simulate_tested(programs: &Path) -> Result<(String, bool)> {
+    let real_log = ["--real-log", "--seeds", REAL_LOG_SEEDS].map(OsString::from).to_vec();
+    let mut text = String::new();
+    for arguments in [Args::slice().arguments, real_log] {
+        let mut sim = Command::new("nice");
+        sim.args(["-n", "19"]).arg(programs.join("examples/sim")).args(arguments);
+        let line = command::typed(&sim);
+        let Output { status, stdout, stderr } =
+            sim.output().with_context(|| format!("cannot start `{line}`"))?;
+        text += &format!("$ {line}\n{}", String::from_utf8_lossy(&[stdout, stderr].concat()));
+        if !status.success() {
+            return Ok((format!("{text}`{line}` failed: {status}\n"), false));
+        }
+    }
+    Ok((text, true))
 }
 
 /// Runs the simulator. Without arguments, it runs the seeds that every change must pass.

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, ExitCode, Stdio};
+use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
@@ -60,17 +61,22 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if args.packages.is_empty() && package::is_possible() {
         test.env("KVD_PACKAGE", package::build(&bin_dir, "none")?);
     }
-    let (count, success) = counted(&mut test)?;
-    let tested = Instant::now();
-    let simulated = !args.covers_simulation()
-        || sim::simulate_tested(&bin_dir, &sim::Args::slice())? == ExitCode::SUCCESS
-            && sim::simulate_tested(&bin_dir, &sim::Args::real_log_slice())? == ExitCode::SUCCESS
-            && bugs::run(&bugs::Args::all())? == ExitCode::SUCCESS;
+    let (tests, simulation) = thread::scope(|scope| {
+        let simulation = args.covers_simulation().then(|| scope.spawn(|| sim::simulate_tested(&bin_dir)));
+        (counted(&mut test), simulation.map(|thread| thread.join().expect("the thread does not panic")))
+    });
+    let (count, success) = tests?;
+    let simulated = match simulation.transpose()? {
+        Some((output, has_passed)) => {
+            print!("{output}");
+            has_passed && bugs::run(&bugs::Args::all())? == ExitCode::SUCCESS
+        }
+        None => true,
+    };
     eprintln!(
-        "built in {:.0} s, tested in {:.0} s, simulated in {:.0} s",
+        "built in {:.0} s, tested in {:.0} s",
         (built - begin).as_secs_f64(),
-        (tested - built).as_secs_f64(),
-        tested.elapsed().as_secs_f64()
+        built.elapsed().as_secs_f64()
     );
     if !simulated {
         println!("the simulation failed: see the output above");
