@@ -157,6 +157,6 @@ impl Client {
     }
 
     fn trial(&self) -> Trial {
-        Trial::within(Limit::of(self.deadline))
+        Trial::new(Limit::of(self.deadline), self.cluster.options().attempt_timeout)
     }
 }

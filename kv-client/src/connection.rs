@@ -80,14 +80,14 @@ struct Answered {
 #[derive(Debug)]
 pub(crate) struct Failed {
     /// Whether the node may have performed the request. If this is false, the node never performs it.
-    pub(crate) sent: bool,
+    pub(crate) may_be_applied: bool,
     pub(crate) problem: Problem,
 }
 
 impl Failed {
     /// Creates the error for a request that was never sent.
     pub(crate) const fn unsent(problem: Problem) -> Self {
-        Self { sent: false, problem }
+        Self { may_be_applied: false, problem }
     }
 }
 
@@ -146,9 +146,9 @@ impl Connection {
         // The driver answers each call that it has received. The channel closes without an answer
         // only when the runtime is shut down.
         let Answered { reply: Reply { result, revision, term, index, .. }, tail } =
-            ended.await.unwrap_or(Err(Failed { sent: true, problem: Problem::Closed }))?;
+            ended.await.unwrap_or(Err(Failed { may_be_applied: true, problem: Problem::Closed }))?;
         let answer = result.map_err(|refusal| Failed {
-            sent: refusal.may_be_applied(),
+            may_be_applied: refusal.may_be_applied(),
             problem: Problem::Refused(refusal),
         })?;
         Ok(Response { value: (answer, tail), revision, term, index })

@@ -41,11 +41,10 @@ impl Client {
         tail: &Bytes,
         view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
-        let mut attempt_timeout = self.cluster.options().attempt_timeout;
         loop {
-            let (mut attempt, connection) = match self.known_node(trial, attempt_timeout) {
+            let (mut attempt, connection) = match self.known_node(trial) {
                 Some(known) => known,
-                None => Box::pin(self.search(trial, body, &mut attempt_timeout)).await?,
+                None => Box::pin(self.search(trial, body)).await?,
             };
             if self.stays(trial) {
                 attempt.limit = trial.limit;
@@ -69,19 +68,16 @@ impl Client {
                 connection.check_login(&failed);
             }
             drop(connection);
-            Box::pin(self.prepare_retry(trial, body, &attempt, failed, &mut attempt_timeout)).await?;
+            Box::pin(self.prepare_retry(trial, body, &attempt, failed)).await?;
         }
     }
 
     /// Starts an attempt at the node that serves the client's requests, if its connection is open.
-    fn known_node(&self, trial: &mut Trial, attempt_timeout: Duration) -> Option<(Attempt, Arc<Connection>)> {
+    fn known_node(&self, trial: &mut Trial) -> Option<(Attempt, Arc<Connection>)> {
         let began = Instant::now();
         let (node, connection) =
             self.cluster.serving(&mut trial.round).filter(|_| began < trial.limit.ends_at)?;
-        Some((
-            Attempt { node, is_known: true, limit: trial.attempt(began, attempt_timeout), began },
-            connection,
-        ))
+        Some((Attempt { node, is_known: true, limit: trial.attempt(began), began }, connection))
     }
 
     /// Handles a failed attempt. Returns the error of the call if the client must not try again.
@@ -90,11 +86,10 @@ impl Client {
         trial: &mut Trial,
         body: &Body,
         Attempt { node, is_known, limit, began }: &Attempt,
-        Failed { sent, problem }: Failed,
-        attempt_timeout: &mut Duration,
+        Failed { may_be_applied, problem }: Failed,
     ) -> Result<(), Error> {
         let is_write = trial.is_write(body);
-        trial.maybe_applied |= is_write && sent;
+        trial.maybe_applied |= is_write && may_be_applied;
         let failure = node.failure(problem);
         if trial.user.is_none() && self.cluster.logs_in_again(&failure.problem, &mut trial.has_logged_in) {
             return Ok(());
@@ -112,24 +107,19 @@ impl Client {
         }
         // A retry restarts a read from scratch. The timeout doubles after a slow attempt, because a slow
         // read would otherwise time out on every attempt.
-        if !is_write && began.elapsed() >= *attempt_timeout / 2 {
-            *attempt_timeout = attempt_timeout.saturating_mul(2);
+        if !is_write && began.elapsed() >= trial.attempt_timeout / 2 {
+            trial.attempt_timeout = trial.attempt_timeout.saturating_mul(2);
         }
         self.turn(trial, node, failure, *is_known).await;
         Ok(())
     }
 
     /// Chooses the node for the next attempt, and connects to it. A failure to connect is a failed attempt.
-    async fn search(
-        &self,
-        trial: &mut Trial,
-        body: &Body,
-        attempt_timeout: &mut Duration,
-    ) -> Result<(Attempt, Arc<Connection>), Error> {
+    async fn search(&self, trial: &mut Trial, body: &Body) -> Result<(Attempt, Arc<Connection>), Error> {
         loop {
             let choice = self.cluster.choose(&mut trial.round, trial.limit).await;
             let (node, is_known) = choice.ok_or_else(|| self.overdue(trial))?;
-            let limit = trial.attempt(Instant::now(), *attempt_timeout);
+            let limit = trial.attempt(Instant::now());
             let connected = tokio::select! {
                 biased;
                 connected = self.connect(&node, limit) => connected,
@@ -146,7 +136,7 @@ impl Client {
             let attempt = Attempt { node, is_known, limit, began: Instant::now() };
             match connected {
                 Ok(connection) => return Ok((attempt, connection)),
-                Err(failed) => self.prepare_retry(trial, body, &attempt, failed, attempt_timeout).await?,
+                Err(failed) => self.prepare_retry(trial, body, &attempt, failed).await?,
             }
         }
     }

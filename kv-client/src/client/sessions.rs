@@ -88,7 +88,7 @@ impl Client {
         }
         loop {
             // Most writes can begin without waiting. The future of `begin_write` is boxed, so that it does
-            // not enlarge the future of every write.
+            // not enlarge the future of every write. The separate binding keeps its temporaries out of that future.
             let begun = self.sessions.open()?.and_then(Session::try_begin);
             let write = match begun {
                 Some(write) => write,
@@ -131,7 +131,8 @@ impl Client {
         }
         // The caller's write has not been sent yet. So the error is always "not applied", even if the outcome
         // of the `OpenSession` command is unknown.
-        let opened = self.open_session(Trial::within(write.limit)).await.map_err(|error| match error {
+        let trial = Trial::new(write.limit, write.attempt_timeout);
+        let opened = self.open_session(trial).await.map_err(|error| match error {
             Error::NotApplied(cause) | Error::Unknown(cause) => write.fail(cause),
             other => other,
         })?;

@@ -23,6 +23,8 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) struct Trial {
     pub(super) limit: Limit,
+    /// The time limit of the next attempt.
+    pub(super) attempt_timeout: Duration,
     /// The user on whose behalf a node forwards the request. `None` for the client's own requests.
     pub(super) user: Option<UserId>,
     /// The state of the search for a node that serves this call.
@@ -44,10 +46,10 @@ pub(super) struct Trial {
 }
 
 impl Trial {
-    /// Creates a call with this time limit.
-    pub(super) fn within(limit: Limit) -> Self {
+    pub(super) fn new(limit: Limit, attempt_timeout: Duration) -> Self {
         Self {
             limit,
+            attempt_timeout,
             user: None,
             round: Round::default(),
             once: false,
@@ -67,8 +69,8 @@ impl Trial {
 
     /// Returns the time limit of an attempt that starts at `now`. The attempt ends no later than
     /// the call.
-    pub(super) fn attempt(&self, now: Instant, timeout: Duration) -> Limit {
-        let attempt = Limit::starting_at(now, timeout);
+    pub(super) fn attempt(&self, now: Instant) -> Limit {
+        let attempt = Limit::starting_at(now, self.attempt_timeout);
         if attempt.ends_at < self.limit.ends_at { attempt } else { self.limit }
     }
 

@@ -176,7 +176,7 @@ impl Driver {
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("plain data written to memory cannot fail");
         if let Err(too_long) = self.out.push(&self.head, [&tail]) {
-            return caller.end(Err(Failed { sent: false, problem: Problem::TooLong(too_long) }));
+            return caller.end(Err(Failed::unsent(Problem::TooLong(too_long))));
         }
         self.unflushed = true;
         self.sent.insert(self.next_id, caller);
@@ -262,18 +262,18 @@ impl Driver {
             queued.push_back(call);
         }
         for call in queued {
-            call.caller.end(Err(Failed { sent: false, problem: problem.clone() }));
+            call.caller.end(Err(Failed::unsent(problem.clone())));
         }
         for (_, caller) in self.sent.drain() {
-            caller.end(Err(Failed { sent: true, problem: problem.clone() }));
+            caller.end(Err(Failed { may_be_applied: true, problem: problem.clone() }));
         }
     }
 }
 
 impl Caller {
-    fn give_up(self, sent: bool) {
+    fn give_up(self, may_be_applied: bool) {
         let problem = Problem::NoReply(self.limit.length);
-        self.end(Err(Failed { sent, problem }));
+        self.end(Err(Failed { may_be_applied, problem }));
     }
 
     fn end(self, end: Result<Answered, Failed>) {
