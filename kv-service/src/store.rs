@@ -42,7 +42,6 @@ mod watching;
 use std::collections::VecDeque;
 use std::io;
 
-use arrayvec::ArrayVec;
 use bytes::Bytes;
 use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
@@ -51,9 +50,8 @@ use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
-use keys::Version;
-use keys::prefetch::AT_ONCE;
 pub use keys::{Lease, LeaseList};
+use keys::{Version, prefetch};
 pub use query::{Found, Page};
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
@@ -321,20 +319,16 @@ impl StateMachine for Store {
 
     fn apply(&mut self, batch: &[Block], replies: &mut Vec<Applied>) -> Result<(), ApplyError> {
         let before = self.state.keys.revision();
-        let mut entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
-        // A group has several KiB, so the loop refills it in place.
-        let mut group = ArrayVec::<_, AT_ONCE>::new();
-        while let Some(first) = entries.next() {
-            group.clear();
-            group.push(first);
-            group.extend(entries.by_ref().take(AT_ONCE - 1));
+        let entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
+        prefetch::in_groups(entries, |group| -> Result<(), StoreError> {
             if group.len() > 1 {
                 self.state.keys.prefetch(group.iter().filter_map(|(_, parsed)| key_of_put(parsed.as_ref()?)));
             }
-            for (id, parsed) in &group {
+            for (id, parsed) in group {
                 replies.push(self.apply_entry(*id, parsed.as_ref())?);
             }
-        }
+            Ok(())
+        })?;
         self.state.keys.release(before);
         Ok(())
     }

@@ -66,17 +66,18 @@ impl SnapshotView for View {
 fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
     let (mut base, mut changes) = (0, 0);
     let is_before_history = |version: &&Version| version.revision() <= keys.oldest_revision();
-    for mut versions in prefetch::groups(keys.current()) {
-        prefetch::metadata(versions.iter().copied());
-        versions.retain(|version| is_before_history(version));
-        prefetch::values(versions.iter().copied());
+    prefetch::in_groups(keys.current(), |group| -> io::Result<()> {
+        prefetch::metadata(group.iter().copied());
+        let versions = group.iter().copied().filter(is_before_history);
+        prefetch::values(versions.clone());
         for version in versions {
             record::write_pair(out, record::KEY, &version.pair())?;
             base += 1;
         }
-    }
+        Ok(())
+    })?;
     let history = keys.history().map(|change| (change.old_since(keys.oldest_revision()), &change.new));
-    for group in prefetch::groups(history) {
+    prefetch::in_groups(history, |group| -> io::Result<()> {
         prefetch::values(group.iter().flat_map(|&(old, new)| old.into_iter().chain([new])));
         for (old, new) in group {
             if let Some(old) = old {
@@ -89,7 +90,8 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
             }
             changes += 1;
         }
-    }
+        Ok(())
+    })?;
     Ok((base, changes))
 }
 

@@ -142,7 +142,7 @@ impl Changes {
         let revisions = positions.clone().filter_map(|position| self.get(position)?.recent_previous());
         self.ends.prefetch(revisions, |end| end.position);
         let previous: ArrayVec<_, AT_ONCE> =
-            positions.filter_map(|position| Some((position, self.recent_previous(position)?))).collect();
+            positions.filter_map(|position| Some((position, self.previous_position(position)?))).collect();
         let skipped = |change: &Option<Change>| change.as_ref().map_or(0, |change| change.skipped);
         self.changes.prefetch(previous.iter().map(|(_, at)| *at), skipped);
         self.changes.prefetch(previous.iter().filter_map(|(_, at)| Some(self.get(*at)?.earlier)), skipped);
@@ -156,7 +156,7 @@ impl Changes {
 
     /// Returns the position of the previous change of the key that changed at `position`, or [`NOWHERE`] if
     /// no such change is readable. Returns `None` if the gap is above [`LONGEST_LINKED_GAP`].
-    fn recent_previous(&self, position: u64) -> Option<u64> {
+    fn previous_position(&self, position: u64) -> Option<u64> {
         let change = self.get(position)?;
         Some(self.position(change.recent_previous()?, change.new.key()))
     }

@@ -6,14 +6,13 @@
 //! for many keys in one short loop, which lets the processor overlap their misses.
 
 use std::hint::black_box;
-use std::iter;
 
 use arrayvec::ArrayVec;
 
 use super::{Keys, Version};
 
 /// The maximum number of keys in one prefetch. Their data fits into the first-level cache.
-pub(in crate::store) const AT_ONCE: usize = 32;
+pub(super) const AT_ONCE: usize = 32;
 
 /// The number of bytes in a cache line.
 const LINE_BYTES: usize = 64;
@@ -26,13 +25,21 @@ pub(super) fn load(numbers: impl Iterator<Item = u64>) {
     black_box(numbers.fold(0, |all, number| all | number));
 }
 
-/// Splits the items into groups of at most [`AT_ONCE`].
-pub(in crate::store) fn groups<T>(
+/// Passes the items to `visit` in groups of at most [`AT_ONCE`]. Stops at the first error.
+pub(in crate::store) fn in_groups<T, E>(
     items: impl Iterator<Item = T>,
-) -> impl Iterator<Item = ArrayVec<T, AT_ONCE>> {
-    let mut items = items.fuse();
-    iter::repeat_with(move || items.by_ref().take(AT_ONCE).collect::<ArrayVec<_, _>>())
-        .take_while(|group| !group.is_empty())
+    mut visit: impl FnMut(&[T]) -> Result<(), E>,
+) -> Result<(), E> {
+    // A group can have several KiB, so the loop refills it in place.
+    let mut group = ArrayVec::<_, AT_ONCE>::new();
+    for item in items {
+        group.push(item);
+        if group.is_full() {
+            visit(&group)?;
+            group.clear();
+        }
+    }
+    if group.is_empty() { Ok(()) } else { visit(&group) }
 }
 
 /// Loads the metadata of the versions.

@@ -18,9 +18,12 @@ use super::prefetch::{self, AT_ONCE};
 use super::version::Version;
 use slots::{Keyed, Slots, WIDTH};
 
-/// The tree merges two neighbours that have at most this number of items together. The number is
-/// less than [`WIDTH`], so that the next insertion does not split the node again.
-const MERGED: usize = WIDTH * 3 / 4;
+/// A node is *small* if it has at most this number of items.
+const SMALL: usize = WIDTH * 3 / 4;
+
+/// A full node fills its small neighbour to this number of items. The number is less than [`WIDTH`], so that
+/// the next insertion does not split the neighbour.
+const FILLED: usize = WIDTH - 2;
 
 /// The lower and the upper bound of a range of keys.
 pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -104,7 +107,8 @@ impl Tree {
     ) -> (Option<Version>, Version) {
         let (old, new) = self.root.set(key, create);
         self.len += usize::from(old.is_none());
-        if let Some(right) = self.root.split_if_full() {
+        if self.root.is_full() {
+            let right = self.root.split_off(WIDTH / 2);
             self.root = Node::Branch(Arc::new(Slots::new([Child::new(self.root.clone()), right])));
         }
         (old, new)
@@ -173,6 +177,10 @@ impl Node {
         }
     }
 
+    fn is_full(&self) -> bool {
+        self.width() == WIDTH
+    }
+
     /// See [`Slots::touch`].
     fn touch(&self) -> usize {
         match self {
@@ -208,7 +216,7 @@ impl Node {
         }
     }
 
-    /// See [`Tree::set`]. The caller splits this node if it is full afterwards.
+    /// See [`Tree::set`]. The caller makes room in this node if it is full afterwards.
     fn set(
         &mut self,
         key: &[u8],
@@ -242,9 +250,8 @@ impl Node {
                 let child = &mut children[at];
                 let (old, new) = child.node.set(key, create);
                 child.len += usize::from(old.is_none());
-                if let Some(right) = child.node.split_if_full() {
-                    child.len -= right.len;
-                    children.insert(at + 1, right);
+                if child.node.is_full() {
+                    children.make_room_in(at);
                 }
                 (old, new)
             }
@@ -266,21 +273,19 @@ impl Node {
                 if children[at].len == 0 {
                     children.remove(at);
                 } else {
-                    children.merge_into_previous(at + 1);
+                    children.merge_if_small(at + 1);
                 }
-                children.merge_into_previous(at);
+                children.merge_if_small(at);
                 Some(removed)
             }
         }
     }
 
-    /// If this node is full, returns the second half of its items as a new node.
-    fn split_if_full(&mut self) -> Option<Child> {
-        (self.width() == WIDTH).then(|| {
-            Child::new(match self {
-                Self::Leaf(versions) => Self::Leaf(Arc::new(Arc::make_mut(versions).split())),
-                Self::Branch(children) => Self::Branch(Arc::new(Arc::make_mut(children).split())),
-            })
+    /// Moves the items from the position `at` on to a new node.
+    fn split_off(&mut self, at: usize) -> Child {
+        Child::new(match self {
+            Self::Leaf(versions) => Self::Leaf(Arc::new(Arc::make_mut(versions).split_off(at))),
+            Self::Branch(children) => Self::Branch(Arc::new(Arc::make_mut(children).split_off(at))),
         })
     }
 }
@@ -291,11 +296,29 @@ impl Slots<Child> {
         self.search(key).map_or_else(|next| next.checked_sub(1), Some)
     }
 
-    /// Merges the child at this position into the previous child, if both exist and are small.
-    fn merge_into_previous(&mut self, at: usize) {
-        if at == 0 || at >= self.len() || self[at - 1].node.width() + self[at].node.width() > MERGED {
-            return;
+    /// Makes room in the full child at this position. Moves its first items to the previous child if that
+    /// child is small, and otherwise splits it in half.
+    ///
+    /// With splits alone, keys that arrive in ascending order would leave all nodes half empty. A snapshot
+    /// restores its keys in that order.
+    fn make_room_in(&mut self, at: usize) {
+        let previous = self[..at].last().map(|child| child.node.width()).filter(|width| *width <= SMALL);
+        let right = self[at].node.split_off(previous.map_or(WIDTH / 2, |width| FILLED - width));
+        self[at].len -= right.len;
+        self.insert(at + 1, right);
+        if previous.is_some() {
+            self.merge_into_previous(at);
         }
+    }
+
+    /// Merges the child at this position into the previous child, if both exist and the result is small.
+    fn merge_if_small(&mut self, at: usize) {
+        if (1..self.len()).contains(&at) && self[at - 1].node.width() + self[at].node.width() <= SMALL {
+            self.merge_into_previous(at);
+        }
+    }
+
+    fn merge_into_previous(&mut self, at: usize) {
         let right = self.remove(at);
         let left = &mut self[at - 1];
         left.len += right.len;

@@ -85,9 +85,9 @@ impl<T: Keyed> Slots<T> {
         self.items.remove(at)
     }
 
-    /// Moves the second half of the items to a new node.
-    pub(super) fn split(&mut self) -> Self {
-        let right = Self::new(self.items.drain(self.len() / 2..));
+    /// Moves the items from the position `at` on to a new node.
+    pub(super) fn split_off(&mut self, at: usize) -> Self {
+        let right = Self::new(self.items.drain(at..));
         self.compute_heads();
         right
     }

@@ -98,6 +98,22 @@ fn a_tree_merges_its_nodes_when_most_keys_are_removed() {
     assert_eq!(checked(&tree.root).0, 2);
 }
 
+fn count_leaves(node: &Node) -> usize {
+    match node {
+        Node::Leaf(_) => 1,
+        Node::Branch(children) => children.iter().map(|child| count_leaves(&child.node)).sum(),
+    }
+}
+
+#[test]
+fn ascending_keys_fill_the_nodes() {
+    let mut tree = Tree::default();
+    for key in (0..21_000_u32).map(u32::to_be_bytes) {
+        tree.set(&key, |_| Version::tombstone(&key, 1));
+    }
+    assert_eq!((checked(&tree.root).0, count_leaves(&tree.root)), (3, 21_000 / FILLED));
+}
+
 #[test]
 fn a_prefetch_finds_keys_whose_heads_differ_in_their_leaves() {
     let key = |number: u64| format!("key/{number:08}").into_bytes();
