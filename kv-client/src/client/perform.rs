@@ -94,6 +94,10 @@ impl Client {
         if trial.user.is_none() && self.cluster.logs_in_again(&failure.problem, &mut trial.has_logged_in) {
             return Ok(());
         }
+        // The search for the leader ends here, although no put succeeds while the disks are full.
+        if !is_known && matches!(failure.problem, Problem::Refused(Refusal::NoRoom)) {
+            self.cluster.serves(node, false);
+        }
         if is_final(&failure.problem) {
             return Err(trial.refused(failure));
         }

@@ -224,3 +224,15 @@ fn a_client_without_endpoints_is_an_error() {
     let none: [&str; 0] = [];
     assert_eq!(kv_client::Client::new(none, Options::default()).unwrap_err(), NoEndpoints);
 }
+
+/// Otherwise each put would wait for its own round of the search.
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_room_ends_the_search() {
+    let fake = Fake::three();
+    fake.script(|_| Action::Refuse(Refusal::NoRoom));
+    let (client, began) = (fake.client(&["n0"]), Instant::now());
+    for _ in 0..20 {
+        assert!(client.put(b"k", b"v").await.unwrap_err().is_retryable());
+    }
+    assert_eq!(began.elapsed(), Duration::ZERO);
+}
