@@ -56,7 +56,8 @@ use unreadable::Unreadable;
 /// Members with the same policy take their snapshots at the same log indexes, so their snapshot files are
 /// identical. A new leader can therefore resume sending a file that the previous leader has partly sent. The
 /// indexes can differ after a member has taken an extra snapshot: for [`Driver::trigger_snapshot`], to repair
-/// damage, or because of small writes. They are equal again after the next request of a leader.
+/// damage, or because of small writes. They also differ if a member is still writing a snapshot when the next one
+/// is due. They are equal again after the next request of a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
     /// The minimum number of bytes of entries to apply before the next snapshot is due.
@@ -209,6 +210,8 @@ pub struct Driver<L, T, S, M: StateMachine> {
     log_is_full: bool,
     /// Whether the application has reported that the disk is low on free space.
     is_low_on_room: bool,
+    /// The last entry and the size in bytes of the leader's snapshot, from a failed transfer until the next one.
+    missed_snapshot: Option<(LogIndex, u64)>,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
     peer_losses: BTreeMap<NodeId, LogIndex>,
@@ -271,6 +274,7 @@ where
             unneeded: LogIndex::ZERO,
             log_is_full: false,
             is_low_on_room: false,
+            missed_snapshot: None,
             snapshot_failure: None,
             log_damage: None,
             peer_losses: BTreeMap::new(),
@@ -371,9 +375,16 @@ where
         self.applier.schedule.snapshot_bytes()
     }
 
-    /// The expected size of the next snapshot in bytes.
+    /// The expected size of the next snapshot in bytes. If the node has failed to receive a snapshot that it
+    /// still needs, the result is at least the size of that snapshot.
     pub fn next_snapshot_bytes(&self) -> u64 {
-        self.applier.schedule.next_snapshot_bytes()
+        let missed = self.missed_snapshot.filter(|(last, _)| *last > self.applier.applied().index);
+        self.applier.schedule.next_snapshot_bytes().max(missed.map_or(0, |(_, bytes)| bytes))
+    }
+
+    /// Whether the last attempt to write a snapshot has failed.
+    pub const fn snapshot_has_failed(&self) -> bool {
+        self.applier.schedule.has_failed()
     }
 
     /// Takes a snapshot of the applied state at the next flush. If another snapshot is being written, the new

@@ -42,9 +42,10 @@ pub struct Options {
     /// peer that is at most this many entries behind the snapshot can catch up from the log. If these entries
     /// take more than `max_lag_bytes`, compaction keeps fewer.
     pub retained_entries: u64,
-    /// A leader keeps the entries that a reachable peer still needs, as long as the peer is at most this many
-    /// bytes behind. For example, while a peer installs a snapshot, the leader keeps the entries after that
-    /// snapshot. With 0, the leader may compact these entries, and the peer then needs another snapshot.
+    /// A leader keeps the entries that a reachable peer still needs, as long as the peer is less than this many
+    /// bytes behind the second-newest snapshot. For example, while a peer installs a snapshot, the leader keeps
+    /// the entries after that snapshot. With 0, the leader may compact these entries, and the peer then needs
+    /// another snapshot.
     pub max_lag_bytes: u64,
 }
 

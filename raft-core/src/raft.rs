@@ -77,12 +77,7 @@ impl Raft {
             Input::Read { ticket, proof } => self.read(ticket, proof),
             Input::Greeted(cluster_id) => self.on_greeted(cluster_id),
             Input::Durable(id) => self.on_durable(id),
-            Input::DiskFull(is_full) => {
-                self.server.disk_is_full = is_full;
-                if is_full {
-                    self.server.compact(None);
-                }
-            }
+            Input::DiskFull(is_full) => self.on_disk_full(is_full),
             Input::LogRead { id, answer } => self.on_log_read(id, answer),
             Input::Applied(index) => self.server.applying.applied(index),
             Input::Unreachable(peer) => {

@@ -53,6 +53,7 @@ where
             Effect::SendSnapshot { to, term } => self.send_snapshot(now, to, term),
             Effect::CreateSnapshot { through } => self.peer_needs = through,
             Effect::AcceptSnapshot { transfer, offer } => {
+                self.missed_snapshot = None;
                 let sink = self.snapshots.sink(&offer);
                 self.transport.accept_snapshot(transfer, sink);
             }
@@ -87,7 +88,8 @@ where
 
     /// Tells `Raft` when the newest snapshot has become outdated, or is no longer outdated.
     pub(super) fn report_snapshot_age(&mut self, now: Time) {
-        let is_outdated = self.applier.schedule.is_outdated();
+        // Peers wait for the replacement of an outdated snapshot, so the store must be able to write one.
+        let is_outdated = self.applier.schedule.is_outdated() && !self.turns.is_overdue(now);
         if self.raft.snapshot_is_outdated() != is_outdated {
             self.raft.step(now, Input::SnapshotOutdated(is_outdated));
         }
@@ -215,6 +217,7 @@ where
             }
             TransportEvent::SnapshotReceived { offer, complete, .. } => {
                 if !complete {
+                    self.missed_snapshot = Some((offer.info.meta.last.index, offer.info.length));
                     self.check_snapshot_store();
                 }
                 Input::SnapshotReceived { offer, complete }

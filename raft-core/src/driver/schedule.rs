@@ -128,6 +128,10 @@ impl Schedule {
         self.applied_bytes + more_bytes >= enough || (has_replayed && written / 2 >= enough)
     }
 
+    pub(super) const fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
     pub(super) const fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes
     }

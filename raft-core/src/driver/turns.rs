@@ -13,6 +13,9 @@ use crate::snapshot::{SnapshotMeta, SnapshotView};
 use crate::time::Time;
 use crate::types::NodeId;
 
+/// A snapshot is overdue if it takes this much longer than twice the time of the last one.
+const OVERDUE_AFTER: Duration = Duration::from_secs(60);
+
 /// The metadata and the frozen state of a snapshot that is not written yet.
 type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 
@@ -50,6 +53,11 @@ impl Turns {
     /// Whether the store is idle, and the planned time has come.
     pub(super) fn may_start(&self, now: Time) -> bool {
         self.writing_since.is_none() && now >= self.starts_at
+    }
+
+    /// Whether the store has been writing its snapshot for so long that it may hang.
+    pub(super) fn is_overdue(&self, now: Time) -> bool {
+        self.writing_since.is_some_and(|since| now >= since + self.took * 2 + OVERDUE_AFTER)
     }
 
     /// Returns the waiting snapshot. The caller passes it to the store.

@@ -262,7 +262,11 @@ where
                 let (raft, applied) = (self.driver.raft().status(), self.driver.applied());
                 let next_snapshot_bytes = self.driver.next_snapshot_bytes();
                 let snapshot_bytes = self.driver.snapshot_bytes();
-                answer(asker, NodeStatus { raft, applied, snapshot_bytes, next_snapshot_bytes });
+                let snapshot_has_failed = self.driver.snapshot_has_failed();
+                answer(
+                    asker,
+                    NodeStatus { raft, applied, snapshot_bytes, next_snapshot_bytes, snapshot_has_failed },
+                );
             }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),
             Request::SetLowOnRoom(is_low) => self.driver.set_low_on_room(now, is_low),

@@ -191,7 +191,7 @@ pub struct Heartbeat {
 }
 
 /// Answers [`Heartbeat`]. This response acknowledges no entries, so the follower sends it without waiting for
-/// the disk.
+/// the disk. A follower also sends it when its disk becomes full. All echoed values are then 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HeartbeatResponse {

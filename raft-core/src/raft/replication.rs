@@ -47,6 +47,22 @@ impl Raft {
         }
     }
 
+    /// A follower reports a full disk to its leader at once. The writes of one heartbeat interval could
+    /// otherwise use up the space that the next snapshot needs.
+    pub(super) fn on_disk_full(&mut self, is_full: bool) {
+        let was_full = std::mem::replace(&mut self.server.disk_is_full, is_full);
+        if !is_full {
+            return;
+        }
+        self.server.compact(None);
+        if !was_full
+            && let Role::Follower(follower) = &self.role
+            && let Some(leader) = follower.leader
+        {
+            self.server.answer_heartbeat(leader, Echo::NONE);
+        }
+    }
+
     pub(super) fn on_committed(&mut self, from: NodeId, message: Committed) {
         if message.term < self.server.hard_state.current_term {
             self.server.refuse_earlier_term(from);

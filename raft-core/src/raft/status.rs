@@ -71,6 +71,8 @@ pub struct PeerStatus {
     /// The replication state: `probe` (the leader searches for the last entry that both logs share),
     /// `replicate` or `snapshot`.
     pub state: &'static str,
+    /// Whether the leader is sending a snapshot to the peer, or the peer answers and is installing one.
+    pub is_getting_snapshot: bool,
     /// Whether the peer lacks entries that it has acknowledged, see
     /// [`Effect::PeerLostEntries`](crate::Effect::PeerLostEntries). The leader sends these entries again.
     pub lost_acknowledged: bool,
@@ -146,6 +148,8 @@ impl Raft {
                 ProgressState::Replicate(_) => "replicate",
                 ProgressState::Snapshot { .. } => "snapshot",
             },
+            is_getting_snapshot: progress.is_in_transfer()
+                || progress.received > progress.match_index && progress.is_heard(&self.server),
             lost_acknowledged: progress.lost_through.is_some(),
             has_hole: progress.has_hole,
             silent_for: self.server.now.saturating_since(progress.heard_at),

@@ -7,7 +7,7 @@ use raft_core::Input;
 use raft_core::block::ROW_BYTES;
 use raft_core::driver::SnapshotPolicy;
 
-use crate::support::{DriverNode, Network, Settings, id, matched};
+use crate::support::{DriverNode, HEARTBEAT, Network, Settings, id, matched};
 
 /// With these settings, a snapshot of 16,000 bytes is outdated after 1,000 bytes of entries.
 fn settings() -> Settings {
@@ -87,6 +87,19 @@ fn a_member_gets_the_outdated_snapshot_if_the_new_one_fails() {
     cluster.heartbeats(1, 4);
     assert_eq!(cluster.node(3).commands(), cluster.node(1).commands());
     assert_eq!(cluster.node(1).snapshots.pending(), 0, "the leader does not repeat the snapshot");
+}
+
+#[test]
+fn a_member_gets_the_outdated_snapshot_if_the_new_one_hangs() {
+    let mut cluster = cluster_with_entries_after_the_snapshot(2_000);
+    cluster.node(1).snapshots_stall = true;
+    cluster.heal();
+    for (seconds, applied) in [(59, 2), (2, 5)] {
+        for _ in 0..seconds * 1000 / HEARTBEAT.as_millis() {
+            cluster.heartbeats(1, 1);
+        }
+        assert_eq!(cluster.node(3).applied(), applied);
+    }
 }
 
 /// Node 2 has not finished its snapshot through entry 5 when the leader appends the request.

@@ -285,13 +285,30 @@ fn transfer_to_node_3() -> Network {
     net
 }
 
+/// In a large store, the entries between two snapshots exceed `max_lag_bytes`. If the leader removed them, a
+/// peer that needs that long to catch up would never succeed.
 #[test]
-fn a_leader_keeps_at_most_max_lag_bytes_for_a_transfer() {
+fn a_leader_keeps_at_most_max_lag_bytes_before_the_previous_snapshot() {
     let mut net = transfer_to_node_3();
-    net.node(1).proposes(&"a".repeat(2 << 20)).unwrap();
-    net.heartbeats(1, 1);
-    net.node(1).takes_snapshot();
-    assert_eq!(net.node(1).raft.status().base, entry(2, 6));
+    for base in [5, 7] {
+        net.node(1).proposes(&"a".repeat(2 << 20)).unwrap();
+        net.heartbeats(1, 1);
+        net.node(1).takes_snapshot();
+        assert_eq!(net.node(1).raft.status().base, entry(2, base));
+    }
+}
+
+#[test]
+fn the_status_shows_a_transfer_until_it_fails_or_the_peer_has_installed_the_snapshot() {
+    let is_shown = |net: &mut Network| net.node(1).progress(3).is_getting_snapshot;
+    for complete in [false, true] {
+        let mut net = transfer_to_node_3();
+        assert!(is_shown(&mut net));
+        net.node(1).step(Input::SnapshotSent { to: id(3), complete });
+        assert_eq!(is_shown(&mut net), complete);
+        net.node(1).receives(3, matched(2, 5));
+        assert!(!is_shown(&mut net));
+    }
 }
 
 #[test]

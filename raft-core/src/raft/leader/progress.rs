@@ -188,6 +188,11 @@ impl Progress {
         }
     }
 
+    /// Whether the transport is sending a snapshot to the peer.
+    pub(in crate::raft) const fn is_in_transfer(&self) -> bool {
+        matches!(self.state, ProgressState::Snapshot { retry_at: Time::MAX, .. })
+    }
+
     /// Whether the state is `Replicate`, and the peer has acknowledged all AppendEntries messages.
     pub(super) fn is_idle(&self) -> bool {
         matches!(&self.state, ProgressState::Replicate(inflights) if inflights.sent.is_empty())
@@ -288,7 +293,7 @@ impl Progress {
     }
 
     /// Whether the peer has answered within the last election timeout.
-    pub(super) fn is_heard(&self, server: &Server) -> bool {
+    pub(in crate::raft) fn is_heard(&self, server: &Server) -> bool {
         server.now < self.heard_at + server.options.election_timeout
     }
 }

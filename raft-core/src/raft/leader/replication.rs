@@ -222,15 +222,18 @@ impl Leader {
     }
 
     /// The last entry that all reachable peers have. Compaction keeps the entries after this one, so that
-    /// these peers need no snapshot. The result ignores peers that are more than
-    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind. A silent peer counts as reachable
-    /// while the transport still tries to send it a snapshot.
+    /// these peers need no snapshot. The result ignores peers that are at least
+    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind `server.snapshot`, which the caller is
+    /// about to replace. A silent peer counts as reachable while the transport still tries to send it a
+    /// snapshot.
     pub(in crate::raft) fn needed_after(&self, server: &Server) -> Option<LogIndex> {
-        let is_kept = |has: &LogIndex| server.sizes.bytes_after(*has) <= server.options.max_lag_bytes;
-        let reachable = self.progress.iter().filter(|(_, progress)| {
-            progress.is_heard(server)
-                || matches!(progress.state, ProgressState::Snapshot { retry_at: Time::MAX, .. })
-        });
+        let recent = server.sizes.bytes_after(server.snapshot.last.index);
+        let lag = |has| server.sizes.bytes_after(has).saturating_sub(recent);
+        let is_kept = |has: &LogIndex| lag(*has) < server.options.max_lag_bytes;
+        let reachable = self
+            .progress
+            .iter()
+            .filter(|(_, progress)| progress.is_heard(server) || progress.is_in_transfer());
         reachable.filter_map(|(_, progress)| progress.has_through().into_iter().find(is_kept)).min()
     }
 
