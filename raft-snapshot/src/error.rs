@@ -189,6 +189,19 @@ pub enum TransferError {
         /// Last entry of the published snapshot.
         latest: EntryId,
     },
+    /// The offered snapshot does not fit on the disk. The store removes its older snapshots for the next offer.
+    #[error(
+        "snapshot offer of entry {last}: the disk has {free} free bytes (expected at least {needed}); add disk \
+         space if this error repeats"
+    )]
+    NoRoom {
+        /// Last entry of the offered snapshot.
+        last: EntryId,
+        /// The free space of the disk in bytes.
+        free: u64,
+        /// The bytes that the snapshot needs.
+        needed: u64,
+    },
     /// A newer transfer has replaced this one. The store receives only one snapshot at a time.
     #[error("snapshot transfer of entry {last}: another transfer has replaced this one; no action is needed")]
     Superseded {
@@ -259,6 +272,7 @@ impl From<TransferError> for io::Error {
             TransferError::Offer { .. } | TransferError::Chunk { .. } | TransferError::Missing { .. } => {
                 io::ErrorKind::InvalidData
             }
+            TransferError::NoRoom { .. } => io::ErrorKind::StorageFull,
             TransferError::NotNewer { .. }
             | TransferError::Superseded { .. }
             | TransferError::Removed { .. }

@@ -101,6 +101,12 @@ impl<F: Fs> FileSink<F> {
     /// Opens the partial file, sets its length, and finds the chunks that it already has.
     fn open_part(&self, part: &Path) -> io::Result<(F::File, ChunkSet)> {
         let file = self.shared.folder.open_or_create(part)?;
+        // `set_len` allocates no space. Without this check, each attempt would fill the disk before it fails.
+        let found = file.len().map_err(failed("read the length of the file", part))?;
+        let (needed, free) = (self.info.length.saturating_sub(found), self.shared.folder.available()?);
+        if free < needed {
+            return Err(TransferError::NoRoom { last: self.last(), free, needed }.into());
+        }
         file.set_len(self.info.length).map_err(failed("set the length of the file", part))?;
         drop_cache(&file, part)?;
         let held = held_chunks(&file, &self.info, &self.shared.options).map_err(|flaw| flaw.of(part))?;
