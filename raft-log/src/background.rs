@@ -7,8 +7,9 @@
 //! The log tries to keep a spare file ready at all times, see [`spare`](crate::spare). If the disk has no
 //! space for this file, the log reports [`LogEvent::Full`] and continues to write to the current segment. The
 //! log tries again to create the file after a pause, and after each removal of a segment. If the current
-//! segment becomes full as well, writes wait in the queue. On a copy-on-write file system, even overwriting a
-//! file needs new space, so a full disk can block any write.
+//! segment becomes full as well, the log continues with short segments, see [`Reserve`]. If those do not fit
+//! either, writes wait in the queue. On a copy-on-write file system, even overwriting a file needs new space,
+//! so a full disk can block any write.
 //!
 //! Invariant (no gap): the log removes a segment only after the removal of the previous segment is durable.
 //! So after any crash, the segments are contiguous, and a gap always means that a file was lost.
@@ -17,10 +18,9 @@
 //! The log retries the creation when it needs the next segment. If this attempt fails too, the log stops.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io::ErrorKind;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use raft_core::NodeId;
@@ -29,6 +29,8 @@ use raft_core::storage::{LogEvent, Sink};
 
 use crate::error::{Action, IoFailure};
 use crate::folder::{Created, Folder};
+use crate::page::page_multiple;
+use crate::reserve::Reserve;
 use crate::segment::Segment;
 use crate::spare::Spare;
 use crate::stats::LogStats;
@@ -42,6 +44,12 @@ const MOST_RECYCLED: usize = 8;
 /// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`].
 const AMPLE: u64 = 2;
 
+/// A short segment has this fraction (1/16) of the normal length.
+const SHORT_PER_SEGMENT: u64 = 16;
+
+/// A large reserve makes short segments longer, so that at most this many fit into it. Each is an open file.
+const SHORT_PER_RESERVE: u64 = 64;
+
 /// Creates and removes segment files. The writer and the background thread each have a clone, and all clones
 /// share one state.
 pub(crate) struct Background<F: Fs>(Arc<Shared<F>>);
@@ -53,6 +61,7 @@ struct Shared<F: Fs> {
     usual: u64,
     stats: Arc<LogStats>,
     sink: Sink<LogEvent>,
+    reserve: Reserve,
     orders: Mutex<Orders<F>>,
     ordered: Condvar,
     /// A thread holds this lock while it creates or removes files, so only one thread does so at a time.
@@ -63,38 +72,12 @@ struct Shared<F: Fs> {
     _lock: Arc<F::Lock>,
 }
 
-/// A handle that sets the *reserve*: the disk space that the log must leave free when it preallocates a
-/// segment.
-///
-/// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
-/// for the next snapshot. If the free space falls below the reserve, the log removes the segment that it has
-/// created in advance, and reports a full disk. When the current segment is full, the log creates the next
-/// segment even if the segment needs reserved space.
-#[derive(Clone)]
-pub struct Reserve(Arc<dyn Fn(u64) + Send + Sync>);
-
-impl Reserve {
-    /// Sets how many bytes must stay free, and makes the log check the free space again. The initial value is
-    /// 0.
-    pub fn set(&self, bytes: u64) {
-        (self.0)(bytes);
-    }
-}
-
-impl fmt::Debug for Reserve {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reserve").finish_non_exhaustive()
-    }
-}
-
 /// The work that the background thread still has to do. No thread holds the mutex around this struct during
 /// disk I/O, so the writer can always add work without waiting for the disk.
 struct Orders<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
     spare: Need,
-    /// See [`Reserve`].
-    reserve: u64,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
     is_closed: bool,
@@ -136,7 +119,11 @@ impl Lacks {
 
 impl<F: Fs> Files<F> {
     fn has_spare(&self) -> bool {
-        self.spare.as_ref().is_some_and(|spare| spare.length() >= self.wanted)
+        self.has_spare_of(self.wanted)
+    }
+
+    fn has_spare_of(&self, length: u64) -> bool {
+        self.spare.as_ref().is_some_and(|spare| spare.length() >= length)
     }
 }
 
@@ -155,17 +142,12 @@ impl<F: Fs> Background<F> {
         sink: Sink<LogEvent>,
         lock: Arc<F::Lock>,
     ) -> Self {
-        let orders = Orders {
-            unneeded: VecDeque::new(),
-            spare: Need::Now,
-            reserve: 0,
-            failure: None,
-            is_closed: false,
-        };
-        Self(Arc::new(Shared {
+        let orders = Orders { unneeded: VecDeque::new(), spare: Need::Now, failure: None, is_closed: false };
+        Self(Arc::new_cyclic(|shared| Shared {
             folder,
             node_id,
             usual,
+            reserve: Self::new_reserve(shared.clone(), stats.clone()),
             stats,
             sink,
             orders: Mutex::new(orders),
@@ -174,6 +156,20 @@ impl<F: Fs> Background<F> {
             lacks: Mutex::default(),
             _lock: lock,
         }))
+    }
+
+    /// The reference is weak, so that the reserve does not keep the folder locked after the log is closed.
+    fn new_reserve(shared: Weak<Shared<F>>, stats: Arc<LogStats>) -> Reserve {
+        Reserve::new(stats, move || {
+            if let Some(shared) = shared.upgrade() {
+                Self(shared).order_spare();
+            }
+        })
+    }
+
+    fn order_spare(&self) {
+        lock(&self.0.orders).spare = Need::Now;
+        self.0.ordered.notify_all();
     }
 
     /// Removes one compacted segment. If there is none, writes the next piece of the spare file (the
@@ -186,7 +182,7 @@ impl<F: Fs> Background<F> {
             if orders.failure.is_some() {
                 orders.unneeded.clear();
             }
-            (orders.unneeded.pop_front(), need, orders.reserve)
+            (orders.unneeded.pop_front(), need, self.0.reserve.with_margin(self.0.usual))
         };
         if let Some(segment) = unneeded {
             return self.remove(files, segment);
@@ -201,7 +197,7 @@ impl<F: Fs> Background<F> {
             Need::Nothing
         });
         let orders = &mut *lock(&self.0.orders);
-        orders.spare = if orders.reserve == reserve { need } else { Need::Now };
+        orders.spare = if self.0.reserve.with_margin(self.0.usual) == reserve { need } else { Need::Now };
         orders.spare == Need::Now
     }
 
@@ -274,39 +270,43 @@ impl<F: Fs> Background<F> {
     /// Writes the next piece of the spare file, if the disk has space for the rest of the file and `reserve`
     /// more bytes. Returns whether another call is needed, and when.
     fn extend_spare(&self, files: &mut Files<F>, reserve: u64) -> Result<Need, IoFailure> {
-        let need = match self.write_piece(files, reserve) {
-            Err(error) => {
-                self.give_back(files);
-                if !is_full(&error.source) {
-                    return Err(error);
-                }
-                Need::AfterPause
-            }
-            Ok(()) if files.has_spare() => Need::Nothing,
-            Ok(()) => return Ok(Need::Now),
+        let need = match self.try_piece(files, files.wanted, reserve)? {
+            false => Need::AfterPause,
+            true if files.has_spare() => Need::Nothing,
+            true => return Ok(Need::Now),
         };
         self.report(|lacks| lacks.spare = need == Need::AfterPause);
         Ok(need)
     }
 
-    fn write_piece(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
+    /// Writes the next piece of a spare file of `length` bytes. Returns `false` if the disk is full.
+    fn try_piece(&self, files: &mut Files<F>, length: u64, reserve: u64) -> Result<bool, IoFailure> {
+        let Err(error) = self.write_piece(files, length, reserve) else { return Ok(true) };
+        self.give_back(files);
+        if !is_full(&error.source) {
+            return Err(error);
+        }
+        Ok(false)
+    }
+
+    fn write_piece(&self, files: &mut Files<F>, length: u64, reserve: u64) -> Result<(), IoFailure> {
         let folder = &self.0.folder;
-        let recycled = if files.has_spare() { None } else { files.recycled.pop() };
+        let recycled = if files.has_spare_of(length) { None } else { files.recycled.pop() };
         let spare = match (recycled, files.spare.take()) {
             (Some(recycled), _) => recycled.promote(folder)?,
             (None, Some(spare)) => spare,
             (None, None) => Spare::open(folder)?,
         };
         let spare = files.spare.insert(spare);
-        if spare.length() >= files.wanted {
+        if spare.length() >= length {
             return Ok(());
         }
         // Write nothing unless the whole spare file fits, because a partial file would only take space that
         // the next snapshot needs.
-        if folder.available()? < (files.wanted - spare.length()).saturating_add(reserve) {
+        if folder.available()? < (length - spare.length()).saturating_add(reserve) {
             return Err(IoFailure::on(Action::Write, &folder.spare_path())(ErrorKind::StorageFull.into()));
         }
-        spare.extend(files.wanted)
+        spare.extend(length)
     }
 
     /// Frees the disk space of an unfinished spare file. Truncates the file to the normal segment length if
@@ -349,22 +349,48 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Turns the spare file into the segment `sequence`, with a length of at least `wanted` bytes. The name
+    /// Completes the spare file while a write waits for it. The file gets at least `least` bytes. Returns
+    /// `false` if even a short segment does not fit.
+    fn complete_spare(&self, files: &mut Files<F>, least: u64) -> Result<bool, IoFailure> {
+        let Shared { usual, reserve, .. } = &*self.0;
+        let kept_free = reserve.with_margin(*usual);
+        // On a copy-on-write file system, even freeing space can fail because the disk is full.
+        if let Err(error) = self.give_back_reserve(files, kept_free)
+            && !is_full(&error.source)
+        {
+            return Err(error);
+        }
+        while self.extend_spare(files, kept_free)? == Need::Now {}
+        if files.has_spare() {
+            return Ok(true);
+        }
+        // The log has reported a full disk, and a short segment does not end that state.
+        reserve.record_shortage();
+        let short = page_multiple((usual / SHORT_PER_SEGMENT).max(reserve.bytes() / SHORT_PER_RESERVE));
+        let short = short.min(*usual).max(least);
+        let kept_free = reserve.use_permit(short);
+        while !files.has_spare_of(short) {
+            if !self.try_piece(files, short, kept_free)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Turns the spare file into the segment `sequence`, with a length of at least `least` bytes. The name
     /// of the segment file is durable when this method returns. Returns `None` if the disk has no space for
     /// such a file.
-    pub(crate) fn take(&self, sequence: u64, wanted: u64) -> Result<Option<Segment<F>>, IoFailure> {
+    pub(crate) fn take(&self, sequence: u64, least: u64) -> Result<Option<Segment<F>>, IoFailure> {
         // If the background thread is writing a piece of the spare file, this call waits until the piece is
         // written.
         let files = &mut *lock(&self.0.files);
-        files.wanted = wanted.max(self.0.usual);
+        files.wanted = least.max(self.0.usual);
         let was_prepared = files.has_spare();
-        while !files.has_spare() {
-            if self.extend_spare(files, 0)? == Need::AfterPause {
-                lock(&self.0.orders).spare = Need::AfterPause;
-                return Ok(None);
-            }
+        if !was_prepared && !self.complete_spare(files, least)? {
+            lock(&self.0.orders).spare = Need::AfterPause;
+            return Ok(None);
         }
-        let spare = files.spare.take().expect("the loop above has created it");
+        let spare = files.spare.take().expect("the spare file is complete");
         // Writing the header or renaming the file can fail on a full disk. The file then stays on disk, and
         // the next attempt reopens it.
         let segment = spare.into_segment(&self.0.folder, self.0.node_id, sequence);
@@ -372,22 +398,12 @@ impl<F: Fs> Background<F> {
         self.0.folder.sync()?;
         self.0.stats.unprepared_segments.add(u64::from(!was_prepared));
         files.wanted = self.0.usual;
-        lock(&self.0.orders).spare = Need::Now;
-        self.0.ordered.notify_all();
+        self.order_spare();
         Ok(Some(segment))
     }
 
     pub(crate) fn reserve(&self) -> Reserve {
-        // A weak reference, so that this handle does not keep the folder locked after the log is closed.
-        let shared = Arc::downgrade(&self.0);
-        Reserve(Arc::new(move |bytes| {
-            let Some(shared) = shared.upgrade() else { return };
-            let orders = &mut *lock(&shared.orders);
-            // Other programs can use up the free space, so request a new check of the free space even if the
-            // reserve is unchanged.
-            (orders.reserve, orders.spare) = (bytes, Need::Now);
-            shared.ordered.notify_all();
-        }))
+        self.0.reserve.clone()
     }
 
     /// Removes a segment in the background. The caller must pass segments in order, oldest first.

@@ -41,7 +41,7 @@
 //! * A full disk does not stop the log. The log needs new disk space only for the next segment, and it
 //!   creates this segment in advance. If there is no space for this segment, the log reports
 //!   [`LogEvent::Full`](raft_core::storage::LogEvent::Full) and continues to write to the segments that it
-//!   has. When the existing segments are full, writes wait until the disk has space again.
+//!   has. Then it uses short segments (see [`Reserve`]), and finally writes wait for disk space.
 //! * File systems like Btrfs and ZFS need new space even to overwrite a file. A write to a sparse file can
 //!   need new space on any file system. If the disk has no space for such a write, the log repeats the whole
 //!   write until it succeeds.
@@ -113,6 +113,7 @@ mod read_only;
 mod reader;
 mod recovery;
 mod report;
+mod reserve;
 mod scan;
 mod segment;
 mod span;
@@ -122,7 +123,6 @@ mod tail;
 mod thread;
 mod writer;
 
-pub use background::Reserve;
 pub use batch::{BatchFault, BatchKind};
 pub use error::{Action, Damage, IoFailure, OpenError, ReadError, WriteError};
 pub use inspect::{DamagedEntries, Inspection, MetadataContents, SegmentContents, inspect, inspect_metadata};
@@ -132,5 +132,6 @@ pub use options::{LogOptions, Verify};
 pub use page::{Magic, PageFault};
 pub use reader::LogReader;
 pub use report::{Opened, RecoveryReport, TornTail};
+pub use reserve::Reserve;
 pub use stats::LogStats;
 pub use thread::LogThread;

@@ -9,10 +9,11 @@ use raft_core::fs::Fs;
 use raft_core::storage::{LogEvent, LogStore, ReadRequest, Sink, Write};
 use raft_core::{NodeId, WriteId};
 
-use crate::background::{Background, Reserve};
+use crate::background::Background;
 use crate::error::WriteError;
 use crate::options::LogOptions;
 use crate::reader::LogReader;
+use crate::reserve::Reserve;
 use crate::stats::LogStats;
 use crate::writer::Writer;
 
@@ -182,5 +183,9 @@ impl<F: Fs> LogStore for SegmentedLog<F> {
 
     fn compact(&mut self, through: LogIndex) {
         self.compact_through = self.compact_through.max(through);
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.writer.stats.total_bytes()
     }
 }

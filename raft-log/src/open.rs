@@ -54,7 +54,7 @@ pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -
     for path in &listing.unfinished {
         folder.remove(path)?;
     }
-    let needed = options.capacity_for(PAGE as u64);
+    let needed = options.usual_capacity();
     create_files(&folder, node_id, needed).map_err(|error| {
         if !is_full(&error.source) {
             return error.into();
@@ -121,7 +121,7 @@ pub fn open<F: Fs>(
     let (metadata, repairs) = Metadata::load(&folder)?;
     let node_id = metadata.node_id();
     let segments = open_segments(&folder, node_id, &listing.segments)?;
-    let recovery = Recovery::run(&folder, node_id, options.verify, segments)?;
+    let recovery = Recovery::run(&folder, node_id, options.verify, segments, floor.index)?;
     let reset_to = judge(&folder, &recovery, &metadata, floor)?;
     let (configurations, damaged) = match reset_to {
         Some(_) => (Vec::new(), Vec::new()),
@@ -222,7 +222,7 @@ impl<F: Fs> Changes<'_, F> {
         }
         writer.commit()?;
         if writer.is_waiting() {
-            let needed = self.options.capacity_for(PAGE as u64);
+            let needed = self.options.usual_capacity();
             return Err(OpenError::NoRoom { dir: self.folder.path, needed });
         }
         wipe(&segment, &dirty_pages)?;
@@ -253,7 +253,7 @@ impl<F: Fs> Changes<'_, F> {
         let background = Background::new(
             self.folder.clone(),
             node_id,
-            self.options.capacity_for(PAGE as u64),
+            self.options.usual_capacity(),
             stats.clone(),
             self.sink.clone(),
             self.lock.clone(),

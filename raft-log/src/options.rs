@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use crate::page::{PAGE, page_multiple};
-use crate::segment::FIRST_BATCH;
-use crate::tail::RESERVED_PAGES;
+use crate::tail::least_capacity;
 
 const IDLE_MARK: Duration = Duration::from_millis(20);
 
@@ -23,7 +22,7 @@ pub enum Verify {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogOptions {
     /// Size of a segment file in bytes, rounded up to whole pages. Default 64 MiB. A batch that does not fit
-    /// gets a larger segment.
+    /// gets a larger segment. A nearly full disk gets shorter segments, see [`Reserve`](crate::Reserve).
     ///
     /// The log always creates one segment in advance, so it needs at least twice this size on the disk. With
     /// smaller segments, compaction frees disk space sooner and the log opens faster, because `open` reads
@@ -53,9 +52,8 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// Size of a segment that can hold a batch of `batch_bytes`. `batch_bytes` must be a multiple of the page
-    /// size. The result includes the header page and the reserved pages at the end.
-    pub(crate) fn capacity_for(&self, batch_bytes: u64) -> u64 {
-        page_multiple(self.segment_bytes).max(FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64)
+    /// The normal length of a segment in bytes.
+    pub(crate) fn usual_capacity(&self) -> u64 {
+        page_multiple(self.segment_bytes).max(least_capacity(PAGE as u64))
     }
 }

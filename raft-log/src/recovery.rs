@@ -16,7 +16,10 @@
 //! Damaged entries keep their indexes and terms, and the node fetches them again from other nodes. If the
 //! header or table of a batch is damaged, the next intact header shows which entries the batch had, see
 //! [`Recovery::bridge`]. If that header does not determine the terms of these entries, recovery refuses the
-//! log.
+//! log, unless a snapshot covers them.
+//!
+//! A page that the disk cannot read counts as damaged. But recovery fails if such a page is after the last valid
+//! batch. The error may be temporary, and the page may contain acknowledged entries.
 //!
 //! Recovery checks all payloads in the last segment that has batches. In older segments, it checks only the
 //! blocks that contain a configuration, unless the option `Verify::All` is set.
@@ -55,6 +58,8 @@ use crate::span::Span;
 pub(crate) struct Recovery<F: Fs> {
     node_id: NodeId,
     verify: Verify,
+    /// The last entry that a verified snapshot covers.
+    covered: LogIndex,
     pub(crate) segments: VecDeque<Arc<Segment<F>>>,
     pub(crate) span: Span,
     pub(crate) index: Index,
@@ -132,8 +137,9 @@ impl<F: Fs> Recovery<F> {
         node_id: NodeId,
         verify: Verify,
         segments: VecDeque<Arc<Segment<F>>>,
+        covered: LogIndex,
     ) -> Result<Self, OpenError> {
-        let mut recovery = Self::new(node_id, verify, segments, FIRST_BATCH);
+        let mut recovery = Self { covered, ..Self::new(node_id, verify, segments, FIRST_BATCH) };
         recovery.walk(folder)?;
         recovery.report.segments = recovery.segments.len();
         recovery.report.damaged = recovery.damaged.len();
@@ -151,6 +157,7 @@ impl<F: Fs> Recovery<F> {
         Self {
             node_id,
             verify,
+            covered: LogIndex::ZERO,
             segments,
             span: Span::new(EntryId::ZERO),
             index: Index::new(LogIndex::ZERO),
@@ -200,6 +207,7 @@ impl<F: Fs> Recovery<F> {
         let Some(stop) = stop else {
             return Err(OpenError::MissingSegment { path: folder.segment_path(segment.sequence + 1) });
         };
+        segment.check_read_from(stop.offset)?;
         segment.publish(stop.offset);
         self.offset = stop.offset;
         self.report.watermark = self.watermark;
@@ -227,6 +235,7 @@ impl<F: Fs> Recovery<F> {
             || !survey(last, self.node_id, FIRST_BATCH)?.headers.is_empty()
             || survey(&self.segments[before_last], self.node_id, FIRST_BATCH)?.is_sealed;
         if !is_used {
+            last.check_read_from(FIRST_BATCH)?;
             self.unused = self.segments.pop_back();
         }
         Ok(())
@@ -322,6 +331,7 @@ impl<F: Fs> Recovery<F> {
     ///   only if it can prove that all missing entries have the term of the base. Either the last recovered
     ///   entry must already have that term, or `next` must record that the term starts directly after that
     ///   entry. Without this proof, a damaged batch may have replaced the last recovered entry.
+    /// * Otherwise, if a snapshot covers the base, the log starts there. The node needs no earlier entry.
     /// * In all remaining cases, recovery fails, because it cannot determine which entries the damaged
     ///   batches truncated.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
@@ -336,7 +346,11 @@ impl<F: Fs> Recovery<F> {
         }
         let first = last.index.next();
         if !next.has_one_term_after(last) {
-            return Err(OpenError::Damaged(lost));
+            if base.index > self.covered {
+                return Err(OpenError::Damaged(lost));
+            }
+            self.start_at(base);
+            return Ok(());
         }
         self.span.append(&[TermRun { first, term: base.term }], base);
         self.damaged.extend((first.0..=base.index.0).map(LogIndex));
@@ -357,7 +371,7 @@ impl<F: Fs> Recovery<F> {
                 continue;
             }
             let offset = batch.offset + batch.header.payload_offset() + block.payload.start;
-            let payload = segment.load(offset, block.header.payload_bytes as usize)?;
+            let payload = segment.salvage(offset, block.header.payload_bytes as usize)?;
             let block = assemble(block, &batch.table, payload.into())
                 .map_err(|error| OpenError::Damaged(self.damage(segment, batch.offset, error.into())))?;
             for entry in block.entries() {
@@ -434,10 +448,7 @@ impl<F: Fs> Recovery<F> {
             || header.kind == BatchKind::Reset
             || header.kind == BatchKind::Truncate && base.index < self.span.base().index;
         if starts_here {
-            self.span = Span::new(base);
-            self.index = Index::new(base.index);
-            self.configurations.clear();
-            self.damaged.clear();
+            self.start_at(base);
             return Ok(());
         }
         let expected = match header.kind {
@@ -449,6 +460,14 @@ impl<F: Fs> Recovery<F> {
         }
         self.truncate_after(base);
         Ok(())
+    }
+
+    /// Removes all entries. The log then starts after `base`.
+    fn start_at(&mut self, base: EntryId) {
+        self.span = Span::new(base);
+        self.index = Index::new(base.index);
+        self.configurations.clear();
+        self.damaged.clear();
     }
 
     /// Removes the entries after `base`, which is in the log.

@@ -69,7 +69,7 @@ impl<'a, F: Fs> Window<'a, F> {
         let end = offset + length as u64;
         if offset < self.start || end > self.start + self.bytes.len() as u64 {
             let ahead = WINDOW_BYTES.min(self.segment.capacity - offset) as usize;
-            self.bytes = self.segment.load(offset, ahead.max(length))?;
+            self.bytes = self.segment.salvage(offset, ahead.max(length))?;
             self.start = offset;
         }
         let at = (offset - self.start) as usize;

@@ -11,6 +11,7 @@
 //! The file of a removed segment can become a new segment. The old batches in the file then fail their
 //! checksums, because the checksum of a batch also covers the sequence number of its segment.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -28,6 +29,9 @@ const MAGIC: Magic = Magic(*b"RAFTSEGM");
 /// The number of bytes that [`is_blank`] reads from the file at once.
 const WINDOW_BYTES: usize = 1 << 20;
 
+/// The error number with which the operating system reports an unreadable sector.
+const EIO: i32 = 5;
+
 /// Offset of the first batch.
 pub(crate) const FIRST_BATCH: u64 = PAGE as u64;
 
@@ -40,6 +44,8 @@ pub(crate) struct Segment<F: Fs> {
     file: F::File,
     /// End of the durable batches. The bytes before this offset never change: see [`crate::map`].
     durable_end: AtomicU64,
+    /// End of the last bytes that [`salvage`](Self::salvage) could not read, or 0.
+    unreadable_end: AtomicU64,
     /// The memory map, which is created at the first read. `None` if the file cannot be mapped.
     map: OnceLock<Option<Map>>,
 }
@@ -56,8 +62,8 @@ impl<F: Fs> Segment<F> {
 
     /// A segment without batches.
     pub(crate) const fn new(sequence: u64, path: PathBuf, capacity: u64, file: F::File) -> Self {
-        let durable_end = AtomicU64::new(FIRST_BATCH);
-        Self { sequence, path, capacity, file, durable_end, map: OnceLock::new() }
+        let (durable_end, unreadable_end) = (AtomicU64::new(FIRST_BATCH), AtomicU64::new(0));
+        Self { sequence, path, capacity, file, durable_end, unreadable_end, map: OnceLock::new() }
     }
 
     /// Opens a segment of this folder and checks its header. Does not change its contents. Returns the
@@ -110,8 +116,9 @@ impl<F: Fs> Segment<F> {
         Ok((Self::new(sequence, path, capacity, file), owner))
     }
 
-    /// Returns the file of a removed segment, or `None` if a reader still uses it.
+    /// Returns the file of a removed segment, or `None` if a reader still uses it or a page was unreadable.
     pub(crate) fn into_unused_file(self: Arc<Self>) -> Option<F::File> {
+        self.check_read_from(0).ok()?;
         let Self { file, map, .. } = Arc::into_inner(self)?;
         map.into_inner().flatten().is_none_or(Map::release).then_some(file)
     }
@@ -142,10 +149,36 @@ impl<F: Fs> Segment<F> {
     }
 
     /// Reads any range of the file into memory.
-    pub(crate) fn load(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
+    fn load(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
         let mut bytes = vec![0; length];
         self.file.read_exact_at(&mut bytes, offset).map_err(IoFailure::on(Action::Read, &self.path))?;
         Ok(bytes)
+    }
+
+    /// Like [`load`](Self::load), but returns zeros for the pages that the disk cannot read. The checksums then
+    /// report these pages as damaged.
+    pub(crate) fn salvage(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
+        match self.load(offset, length) {
+            Err(error) if error.source.raw_os_error() == Some(EIO) => {}
+            loaded => return loaded,
+        }
+        let (page, end) = (PAGE as u64, offset + length as u64);
+        let middle = (offset.midpoint(end) / page).max(offset / page + 1) * page;
+        if middle >= end {
+            tracing::warn!(path = %self.path.display(), offset, "the disk cannot read a page; check the disk");
+            self.unreadable_end.fetch_max(end, Ordering::Relaxed);
+            return Ok(vec![0; length]);
+        }
+        let left = (middle - offset) as usize;
+        Ok([self.salvage(offset, left)?, self.salvage(middle, length - left)?].concat())
+    }
+
+    /// Fails if [`salvage`](Self::salvage) has replaced any byte from `offset` on.
+    pub(crate) fn check_read_from(&self, offset: u64) -> Result<(), IoFailure> {
+        if self.unreadable_end.load(Ordering::Relaxed) > offset {
+            return Err(IoFailure::on(Action::Read, &self.path)(io::Error::from_raw_os_error(EIO)));
+        }
+        Ok(())
     }
 
     /// Returns durable bytes, from the memory map if there is one.
@@ -156,7 +189,7 @@ impl<F: Fs> Segment<F> {
         assert!(offset + length <= self.durable_end(), "only durable bytes are read");
         let failure = IoFailure::on(Action::Read, &self.path);
         let (Ok(start), Ok(length)) = (usize::try_from(offset), usize::try_from(length)) else {
-            return Err(failure(std::io::ErrorKind::FileTooLarge.into()));
+            return Err(failure(io::ErrorKind::FileTooLarge.into()));
         };
         let map = self.map.get_or_init(|| self.file.descriptor().and_then(|file| Map::new(file).ok()));
         // If the map fails, read the file itself. That read either succeeds or returns a more precise error.

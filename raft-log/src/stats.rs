@@ -43,3 +43,10 @@ pub struct LogStats {
     /// Reads that found damaged entries. If this is not 0, check the disk.
     pub damaged_reads: Counter,
 }
+
+impl LogStats {
+    /// Implements [`LogStore::written_bytes`](raft_core::storage::LogStore::written_bytes).
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.bytes_recovered.get() + self.bytes_written.get()
+    }
+}

@@ -29,7 +29,12 @@ use crate::stats::LogStats;
 /// Number of pages at the end of a segment that are reserved for two empty batches: a *mark*, which records
 /// earlier batches as durable, and the *seal*, which closes the segment. So the log can write a mark when it
 /// opens or closes, even if the segment and the disk are full.
-pub(crate) const RESERVED_PAGES: u64 = 2;
+const RESERVED_PAGES: u64 = 2;
+
+/// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.
+pub(crate) const fn least_capacity(batch_bytes: u64) -> u64 {
+    FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64
+}
 
 /// The log warns about a sync that takes at least this long.
 const LONG_SYNC: Duration = Duration::from_millis(500);
@@ -198,7 +203,7 @@ impl<F: Fs> Tail<F> {
             if !self.commit()? {
                 return Ok(false);
             }
-            let (sequence, capacity) = (self.segment.sequence + 1, self.options.capacity_for(bytes));
+            let (sequence, capacity) = (self.segment.sequence + 1, least_capacity(bytes));
             let Some(next) = self.background.take(sequence, capacity)? else { return Ok(false) };
             self.next = Some(next);
             self.encode(&self.mark(true));

@@ -15,10 +15,11 @@ use raft_core::LogIndex;
 use raft_core::fs::Fs;
 use raft_core::storage::{LogEvent, LogStore, ReadRequest, Sink, Write};
 
-use crate::background::{Background, RETRY_PAUSE, Reserve};
+use crate::background::{Background, RETRY_PAUSE};
 use crate::error::WriteError;
 use crate::log::SegmentedLog;
 use crate::reader::LogReader;
+use crate::reserve::Reserve;
 use crate::stats::LogStats;
 
 const WRITER: &str = "raft-log";
@@ -115,7 +116,7 @@ impl LogStore for LogThread {
     }
 
     fn written_bytes(&self) -> u64 {
-        self.stats.bytes_recovered.get() + self.stats.bytes_written.get()
+        self.stats.total_bytes()
     }
 }
 

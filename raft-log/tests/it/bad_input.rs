@@ -126,7 +126,7 @@ fn a_folder_on_a_read_only_mount_is_refused() {
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     let fs = HookFs::new(world.fs.clone(), |call| match call {
         Call::Change | Call::Write => Err(ErrorKind::ReadOnlyFilesystem.into()),
-        Call::Read | Call::Sync | Call::Measure => Ok(()),
+        Call::Read { .. } | Call::Sync | Call::Measure => Ok(()),
     });
     let before = world.fs.image(DIR).unwrap();
     let error = refusal(&fs, Path::new(DIR), EntryId::ZERO);

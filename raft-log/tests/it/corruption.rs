@@ -2,6 +2,7 @@
 //! The log must either report the damage or still have all durable data. It must never return damaged data.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 
 use raft_core::block::{BlockBuilder, EntryKind};
@@ -12,8 +13,9 @@ use raft_core::testing::SimFs;
 use raft_core::{EntryId, HardState, LogIndex, Term, WriteId};
 use raft_log::{LogOptions, OpenError, Verify, create, inspect};
 
+use crate::hook_fs::{Call, HookFs};
 use crate::support::{DIR, SMALL, node_id, open_log};
-use crate::world::{Entry, State, Step, World, entries_of, snapshot};
+use crate::world::{Entry, State, Step, World, block, entries_of, snapshot};
 
 type Image = BTreeMap<String, Vec<u8>>;
 
@@ -306,8 +308,8 @@ fn an_error_about_damage_names_segment_offset_index_and_both_checksums() {
 }
 
 /// Writes the entries 1 and 2 in term 1, and then one batch that starts at `first` and has the given `terms`.
-/// Damages the header of this batch, and opens the log again. Returns the last entry of the log.
-fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
+/// Damages the header of this batch, and opens the log with a snapshot through `floor`. Returns the last entry.
+fn after_a_lost_batch(first: u64, terms: &[u64], floor: EntryId) -> Result<EntryId, OpenError> {
     let (fs, dir) = (SimFs::new(1), Path::new(DIR));
     let options = LogOptions { segment_bytes: 16 * 4096, ..SMALL };
     fs.create_dir_all(Path::new("/data")).unwrap();
@@ -331,7 +333,10 @@ fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
     let batch = bytes.windows(4).position(|part| part == b"lost").unwrap() / 4096 * 4096;
     bytes[batch + 8] ^= 1;
     fs.set_contents(&segment, bytes).unwrap();
-    Ok(open_log(&fs, dir, &options, &SnapshotMeta::NONE)?.opened.recovered.last)
+    Ok(open_log(&fs, dir, &options, &SnapshotMeta { last: floor, ..SnapshotMeta::NONE })?
+        .opened
+        .recovered
+        .last)
 }
 
 /// Opens two logs whose last batch of entries is unreadable. In both, term 3 starts at index 3. In the second
@@ -339,7 +344,50 @@ fn after_a_lost_batch(first: u64, terms: &[u64]) -> Result<EntryId, OpenError> {
 /// apply a different command from the other nodes.
 #[test]
 fn a_lost_batch_does_not_bring_back_an_entry_that_it_has_replaced() {
-    assert_eq!(after_a_lost_batch(3, &[3]).unwrap(), EntryId::new(Term(3), LogIndex(3)));
-    let replaced = after_a_lost_batch(2, &[2, 3]);
+    assert_eq!(after_a_lost_batch(3, &[3], EntryId::ZERO).unwrap(), EntryId::new(Term(3), LogIndex(3)));
+    let replaced = after_a_lost_batch(2, &[2, 3], EntryId::ZERO);
     assert!(matches!(replaced, Err(OpenError::Damaged(_))), "{replaced:?}");
+}
+
+#[test]
+fn a_lost_batch_with_several_terms_is_harmless_if_a_snapshot_covers_all_of_it() {
+    let last = EntryId::new(Term(3), LogIndex(4));
+    assert_eq!(after_a_lost_batch(3, &[2, 3], last).unwrap(), last);
+    let partly_covered = after_a_lost_batch(3, &[2, 3], EntryId::new(Term(2), LogIndex(3)));
+    assert!(matches!(partly_covered, Err(OpenError::Damaged(_))), "{partly_covered:?}");
+}
+
+/// Each of the entries 1 to 4 takes two pages. No mark follows them, so zeros in entry 4 would look like an
+/// incomplete write.
+#[test]
+fn an_unreadable_page_is_damage_but_never_an_incomplete_write() {
+    let (dir, options) = (Path::new(DIR), LogOptions { segment_bytes: 16 * 4096, ..SMALL });
+    // The hook affects all files, so the test skips the offsets that the metadata file has too.
+    for page in 4..=8 {
+        let fs = SimFs::new(1);
+        fs.create_dir_all(Path::new("/data")).unwrap();
+        create(dir, fs.clone(), &options, node_id()).unwrap();
+        let mut opening = open_log(&fs, dir, &options, &SnapshotMeta::NONE).unwrap();
+        for id in 1..=4 {
+            let append = vec![block(EntryId::new(Term(0), LogIndex(id - 1)), Term(0), 1, 6000)].into();
+            opening.log.submit(Write { id: WriteId(id), append, ..Write::default() });
+            opening.run();
+        }
+        drop(opening);
+        let before = fs.image(DIR).unwrap();
+        let failing = HookFs::new(fs.clone(), move |call| match call {
+            Call::Read { start, end } if start < (page + 1) * 4096 && page * 4096 < end => {
+                Err(io::Error::from_raw_os_error(5))
+            }
+            _ => Ok(()),
+        });
+        let found = open_log(&failing, dir, &options, &SnapshotMeta::NONE).map(|log| log.opened.recovered);
+        match (page.div_ceil(2), found) {
+            (4, Err(OpenError::Io(_))) => assert_eq!(fs.image(DIR).unwrap(), before),
+            (entry @ ..4, Ok(found)) => {
+                assert_eq!((found.damaged, found.last.index.0), (vec![LogIndex(entry)], 4))
+            }
+            (_, found) => panic!("page {page}: {found:?}"),
+        }
+    }
 }

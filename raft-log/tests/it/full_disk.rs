@@ -144,10 +144,11 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
         (told(&opening.events.take()), disk.image(DIR).unwrap()["spare"].len() as u64)
     };
     let whole = SMALL.segment_bytes;
-    assert_eq!(prepare(whole + 99, 100), ("full".into(), 0));
-    assert_eq!(prepare(whole + 99, 99), ("room".into(), whole));
-    assert_eq!(prepare(98, 98), (String::new(), whole));
-    assert_eq!(prepare(98, 99), ("full".into(), 0));
+    // The margin doubles a reserve that is smaller than a segment.
+    assert_eq!(prepare(whole + 2 * 99, 100), ("full".into(), 0));
+    assert_eq!(prepare(whole + 2 * 99, 99), ("room".into(), whole));
+    assert_eq!(prepare(2 * 98, 98), (String::new(), whole));
+    assert_eq!(prepare(2 * 98, 99), ("full".into(), 0));
     // When its segment is full, the log uses the space reserved for the snapshot. Otherwise the application
     // could not commit the commands that delete data.
     fs.free.store(whole, Ordering::SeqCst);
@@ -155,7 +156,31 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
         opening.log.submit(entry(id));
         told(&opening.run())
     });
-    assert_eq!(events.collect::<Vec<_>>(), ["D1", "D2", "room D3"]);
+    assert_eq!(events.collect::<Vec<_>>(), ["D1", "D2", "D3"]);
+}
+
+/// The reserve leaves room for one short segment, which holds one entry.
+#[test]
+fn the_log_continues_with_short_segments_and_needs_a_permit_for_the_reserve() {
+    const SHORT: u64 = 4 * 4096;
+    let fs = disk();
+    fs.set_capacity(Some(100 * 4096));
+    let mut opening = log(&fs);
+    let (reserve, free) = (opening.log.reserve(), || fs.available(Path::new(DIR)).unwrap());
+    let reserved = free() - SHORT;
+    // The reserve grows by the two pages of the first two entries, and by its margin.
+    reserve.set(reserved - 2 * 4096 - SHORT);
+    reserve.set_permits(0);
+    let events = [1, 2, 3, 4].map(|id| {
+        opening.log.submit(entry(id));
+        format!("{} {}", told(&opening.run()), reserve.take_shortage())
+    });
+    assert_eq!(events, ["D1 false", "D2 false", "full D3 true", " true"]);
+    assert_eq!(free(), reserved);
+    reserve.set_permits(1);
+    assert_eq!((told(&opening.run()), free()), ("D4".into(), reserved - SHORT));
+    opening.log.submit(entry(5));
+    assert_eq!(told(&opening.run()), "", "the permit is used");
 }
 
 /// On some file systems, every write needs new disk space. A write to a sparse or reflinked segment file

@@ -13,7 +13,11 @@ use raft_core::fs::{File, Fs};
 pub(crate) enum Call {
     /// Changes file names, or opens a file for writing.
     Change,
-    Read,
+    /// Reads the bytes `start..end`.
+    Read {
+        start: u64,
+        end: u64,
+    },
     Write,
     Sync,
     Measure,
@@ -98,7 +102,7 @@ impl<T: File> File for HookFile<T> {
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        (self.hook)(Call::Read)?;
+        (self.hook)(Call::Read { start: offset, end: offset + buffer.len() as u64 })?;
         self.inner.read_exact_at(buffer, offset)
     }
 

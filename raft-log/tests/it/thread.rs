@@ -252,7 +252,7 @@ fn a_slow_read_delays_no_write() {
     let fs = SimFs::new(1);
     fs.create_dir_all(Path::new("/data")).unwrap();
     let fs = HookFs::new(fs, move |call| {
-        if call == Call::Read && hold.load(Ordering::SeqCst) {
+        if matches!(call, Call::Read { .. }) && hold.load(Ordering::SeqCst) {
             // This call blocks until the test drops the sender.
             let _ = gate.lock().unwrap().recv();
         }

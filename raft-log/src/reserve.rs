@@ -1,0 +1,100 @@
+//! The disk space that the log leaves free for the next snapshot.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::stats::LogStats;
+
+/// A handle that sets the *reserve*: the disk space that the log leaves free. Clones share the reserve.
+///
+/// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
+/// for the next snapshot. As the disk fills, the log takes these steps:
+///
+/// 1. The log reports a full disk if it has no space for the segment that it creates in advance. This segment
+///    must leave the reserve free, and a margin: the smaller of the reserve and one segment. The margin is for the
+///    entries that arrive before the application refuses writes.
+/// 2. When the current segment is full, the log continues with short segments. After the next snapshot,
+///    compaction then frees nearly all space of the log.
+/// 3. If even a short segment needs reserved space, the log needs a [permit](Self::set_permits). Without
+///    one, writes wait.
+#[derive(Clone)]
+pub struct Reserve(Arc<State>);
+
+struct State {
+    bytes: AtomicU64,
+    /// The value of `stats.bytes_written` at the last call of [`Reserve::set`], or `u64::MAX` before the first.
+    written: AtomicU64,
+    stats: Arc<LogStats>,
+    permits: AtomicU64,
+    has_shortage: AtomicBool,
+    /// Makes the log check the free space again.
+    recheck: Box<dyn Fn() + Send + Sync>,
+}
+
+impl Reserve {
+    pub(crate) fn new(stats: Arc<LogStats>, recheck: impl Fn() + Send + Sync + 'static) -> Self {
+        Self(Arc::new(State {
+            bytes: AtomicU64::new(0),
+            written: AtomicU64::new(u64::MAX),
+            stats,
+            permits: AtomicU64::new(u64::MAX),
+            has_shortage: AtomicBool::new(false),
+            recheck: Box::new(recheck),
+        }))
+    }
+
+    /// Sets how many bytes must stay free, and makes the log check the free space again. Before the first call,
+    /// there is no reserve.
+    ///
+    /// Call this regularly. Between two calls, the reserve grows by the bytes that the log writes, because new
+    /// entries can enlarge the snapshot.
+    pub fn set(&self, bytes: u64) {
+        self.0.bytes.store(bytes, Ordering::Relaxed);
+        self.0.written.store(self.0.stats.bytes_written.get(), Ordering::Relaxed);
+        (self.0.recheck)();
+    }
+
+    /// Sets how many of the next short segments may take reserved space. Initially, all of them may.
+    ///
+    /// Keep the number at 0 only while a snapshot can succeed and cover more entries. Otherwise nothing frees
+    /// space, and even the commands that delete data wait forever.
+    pub fn set_permits(&self, segments: u64) {
+        self.0.permits.store(segments, Ordering::Relaxed);
+    }
+
+    /// Returns whether the log has needed a short segment since the last call. The application should then
+    /// take a snapshot at once.
+    #[must_use]
+    pub fn take_shortage(&self) -> bool {
+        self.0.has_shortage.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_shortage(&self) {
+        self.0.has_shortage.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        let growth = self.0.stats.bytes_written.get().saturating_sub(self.0.written.load(Ordering::Relaxed));
+        self.0.bytes.load(Ordering::Relaxed).saturating_add(growth)
+    }
+
+    /// The bytes that a segment of `length` bytes must leave free.
+    pub(crate) fn with_margin(&self, length: u64) -> u64 {
+        let bytes = self.bytes();
+        bytes.saturating_add(bytes.min(length))
+    }
+
+    /// Uses a permit if there is one. Returns the bytes that a short segment of `length` bytes must leave free.
+    pub(crate) fn use_permit(&self, length: u64) -> u64 {
+        let used =
+            self.0.permits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        if used.is_ok() { 0 } else { self.with_margin(length) }
+    }
+}
+
+impl fmt::Debug for Reserve {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reserve").field("bytes", &self.bytes()).finish_non_exhaustive()
+    }
+}
