@@ -167,6 +167,8 @@ impl DataFolder {
         let looked = SnapshotFiles::look(&self.path.join(SNAPSHOTS), StdFs, options_of_snapshots)?;
         let newest = looked.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
+        let options =
+            &LogOptions { segment_bytes: options.segment_bytes.min(self.longest_segment()), ..*options };
         let open = |floor| raft_log::open(&log_path, StdFs, options, floor, sinks.log.clone());
         let (is_fresh, opened) = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
@@ -193,6 +195,15 @@ impl DataFolder {
         let (snapshots, found) = looked.repair(sinks.snapshots.clone());
         let findings = Findings { log: report, snapshots: found, lost_through };
         Ok(Opened { node_id, recovered, findings, is_fresh, newest_snapshot: newest, log, snapshots })
+    }
+
+    /// The maximum length of a log segment on this disk, in bytes. The log needs two segments, and
+    /// most of a small disk must remain for the snapshots.
+    fn longest_segment(&self) -> u64 {
+        const SEGMENTS_PER_DISK: u64 = 8;
+        // A size of zero means that the file system has no limit.
+        let disk = rustix::fs::statvfs(&self.path).ok().filter(|disk| disk.f_blocks > 0);
+        disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / SEGMENTS_PER_DISK)
     }
 
     fn snapshot_lost(&self, base: EntryId, looked: raft_snapshot::Findings<StdFs>) -> FolderError {

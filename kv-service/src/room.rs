@@ -7,7 +7,8 @@
 //! shorten the log until enough space is free.
 //!
 //! The log preallocates files, but leaves room for the next snapshot. Otherwise, the log could fill a small
-//! disk permanently, because the snapshot that would shorten the log would not fit.
+//! disk permanently, because the snapshot that would shorten the log would not fit. Deletes can fill the disk
+//! too, because each takes a page of the log. So the log waits for a snapshot before it takes that room.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,8 +26,11 @@ use crate::data_folder::SNAPSHOTS;
 /// The time between two measurements.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The minimum time between two snapshots that are taken to free space.
+/// The time between two snapshots that are taken to free space, unless the log needs the space sooner.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
+
+/// The maximum time by which transfers to peers delay a snapshot that is taken to free space.
+const LONGEST_DELAY: Duration = Duration::from_secs(600);
 
 /// The disk space that the log leaves free while the node waits for the replacement of a lost
 /// snapshot. The size of the replacement is unknown, so this value is a guess. If more than this is
@@ -37,9 +41,10 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 /// when the node has stopped.
 pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut room = Room::default();
-    let mut next_snapshot_at = Instant::now();
+    let mut pace = Pace::new(Instant::now());
     while let Some(status) = node.status().await {
         let was_low = room.is_low();
+        let mut may_succeed = !status.snapshot_has_failed;
         match measure(dir.clone()).await {
             Ok(Space { free, reusable }) => {
                 log.set(match status.raft.has_lost_snapshot() {
@@ -51,6 +56,7 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
                     node.trigger_snapshot().await;
                 }
                 room.measured(free + reusable, sizes);
+                may_succeed |= free + reusable >= sizes.needed;
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
@@ -58,11 +64,68 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
             report(&dir, room.is_low());
             node.set_low_on_room(room.is_low()).await;
         }
-        if (room.is_low() || status.raft.disk_is_full) && Instant::now() >= next_snapshot_at {
+        // The log waits only for a snapshot that can free space. Otherwise it gets one segment at a time,
+        // because the entries in that segment can make a snapshot useful.
+        let has_new_entries = status.applied.index > status.raft.snapshot.index;
+        log.set_permits(if has_new_entries && may_succeed { 0 } else { 1 });
+        let demand = Demand {
+            is_full: room.is_low() || status.raft.disk_is_full,
+            is_urgent: has_new_entries && log.take_shortage(),
+            has_failed: status.snapshot_has_failed,
+            is_sending: status.raft.peers.iter().any(|peer| peer.is_getting_snapshot),
+        };
+        if pace.is_due(Instant::now(), demand) {
             node.trigger_snapshot().await;
-            next_snapshot_at = Instant::now() + SNAPSHOT_PAUSE;
         }
         sleep(PAUSE).await;
+    }
+}
+
+/// The reasons for and against a snapshot that frees space.
+#[derive(Clone, Copy, Debug, Default)]
+struct Demand {
+    is_full: bool,
+    /// Whether the log has run out of segments.
+    is_urgent: bool,
+    /// Whether the last snapshot has failed.
+    has_failed: bool,
+    /// Whether a peer is getting a snapshot from this node.
+    is_sending: bool,
+}
+
+/// Decides when the node takes a snapshot to free space.
+///
+/// On a full disk, the node removes all entries that a new snapshot covers. A peer that is getting the previous
+/// snapshot would then need the new one too. So a transfer delays the snapshot, unless it is urgent.
+struct Pace {
+    /// The end of the pause after the last snapshot.
+    next_at: Instant,
+    /// The end of the pause after the last transfer. In this pause, the peer gets the later entries.
+    quiet_at: Instant,
+}
+
+impl Pace {
+    const fn new(now: Instant) -> Self {
+        Self { next_at: now, quiet_at: now }
+    }
+
+    fn is_due(&mut self, now: Instant, demand: Demand) -> bool {
+        if demand.is_sending {
+            self.quiet_at = now + SNAPSHOT_PAUSE;
+        }
+        let due_at = match demand {
+            Demand { is_full: false, is_urgent: false, .. } => {
+                self.next_at = self.next_at.max(now);
+                return false;
+            }
+            Demand { has_failed: true, .. } => self.next_at,
+            Demand { is_urgent: true, .. } => now,
+            _ => self.quiet_at.clamp(self.next_at, self.next_at + LONGEST_DELAY),
+        };
+        if now >= due_at {
+            self.next_at = now + SNAPSHOT_PAUSE;
+        }
+        now >= due_at
     }
 }
 
@@ -149,7 +212,23 @@ fn report(dir: &Path, is_low: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Room, Sizes};
+    use super::{Demand, Duration, Instant, Pace, Room, Sizes};
+
+    /// Returns the seconds of the first two snapshots. `demand` gets the second.
+    fn snapshots(demand: impl Fn(u64) -> Demand) -> Vec<u64> {
+        let start = Instant::now();
+        let mut pace = Pace::new(start);
+        (0..9999).filter(|at| pace.is_due(start + Duration::from_secs(*at), demand(*at))).take(2).collect()
+    }
+
+    #[test]
+    fn a_transfer_delays_snapshots_on_a_full_disk_unless_the_log_needs_them() {
+        let sending = Demand { is_full: true, is_sending: true, ..Demand::default() };
+        assert_eq!(snapshots(|at| Demand { is_sending: at <= 30, ..sending }), [35, 40]);
+        assert_eq!(snapshots(|at| Demand { is_full: at > 1000, ..sending }), [1600, 2205]);
+        assert_eq!(snapshots(|_| Demand { is_urgent: true, ..sending }), [0, 1]);
+        assert_eq!(snapshots(|_| Demand { is_urgent: true, has_failed: true, ..sending }), [0, 5]);
+    }
 
     /// Returns whether disk space is low after each `(free, needed)` measurement.
     fn lows(measurements: &[(u64, u64)]) -> Vec<bool> {

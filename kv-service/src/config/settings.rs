@@ -98,7 +98,7 @@ pub struct Settings {
     /// behind. The node keeps at most about 1 GiB of them.
     #[arg(long, env = "KV_LOG_RETAIN", value_name = "ENTRIES", default_value_t = 8192)]
     pub log_retain: u64,
-    /// Size of one file of the replicated log.
+    /// Size of one file of the replicated log. On a small disk, the node uses an eighth of the disk instead.
     #[arg(long, env = "KV_LOG_SEGMENT", value_name = "SIZE", default_value = "64MiB")]
     pub log_segment: ByteSize,
     /// Level of the log messages, or levels per target, as in `info,raft_net=debug`.

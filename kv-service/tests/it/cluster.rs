@@ -171,7 +171,7 @@ impl Node {
     pub(crate) fn command(&self) -> Command {
         let mut command = kvd();
         command.args(["run", "--name", &self.name, "--client", &self.client, "--peer", &self.peer]);
-        command.args(["--join", &self.join, "--log-segment", "1MiB", "--dir"]).arg(&self.dir);
+        command.args(["--join", &self.join, "--dir"]).arg(&self.dir).env("KV_LOG_SEGMENT", "1MiB");
         command.args(&self.flags);
         command
     }

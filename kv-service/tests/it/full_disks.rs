@@ -6,13 +6,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use kv_client::{Client, Error};
 use kv_service::replica::{Application, Options, Replica};
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, eventually, number};
 
 const FLAGS: [&str; 2] = ["--snapshot-bytes", "8MiB"];
+/// The default of `kvd`. Other tests use shorter segments.
+const DEFAULT_SEGMENTS: [&str; 2] = ["--log-segment", "64MiB"];
 const VALUE_BYTES: usize = 60_000;
+
+/// The disks count as full if a put fails for this long. A snapshot can end a shorter refusal.
+const REFUSAL: Duration = Duration::from_secs(6);
 
 /// The time limit for writes to succeed again after half of the keys are deleted.
 const RECOVERY: Duration = Duration::from_secs(60);
@@ -29,6 +36,11 @@ impl SmallDisk {
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).output();
         mounted.is_ok_and(|output| output.status.success()).then(|| Self(path.to_owned()))
     }
+
+    fn resize(&self, mebibytes: u64) {
+        let options = format!("remount,size={mebibytes}m");
+        assert!(Command::new("mount").args(["-o", &options]).arg(&self.0).status().unwrap().success());
+    }
 }
 
 impl Drop for SmallDisk {
@@ -39,44 +51,66 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Fills the disks of three nodes until a put fails for lack of disk space. All nodes must keep running.
-/// Deletes and reads must work, and puts must work again after half of the keys are deleted.
-async fn fill_and_recover(mebibytes: u64) {
-    let mut cluster = Cluster::plan(3, &FLAGS);
+fn key(number: usize) -> String {
+    format!("key-{number}")
+}
+
+/// Puts a value of `bytes`, and retries a failed put for the time `patience`.
+async fn put(client: Client, number: usize, bytes: usize, patience: Duration) -> Result<(), Error> {
+    let began = Instant::now();
+    loop {
+        match client.put(key(number), vec![number as u8; bytes]).await {
+            Err(_) if began.elapsed() < patience => tokio::time::sleep(Duration::from_millis(100)).await,
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Puts values of `bytes` until a put is refused for lack of disk space. Returns the number of keys before it.
+async fn fill(client: &Client, mebibytes: u64, bytes: usize) -> usize {
+    let at_once = VALUE_BYTES / bytes;
+    // These puts are enough to fill a disk twice.
+    for written in (0..mebibytes as usize * 2 * (1 << 20) / bytes).step_by(at_once) {
+        let puts = (written..written + at_once).map(|number| put(client.clone(), number, bytes, REFUSAL));
+        if let Some(error) = JoinSet::from_iter(puts).join_all().await.into_iter().find_map(Result::err) {
+            let error = error.to_string();
+            assert!(error.contains("no room") && error.contains("delete keys"), "put {written}: {error}");
+            println!("{mebibytes} MiB: {written} puts, then: {error}");
+            return written;
+        }
+    }
+    panic!("the disks never filled");
+}
+
+/// Fills the disks of three nodes with values of `bytes`. All nodes must keep running. Deletes and reads must
+/// work, and puts must work again after half of the keys are deleted.
+async fn fill_and_recover(mebibytes: u64, flags: &[&str], bytes: usize) {
+    let mut cluster = Cluster::plan(3, flags);
     let disks: Vec<_> = cluster.nodes.iter().map(|node| SmallDisk::mount(&node.dir, mebibytes)).collect();
     if disks.iter().any(Option::is_none) {
         return eprintln!("SKIPPED: mounting a small file system needs root");
     }
     cluster.nodes.iter_mut().for_each(|node| node.start());
     let client = cluster.client();
-    let value = |number: usize| vec![number as u8; VALUE_BYTES];
-    let key = |number: usize| format!("key-{number}").into_bytes();
-    // An upper bound for the number of puts: enough to fill a disk twice.
-    let most = (mebibytes as usize * 2 * (1 << 20)) / VALUE_BYTES;
-    let mut written = 0;
-    let error = loop {
-        assert!(written < most, "the disks never filled");
-        match client.put(&key(written), &value(written)).await {
-            Ok(_) => written += 1,
-            Err(error) => break error.to_string(),
-        }
-    };
-    assert!(error.contains("no room") && error.contains("delete keys"), "put {written}: {error}");
-    println!("{mebibytes} MiB: {written} puts, then: {error}");
-    assert!(client.get(&key(0)).await.expect("reads work on full disks").value.is_some());
+    let written = fill(&client, mebibytes, bytes).await;
+    assert!(client.get(key(0)).await.expect("reads work on full disks").value.is_some());
+    let mut slowest = Duration::ZERO;
     for number in (0..written).step_by(2) {
-        client.delete(&key(number)).await.unwrap_or_else(|error| panic!("delete {number}: {error}"));
+        let began = Instant::now();
+        client.delete(key(number)).await.unwrap_or_else(|error| panic!("delete {number}: {error}"));
+        slowest = slowest.max(began.elapsed());
     }
     let began = Instant::now();
-    while let Err(error) = client.put(b"again", &value(0)).await {
-        assert!(began.elapsed() < RECOVERY, "no put succeeds: {error}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    println!("{mebibytes} MiB: puts work {:.1?} after the deletes", began.elapsed());
+    put(client.clone(), 0, bytes, RECOVERY).await.unwrap_or_else(|error| panic!("no put succeeds: {error}"));
+    println!(
+        "{mebibytes} MiB: puts work {:.1?} after the deletes; slowest delete: {slowest:.1?}",
+        began.elapsed()
+    );
     for number in (1..written).step_by(2) {
-        let found = client.get(&key(number)).await.expect("a majority runs").value;
-        assert!(found.is_some_and(|found| found.bytes == value(number)), "key {number} is lost");
+        let found = client.get(key(number)).await.expect("a majority runs").value;
+        assert!(found.is_some_and(|found| found.bytes == vec![number as u8; bytes]), "key {number} is lost");
     }
+    cluster.settle().await;
     for node in &mut cluster.nodes {
         assert!(node.terminate().await.success(), "{} had ended", node.name);
     }
@@ -84,21 +118,28 @@ async fn fill_and_recover(mebibytes: u64) {
 
 #[tokio::test]
 async fn small_disks_fill_up_and_recover() {
-    fill_and_recover(60).await;
+    fill_and_recover(60, &FLAGS, VALUE_BYTES).await;
 }
 
 /// The environment variable `FULL_DISK_MIB` changes the size of the disks, in MiB.
 #[tokio::test]
 async fn larger_disks_fill_up_and_recover() {
-    fill_and_recover(number("FULL_DISK_MIB", 220)).await;
+    fill_and_recover(number("FULL_DISK_MIB", 220), &DEFAULT_SEGMENTS, VALUE_BYTES).await;
+}
+
+/// Each delete takes a page of the log, which is much more than it frees. So the deletes fill many segments,
+/// and those must not take the space of the next snapshot. `SMALL_VALUES_DISK_MIB` changes the size of the disks.
+#[tokio::test]
+async fn disks_that_are_full_of_small_values_recover_through_single_deletes() {
+    fill_and_recover(number("SMALL_VALUES_DISK_MIB", 24), &DEFAULT_SEGMENTS, 256).await;
 }
 
 /// Only the leader has a small disk. When this disk is full, a node with enough space must take over as
-/// leader, and all writes must succeed.
+/// leader, and all writes must succeed. The node must catch up when its disk is large enough.
 #[tokio::test]
 async fn a_node_with_room_takes_over() {
     let (mut cluster, leader) = (Cluster::plan(3, &FLAGS), 0);
-    let Some(_disk) = SmallDisk::mount(&cluster.nodes[leader].dir, 60) else {
+    let Some(disk) = SmallDisk::mount(&cluster.nodes[leader].dir, 60) else {
         return eprintln!("SKIPPED: mounting a small file system needs root");
     };
     cluster.nodes.iter_mut().for_each(|node| node.start());
@@ -109,10 +150,12 @@ async fn a_node_with_room_takes_over() {
     .await;
     let client = cluster.client();
     for number in 0..4_000 {
-        let put = client.put(format!("key-{number}").as_bytes(), &vec![1; VALUE_BYTES]).await;
+        let put = client.put(key(number), vec![1; VALUE_BYTES]).await;
         put.unwrap_or_else(|error| panic!("put {number}: {error}"));
     }
     assert_ne!(cluster.leader().await, leader);
+    disk.resize(2_000);
+    cluster.settle().await;
     for node in &mut cluster.nodes {
         assert!(node.terminate().await.success(), "{} had ended", node.name);
     }
