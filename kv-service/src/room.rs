@@ -44,7 +44,7 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
     let mut pace = Pace::new(Instant::now());
     while let Some(status) = node.status().await {
         let was_low = room.is_low();
-        let mut may_succeed = !status.snapshot_has_failed;
+        let mut may_succeed = status.failed_snapshots == 0;
         match measure(dir.clone()).await {
             Ok(Space { free, reusable }) => {
                 log.set(match status.raft.has_lost_snapshot() {
@@ -56,7 +56,8 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
                     node.trigger_snapshot().await;
                 }
                 room.measured(free + reusable, sizes);
-                may_succeed |= free + reusable >= sizes.needed;
+                // A single failure can be temporary. After a second one, `needed` is probably too low.
+                may_succeed |= status.failed_snapshots == 1 && free + reusable >= sizes.needed;
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
@@ -66,12 +67,14 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
         }
         // The log waits only for a snapshot that can free space. Otherwise it gets one segment at a time,
         // because the entries in that segment can make a snapshot useful.
-        let has_new_entries = status.applied.index > status.raft.snapshot.index;
-        log.set_permits(if has_new_entries && may_succeed { 0 } else { 1 });
+        let (applied, covered) = (status.applied.index, status.raft.snapshot.index);
+        let has_new_entries = applied > covered;
+        let is_restoring = applied < covered && covered <= status.raft.durable_index;
+        log.set_permits(if is_restoring || (has_new_entries && may_succeed) { 0 } else { 1 });
         let demand = Demand {
             is_full: room.is_low() || status.raft.disk_is_full,
             is_urgent: has_new_entries && log.take_shortage(),
-            has_failed: status.snapshot_has_failed,
+            has_failed: status.failed_snapshots > 0,
             is_sending: status.raft.peers.iter().any(|peer| peer.is_getting_snapshot),
         };
         if pace.is_due(Instant::now(), demand) {

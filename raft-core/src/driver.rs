@@ -210,7 +210,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     log_is_full: bool,
     /// Whether the application has reported that the disk is low on free space.
     is_low_on_room: bool,
-    /// The last entry and the size in bytes of the leader's snapshot, from a failed transfer until the next one.
+    /// The last entry and the size in bytes of the leader's snapshot, from a failed transfer until one succeeds.
     missed_snapshot: Option<(LogIndex, u64)>,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
@@ -382,9 +382,9 @@ where
         self.applier.schedule.next_snapshot_bytes().max(missed.map_or(0, |(_, bytes)| bytes))
     }
 
-    /// Whether the last attempt to write a snapshot has failed.
-    pub const fn snapshot_has_failed(&self) -> bool {
-        self.applier.schedule.has_failed()
+    /// The number of failed attempts to write a snapshot since the newest one was published.
+    pub const fn failed_snapshots(&self) -> u64 {
+        self.applier.schedule.failures()
     }
 
     /// Takes a snapshot of the applied state at the next flush. If another snapshot is being written, the new

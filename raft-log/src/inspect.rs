@@ -52,6 +52,8 @@ pub struct Inspection<F: Fs> {
     pub torn_tail: Option<TornTail>,
     /// The errors in the segments that make `open` fail. Each error says where entries are lost. `open` can
     /// also fail because of the metadata or a snapshot, but those errors are not listed here.
+    ///
+    /// An inspection reads no snapshot. So it also lists lost batches that opening skips if a snapshot covers them.
     pub refusals: Vec<OpenError>,
     parts: Vec<Part<F>>,
 }

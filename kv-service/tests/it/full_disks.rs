@@ -39,7 +39,13 @@ impl SmallDisk {
 
     fn resize(&self, mebibytes: u64) {
         let options = format!("remount,size={mebibytes}m");
-        assert!(Command::new("mount").args(["-o", &options]).arg(&self.0).status().unwrap().success());
+        assert!(
+            Command::new("mount")
+                .args(["-o", &options])
+                .arg(&self.0)
+                .status()
+                .is_ok_and(|status| status.success())
+        );
     }
 }
 

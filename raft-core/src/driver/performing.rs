@@ -53,7 +53,6 @@ where
             Effect::SendSnapshot { to, term } => self.send_snapshot(now, to, term),
             Effect::CreateSnapshot { through } => self.peer_needs = through,
             Effect::AcceptSnapshot { transfer, offer } => {
-                self.missed_snapshot = None;
                 let sink = self.snapshots.sink(&offer);
                 self.transport.accept_snapshot(transfer, sink);
             }
@@ -184,6 +183,7 @@ where
                 self.raft.step(now, Input::SnapshotCreated(info.meta));
             }
             SnapshotEvent::Published(info) => {
+                self.missed_snapshot = None;
                 self.has_published(&info);
                 self.raft.step(now, Input::SnapshotPublished(Some(info)));
             }

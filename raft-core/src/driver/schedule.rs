@@ -25,8 +25,8 @@ pub(super) struct Schedule {
     last_recovered: LogIndex,
     /// The last entry of the newest snapshot that the store still has to write.
     creating: Option<LogIndex>,
-    /// Whether the last attempt to write a snapshot has failed.
-    has_failed: bool,
+    /// The number of failed attempts to write a snapshot since the newest one was published.
+    failures: u64,
 }
 
 impl Schedule {
@@ -42,7 +42,7 @@ impl Schedule {
             written_before: 0,
             last_recovered,
             creating: None,
-            has_failed: false,
+            failures: 0,
         }
     }
 
@@ -77,7 +77,7 @@ impl Schedule {
     /// Records that the store has published a snapshot of this size.
     pub(super) const fn published(&mut self, bytes: u64) {
         self.unsaved_bytes -= self.saving_bytes;
-        (self.snapshot_bytes, self.saving_bytes, self.has_failed) = (bytes, 0, false);
+        (self.snapshot_bytes, self.saving_bytes, self.failures) = (bytes, 0, 0);
     }
 
     /// Records that the store has stopped writing this node's snapshot through `last`.
@@ -88,7 +88,7 @@ impl Schedule {
     /// Records that the store could not write this node's snapshot through `last`.
     pub(super) fn failed(&mut self, last: LogIndex) {
         self.finished(last);
-        self.has_failed = true;
+        self.failures += 1;
     }
 
     /// The last entry of the newest snapshot that the store still has to write.
@@ -99,7 +99,7 @@ impl Schedule {
     /// Whether a peer should wait for a new snapshot instead of receiving the newest one. False after a failed
     /// snapshot, because the next attempt can fail too.
     pub(super) fn is_outdated(&self) -> bool {
-        !self.has_failed && self.unsaved_bytes + self.applied_bytes > self.limit() / OUTDATED_AFTER
+        self.failures == 0 && self.unsaved_bytes + self.applied_bytes > self.limit() / OUTDATED_AFTER
     }
 
     /// Whether a snapshot is due if the entry `applied` is the last applied one.
@@ -128,8 +128,8 @@ impl Schedule {
         self.applied_bytes + more_bytes >= enough || (has_replayed && written / 2 >= enough)
     }
 
-    pub(super) const fn has_failed(&self) -> bool {
-        self.has_failed
+    pub(super) const fn failures(&self) -> u64 {
+        self.failures
     }
 
     pub(super) const fn snapshot_bytes(&self) -> u64 {

@@ -262,10 +262,10 @@ where
                 let (raft, applied) = (self.driver.raft().status(), self.driver.applied());
                 let next_snapshot_bytes = self.driver.next_snapshot_bytes();
                 let snapshot_bytes = self.driver.snapshot_bytes();
-                let snapshot_has_failed = self.driver.snapshot_has_failed();
+                let failed_snapshots = self.driver.failed_snapshots();
                 answer(
                     asker,
-                    NodeStatus { raft, applied, snapshot_bytes, next_snapshot_bytes, snapshot_has_failed },
+                    NodeStatus { raft, applied, snapshot_bytes, next_snapshot_bytes, failed_snapshots },
                 );
             }
             Request::TriggerSnapshot => self.driver.trigger_snapshot(),

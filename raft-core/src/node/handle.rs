@@ -113,8 +113,8 @@ pub struct NodeStatus {
     pub snapshot_bytes: u64,
     /// The expected size of the next snapshot in bytes.
     pub next_snapshot_bytes: u64,
-    /// Whether the last attempt to write a snapshot has failed.
-    pub snapshot_has_failed: bool,
+    /// The number of failed attempts to write a snapshot since the newest one was published.
+    pub failed_snapshots: u64,
 }
 
 pub(super) type ProposalDone<M> =
