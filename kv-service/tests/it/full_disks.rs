@@ -61,12 +61,18 @@ fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-/// Puts a value of `bytes`, and retries a failed put for the time `patience`.
+fn is_no_room(error: &Error) -> bool {
+    ["no room", "delete keys"].iter().all(|words| error.to_string().contains(words))
+}
+
+/// Puts a value of `bytes`, and retries for the time `patience` while the cluster has no room.
 async fn put(client: Client, number: usize, bytes: usize, patience: Duration) -> Result<(), Error> {
     let began = Instant::now();
     loop {
         match client.put(key(number), vec![number as u8; bytes]).await {
-            Err(_) if began.elapsed() < patience => tokio::time::sleep(Duration::from_millis(100)).await,
+            Err(error) if is_no_room(&error) && began.elapsed() < patience => {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             result => return result.map(drop),
         }
     }
@@ -78,9 +84,10 @@ async fn fill(client: &Client, mebibytes: u64, bytes: usize) -> usize {
     // These puts are enough to fill a disk twice.
     for written in (0..mebibytes as usize * 2 * (1 << 20) / bytes).step_by(at_once) {
         let puts = (written..written + at_once).map(|number| put(client.clone(), number, bytes, REFUSAL));
-        if let Some(error) = JoinSet::from_iter(puts).join_all().await.into_iter().find_map(Result::err) {
-            let error = error.to_string();
-            assert!(error.contains("no room") && error.contains("delete keys"), "put {written}: {error}");
+        let results = JoinSet::from_iter(puts).join_all().await;
+        let errors: Vec<_> = results.into_iter().filter_map(Result::err).collect();
+        assert!(errors.iter().all(is_no_room), "put {written}: {errors:?}");
+        if let Some(error) = errors.first() {
             println!("{mebibytes} MiB: {written} puts, then: {error}");
             return written;
         }
