@@ -94,11 +94,10 @@ impl Client {
         if trial.user.is_none() && self.cluster.logs_in_again(&failure.problem, &mut trial.has_logged_in) {
             return Ok(());
         }
-        // The search for the leader ends here, although no put succeeds while the disks are full.
-        if !is_known && matches!(failure.problem, Problem::Refused(Refusal::NoRoom)) {
-            self.cluster.serves(node, false);
-        }
         if is_final(&failure.problem) {
+            if !is_known && ends_search(&failure.problem) {
+                self.cluster.serves(node, false);
+            }
             return Err(trial.refused(failure));
         }
         let error = trial.failed(&failure, *limit).then(|| self.overdue(trial));
@@ -244,6 +243,15 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
         Problem::HelloRefused(HelloRefusal::Credentials { .. }) => true,
         _ => false,
     }
+}
+
+/// Whether the client keeps using the node after this final refusal. Otherwise, each refused request would wait
+/// for its own round of the search. Other refusals can come from the outdated state of an isolated node.
+const fn ends_search(problem: &Problem) -> bool {
+    matches!(
+        problem,
+        Problem::Refused(Refusal::NoRoom | Refusal::Compacted { .. } | Refusal::RevisionNotReached { .. })
+    )
 }
 
 /// Whether the same node may serve the request a little later.

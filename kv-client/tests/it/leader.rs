@@ -236,3 +236,14 @@ async fn a_leader_without_room_ends_the_search() {
     }
     assert_eq!(began.elapsed(), Duration::ZERO);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_refused_read_ends_the_search() {
+    let fake = Fake::three();
+    fake.script(|_| Action::Refuse(Refusal::RevisionNotReached { wanted: 9, found: 4 }));
+    let (client, began) = (fake.client(&["n0"]), Instant::now());
+    for _ in 0..20 {
+        client.get(b"k").await.unwrap_err();
+    }
+    assert_eq!(began.elapsed(), Duration::ZERO);
+}
