@@ -19,6 +19,7 @@
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
+use std::mem;
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -176,13 +177,13 @@ impl<F: Fs> Background<F> {
     /// preallocated file for the next segment). Returns `false` if nothing is left to do for now.
     pub(crate) fn step(&self) -> bool {
         let files = &mut *lock(&self.0.files);
-        let (unneeded, need, reserve) = {
+        let (unneeded, need) = {
             let orders = &mut *lock(&self.0.orders);
-            let need = if orders.is_closed { Need::Nothing } else { orders.spare };
+            let need = mem::replace(&mut orders.spare, Need::Nothing);
             if orders.failure.is_some() {
                 orders.unneeded.clear();
             }
-            (orders.unneeded.pop_front(), need, self.0.reserve.with_margin(self.0.usual))
+            (orders.unneeded.pop_front(), if orders.is_closed { Need::Nothing } else { need })
         };
         if let Some(segment) = unneeded {
             return self.remove(files, segment);
@@ -190,6 +191,7 @@ impl<F: Fs> Background<F> {
         if need == Need::Nothing {
             return false;
         }
+        let reserve = self.0.reserve.with_margin(self.0.usual);
         let spare = self.give_back_reserve(files, reserve).and_then(|()| self.extend_spare(files, reserve));
         let need = spare.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot create the next segment in advance; the log will retry");
@@ -197,7 +199,10 @@ impl<F: Fs> Background<F> {
             Need::Nothing
         });
         let orders = &mut *lock(&self.0.orders);
-        orders.spare = if self.0.reserve.with_margin(self.0.usual) == reserve { need } else { Need::Now };
+        // An order that has arrived during this step stays, because the reserve may have changed.
+        if orders.spare == Need::Nothing {
+            orders.spare = need;
+        }
         orders.spare == Need::Now
     }
 

@@ -158,19 +158,27 @@ impl<F: Fs> Segment<F> {
     /// Like [`load`](Self::load), but returns zeros for the pages that the disk cannot read. The checksums then
     /// report these pages as damaged.
     pub(crate) fn salvage(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
+        if let Some(bytes) = self.load_if_readable(offset, length)? {
+            return Ok(bytes);
+        }
+        let mut bytes = Vec::with_capacity(length);
+        while bytes.len() < length {
+            let offset = offset + bytes.len() as u64;
+            let part = (PAGE - (offset % PAGE as u64) as usize).min(length - bytes.len());
+            bytes.extend(self.load_if_readable(offset, part)?.unwrap_or_else(|| {
+                tracing::warn!(path = %self.path.display(), offset, "the disk cannot read a page; check the disk");
+                self.unreadable_end.fetch_max(offset + part as u64, Ordering::Relaxed);
+                vec![0; part]
+            }));
+        }
+        Ok(bytes)
+    }
+
+    fn load_if_readable(&self, offset: u64, length: usize) -> Result<Option<Vec<u8>>, IoFailure> {
         match self.load(offset, length) {
-            Err(error) if error.source.raw_os_error() == Some(EIO) => {}
-            loaded => return loaded,
+            Err(error) if error.source.raw_os_error() == Some(EIO) => Ok(None),
+            loaded => loaded.map(Some),
         }
-        let (page, end) = (PAGE as u64, offset + length as u64);
-        let middle = (offset.midpoint(end) / page).max(offset / page + 1) * page;
-        if middle >= end {
-            tracing::warn!(path = %self.path.display(), offset, "the disk cannot read a page; check the disk");
-            self.unreadable_end.fetch_max(end, Ordering::Relaxed);
-            return Ok(vec![0; length]);
-        }
-        let left = (middle - offset) as usize;
-        Ok([self.salvage(offset, left)?, self.salvage(middle, length - left)?].concat())
     }
 
     /// Fails if [`salvage`](Self::salvage) has replaced any byte from `offset` on.
