@@ -91,6 +91,6 @@ fn lacks_entries(server: &Server, peer: &Progress) -> bool {
 
 /// Whether the peer receives or installs a snapshot. False during the pause after a failed transfer.
 fn is_receiving(peer: &Progress) -> bool {
-    let ProgressState::Snapshot { retry_at, .. } = peer.state else { return false };
-    retry_at == Time::MAX || peer.failed_snapshots == 0
+    let needs_snapshot = matches!(peer.state, ProgressState::Snapshot { .. });
+    peer.is_in_transfer() || (needs_snapshot && peer.failed_snapshots == 0)
 }
