@@ -44,7 +44,7 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
     let mut pace = Pace::new(Instant::now());
     while let Some(status) = node.status().await {
         let was_low = room.is_low();
-        let mut may_succeed = status.failed_snapshots == 0;
+        let mut fits = false;
         match measure(dir.clone()).await {
             Ok(Space { free, reusable }) => {
                 log.set(match status.raft.has_lost_snapshot() {
@@ -56,8 +56,7 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
                     node.trigger_snapshot().await;
                 }
                 room.measured(free + reusable, sizes);
-                // A single failure can be temporary. After a second one, `needed` is probably too low.
-                may_succeed |= status.failed_snapshots == 1 && free + reusable >= sizes.needed;
+                fits = free + reusable >= sizes.needed;
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
@@ -70,7 +69,8 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
         let (applied, covered) = (status.applied.index, status.raft.snapshot.index);
         let has_new_entries = applied > covered;
         let is_restoring = applied < covered && covered <= status.raft.durable_index;
-        log.set_permits(if is_restoring || (has_new_entries && may_succeed) { 0 } else { 1 });
+        let waits = is_restoring || (has_new_entries && may_succeed(status.failed_snapshots, fits));
+        log.set_permits(if waits { 0 } else { 1 });
         let demand = Demand {
             is_full: room.is_low() || status.raft.disk_is_full,
             is_urgent: has_new_entries && log.take_shortage(),
@@ -81,6 +81,19 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
             node.trigger_snapshot().await;
         }
         sleep(PAUSE).await;
+    }
+}
+
+/// Whether the next snapshot is likely to succeed after this number of `failures`. `fits` is true if the disk
+/// has space for its expected size.
+const fn may_succeed(failures: u64, fits: bool) -> bool {
+    match failures {
+        // After deletes, the snapshot can be much smaller than expected.
+        0 => true,
+        // A single failure can be temporary.
+        1 => fits,
+        // The expected size is probably too low.
+        _ => false,
     }
 }
 
