@@ -17,13 +17,15 @@
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::mem;
 
+use arrayvec::ArrayVec;
 use bytes::Bytes;
 use kv_client::command::{KeyValue, Outcome, UserId};
 use kv_client::layout::Reader;
 use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
 
-use super::keys::{Draft, Keys, Version, prefetch};
+use super::keys::prefetch::{self, AT_ONCE};
+use super::keys::{Draft, Keys, Version};
 use super::record;
 use super::state::State;
 use super::{Applied, Lease};
@@ -68,8 +70,8 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
     let is_before_history = |version: &&Version| version.revision() <= keys.oldest_revision();
     prefetch::in_groups(keys.current(), |group| -> io::Result<()> {
         prefetch::metadata(group.iter().copied());
-        let versions = group.iter().copied().filter(is_before_history);
-        prefetch::values(versions.clone());
+        let versions: ArrayVec<_, AT_ONCE> = group.iter().copied().filter(is_before_history).collect();
+        prefetch::values(versions.iter().copied());
         for version in versions {
             record::write_pair(out, record::KEY, &version.pair())?;
             base += 1;

@@ -12,7 +12,7 @@ use arrayvec::ArrayVec;
 use super::{Keys, Version};
 
 /// The maximum number of keys in one prefetch. Their data fits into the first-level cache.
-pub(super) const AT_ONCE: usize = 32;
+pub(in crate::store) const AT_ONCE: usize = 32;
 
 /// The number of bytes in a cache line.
 const LINE_BYTES: usize = 64;

@@ -292,6 +292,7 @@ impl Node {
 
 impl Slots<Child> {
     /// Returns the position of the only child that can contain `key`.
+    #[inline(always)]
     fn containing(&self, key: &[u8]) -> Option<usize> {
         self.search(key).map_or_else(|next| next.checked_sub(1), Some)
     }

@@ -39,12 +39,19 @@ impl<T: Keyed> Slots<T> {
     }
 
     /// Returns the position of `key`, or `Err` with the position at which to insert it.
+    #[inline(always)]
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
-        let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
+        let Some(rest) = strip_prefix(key, &self.prefix) else {
             return Err(if key < &self.prefix[..] { 0 } else { self.len() });
         };
         let wanted = head(rest);
         let first = self.heads_before(wanted);
+        if self.heads.get(first) == Some(&wanted) { self.search_equal_heads(key, first) } else { Err(first) }
+    }
+
+    /// Searches the items that have the same head as the position `first`, by their whole keys.
+    fn search_equal_heads(&self, key: &[u8], first: usize) -> Result<usize, usize> {
+        let wanted = self.heads[first];
         let equal = self.heads[first..self.len()].iter().take_while(|head| **head == wanted).count();
         let found = self.items[first..first + equal].binary_search_by(|item| item.key().cmp(key));
         found.map(|at| first + at).map_err(|at| first + at)
@@ -109,6 +116,22 @@ impl<T: Keyed> Slots<T> {
     }
 }
 
+/// Like [`slice::strip_prefix`], but compares a short prefix without a call of `memcmp`.
+#[inline(always)]
+fn strip_prefix<'a>(key: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
+    fn have_same_ends<const N: usize>(left: &[u8], right: &[u8]) -> bool {
+        left.first_chunk::<N>() == right.first_chunk() && left.last_chunk::<N>() == right.last_chunk()
+    }
+    let (start, rest) = key.split_at_checked(prefix.len())?;
+    let is_equal = match prefix.len() {
+        4..8 => have_same_ends::<4>(start, prefix),
+        8..16 => have_same_ends::<8>(start, prefix),
+        16..=32 => have_same_ends::<16>(start, prefix),
+        _ => start == prefix,
+    };
+    is_equal.then_some(rest)
+}
+
 /// Returns the first four bytes as a number, with zeros for missing bytes. If the heads of two keys
 /// differ, comparing the heads gives the same result as comparing the keys.
 fn head(bytes: &[u8]) -> u32 {
@@ -132,5 +155,23 @@ impl<T> Deref for Slots<T> {
 impl<T> DerefMut for Slots<T> {
     fn deref_mut(&mut self) -> &mut [T] {
         &mut self.items
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::strip_prefix;
+
+    #[test]
+    fn each_byte_of_a_prefix_is_compared() {
+        let key: Vec<u8> = (1..=40).collect();
+        for length in 0..=key.len() {
+            let (prefix, rest) = key.split_at(length);
+            assert_eq!(strip_prefix(&key, prefix), Some(rest));
+            for at in 0..length {
+                let other = [&key[..at], &[0], &key[at + 1..]].concat();
+                assert_eq!([&other, &key[..at]].map(|key| strip_prefix(key, prefix)), [None; 2]);
+            }
+        }
     }
 }
