@@ -290,6 +290,19 @@ mod tests {
         assert_eq!(super::measure(dir.path().to_owned()).await.unwrap().reusable, 301);
     }
 
+    /// A received file has its full length from the start.
+    #[tokio::test]
+    async fn only_the_received_part_of_a_snapshot_counts_as_room_for_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = dir.path().join(super::SNAPSHOTS);
+        std::fs::create_dir(&snapshots).unwrap();
+        let path = snapshots.join(format!("{:016x}-{:016x}-{:064x}.part", 3, 1, 0));
+        std::fs::write(&path, vec![7; 1 << 20]).unwrap();
+        std::fs::File::options().write(true).open(path).unwrap().set_len(64 << 20).unwrap();
+        let reusable = super::measure(dir.path().to_owned()).await.unwrap().reusable;
+        assert!((1..8 << 20).contains(&reusable), "{reusable}");
+    }
+
     #[test]
     fn a_node_that_was_low_needs_more_room_to_recover() {
         assert_eq!(lows(&[(900, 400), (399, 400), (440, 400), (450, 400)]), [false, true, true, false]);

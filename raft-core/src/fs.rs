@@ -123,6 +123,15 @@ pub trait File: Send + Sync + 'static {
     /// An error of the operating system.
     fn len(&self) -> io::Result<u64>;
 
+    /// The number of the file's bytes that occupy disk space, at most [`len`](Self::len). The unwritten parts of
+    /// a sparse file do not count. The default implementation assumes that no file is sparse.
+    ///
+    /// # Errors
+    /// An error of the operating system.
+    fn allocated(&self) -> io::Result<u64> {
+        self.len()
+    }
+
     /// Whether the length of the file is zero.
     ///
     /// # Errors

@@ -61,9 +61,9 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
     Ok(inspected)
 }
 
-/// Returns how many bytes in `dir` the store can reclaim for the next snapshot. The result counts the partial
-/// file of a snapshot that is being created, damaged snapshots, and all snapshots except the newest one.
-/// Unreadable files do not count.
+/// Returns how many bytes in `dir` the store can reclaim for the next snapshot. The result counts the written
+/// part of a snapshot that is being created or received, damaged snapshots, and all snapshots except the newest
+/// one. Unreadable files do not count.
 pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
     let names = fs.read_dir(dir).unwrap_or_default();
     let names: Vec<Name> = names.iter().filter_map(|name| name.parse().ok()).collect();
@@ -71,9 +71,8 @@ pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
         Name::Snapshot(last) => {
             names.iter().any(|other| matches!(other, Name::Snapshot(newer) if newer > last))
         }
-        Name::Creating(_) | Name::Damaged(_) => true,
-        Name::Receiving(..) => false,
+        Name::Creating(_) | Name::Receiving(..) | Name::Damaged(_) => true,
     };
-    let length = |name: &Name| fs.open(&dir.join(name.to_string()), false).and_then(|file| file.len()).ok();
-    names.iter().filter(is_reusable).filter_map(length).sum()
+    let bytes = |name: &Name| fs.open(&dir.join(name.to_string()), false).ok()?.allocated().ok();
+    names.iter().filter(is_reusable).filter_map(bytes).sum()
 }

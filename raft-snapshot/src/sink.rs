@@ -102,7 +102,7 @@ impl<F: Fs> FileSink<F> {
     fn open_part(&self, part: &Path) -> io::Result<(F::File, ChunkSet)> {
         let file = self.shared.folder.open_or_create(part)?;
         // `set_len` allocates no space. Without this check, each attempt would fill the disk before it fails.
-        let found = file.len().map_err(failed("read the length of the file", part))?;
+        let found = file.allocated().map_err(failed("read the size of the file", part))?;
         let (needed, free) = (self.info.length.saturating_sub(found), self.shared.folder.available()?);
         if free < needed {
             return Err(TransferError::NoRoom { last: self.last(), free, needed }.into());

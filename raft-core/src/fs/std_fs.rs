@@ -3,7 +3,7 @@
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
 use super::{File, Fs};
@@ -79,6 +79,13 @@ impl Drop for StdLock {
 impl File for fs::File {
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
+    }
+
+    fn allocated(&self) -> io::Result<u64> {
+        // `stat` counts in this unit on every file system.
+        const BLOCK_BYTES: u64 = 512;
+        let metadata = self.metadata()?;
+        Ok(metadata.len().min(metadata.blocks() * BLOCK_BYTES))
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
