@@ -247,3 +247,17 @@ async fn a_refused_read_ends_the_search() {
     }
     assert_eq!(began.elapsed(), Duration::ZERO);
 }
+
+/// An isolated node does not learn that the cluster version has changed.
+#[tokio::test(start_paused = true)]
+async fn a_refusal_that_can_be_outdated_does_not_end_the_search() {
+    let fake = Fake::three();
+    fake.state().leader = Some(1);
+    fake.script(|seen| match seen.node {
+        0 => Action::Refuse(Refusal::NotSupportedYet { needed: 3, found: 2 }),
+        _ => Action::Serve,
+    });
+    let client = fake.client(&["n0", "n1", "n2"]);
+    client.get(b"k").await.unwrap_err();
+    client.get(b"k").await.unwrap();
+}
