@@ -64,8 +64,7 @@ pub enum HeadError {
 /// Encodes a message as the head of a frame.
 #[must_use]
 pub fn encode_head<T: Serialize>(message: &T) -> Vec<u8> {
-    // Most heads fit into this capacity, so the vector does not grow.
-    postcard::to_extend(message, Vec::with_capacity(64)).expect("plain data written to memory cannot fail")
+    postcard::to_stdvec(message).expect("plain data written to memory cannot fail")
 }
 
 /// Decodes the head of a frame.

@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Buf, Bytes};
 use kv_client::command::{KEPT_RESULT_BYTES, Outcome};
-use kv_client::protocol::{Answer, Refusal, Reply, encode_head};
+use kv_client::protocol::{Answer, Refusal, Reply};
 use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -36,6 +36,8 @@ pub(crate) struct Outbox {
 struct State {
     waiting: Waiting,
     frames: WriteBuffer,
+    /// The buffer in which each head is encoded, so that an answer needs no allocation.
+    head: Vec<u8>,
     /// Whether an answer was too long for a frame, so that the connection must be closed.
     broken: bool,
 }
@@ -54,7 +56,7 @@ pub(crate) struct View {
 impl Outbox {
     pub(crate) fn new() -> Self {
         let frames = WriteBuffer::new(REPLY_LIMITS);
-        let state = State { waiting: Waiting::default(), frames, broken: false };
+        let state = State { waiting: Waiting::default(), frames, head: Vec::new(), broken: false };
         Self { state: Mutex::new(state), filled: Notify::new() }
     }
 
@@ -152,8 +154,10 @@ impl State {
                 other => *other = Err(Refusal::Busy),
             }
         }
-        let head = encode_head(&Reply { id, revision, term, index, result });
-        if let Err(error) = self.frames.push(&head, [&data]) {
+        self.head.clear();
+        postcard::to_io(&Reply { id, revision, term, index, result }, &mut self.head)
+            .expect("plain data written to memory cannot fail");
+        if let Err(error) = self.frames.push(&self.head, [&data]) {
             tracing::error!(%error, "a reply exceeds the limits of the protocol; closing the connection");
             self.broken = true;
         }

@@ -80,7 +80,9 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
     })?;
     let history = keys.history().map(|change| (change.old_since(keys.oldest_revision()), &change.new));
     prefetch::in_groups(history, |group| -> io::Result<()> {
-        prefetch::values(group.iter().flat_map(|&(old, new)| old.into_iter().chain([new])));
+        let versions = group.iter().flat_map(|&(old, new)| old.into_iter().chain([new]));
+        prefetch::metadata(versions.clone());
+        prefetch::values(versions);
         for (old, new) in group {
             if let Some(old) = old {
                 record::write_pair(out, record::REPLACED, &old.pair())?;

@@ -47,9 +47,8 @@ pub(in crate::store) fn metadata<'a>(versions: impl Iterator<Item = &'a Version>
     load(versions.map(Version::revision));
 }
 
-/// Loads the metadata and the values of the versions.
-pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version> + Clone) {
-    metadata(versions.clone());
+/// Loads the values of the versions. Call [`metadata`] first, because the metadata locates each value.
+pub(in crate::store) fn values<'a>(versions: impl Iterator<Item = &'a Version>) {
     let lines = versions.flat_map(|version| version.value().chunks(LINE_BYTES).take(VALUE_LINES));
     load(lines.map(|line| line[line.len() - 1].into()));
 }
@@ -58,6 +57,7 @@ impl Keys {
     /// Loads the data that puts of these keys will read. `keys` has at most [`AT_ONCE`] items.
     pub(in crate::store) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let versions = self.live.prefetch(&keys.collect::<ArrayVec<_, AT_ONCE>>());
+        metadata(versions.iter().copied());
         values(versions.iter().copied());
     }
 }

@@ -75,7 +75,7 @@ impl<T: Keyed> Slots<T> {
 
     /// Inserts an item at the position `at`. The keys must stay sorted, and the node must not be full.
     pub(super) fn insert(&mut self, at: usize, item: T) {
-        let head = item.key().strip_prefix(&self.prefix[..]).filter(|_| !self.is_empty()).map(head);
+        let head = strip_prefix(item.key(), &self.prefix).filter(|_| !self.is_empty()).map(head);
         self.items.insert(at, item);
         match head {
             Some(head) => {
