@@ -9,6 +9,7 @@
 //!
 //! The module also has the helpers that both crates use for folders, little-endian numbers and checksums.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::path::Path;
@@ -100,6 +101,12 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// [`io::ErrorKind::WouldBlock`] if another process has the lock, or another error of the operating
     /// system.
     fn lock(&self, path: &Path) -> io::Result<Self::Lock>;
+
+    /// Returns an unpredictable number for the checksums of a new file. A simulated file system returns a constant
+    /// instead, so that its runs are reproducible.
+    fn salt(&self) -> u32 {
+        RandomState::new().hash_one(0) as u32
+    }
 }
 
 /// Whether the error means that the disk or the user's quota is full.

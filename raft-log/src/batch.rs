@@ -2,7 +2,7 @@
 //! without blocks, and a *fill* is a batch that repairs damaged entries.
 //!
 //! ```text
-//!  0 magic "RLB1"          4 header CRC-32 u32 (over the place and bytes 8..72)
+//!  0 magic "RLB1"          4 header CRC-32 u32 (over the place and bytes 8..72, XOR the salt)
 //!  8 sequence u64          counts the batches of a log from 1, across segments
 //! 16 durable u64           the watermark: the last batch that was durable when this one was encoded
 //! 24 base term u64        32 base index u64      the entry before the first one of the batch. A fill or a
@@ -20,8 +20,10 @@
 //!
 //! The *place* of a batch consists of the node id, the segment number and the offset. These values are inputs
 //! to the header checksum, but are not stored in the batch. So the log never accepts a batch that was written
-//! for another node, file or offset. Such a batch can come from a misdirected write, a copied file, or a
-//! payload that looks like a batch.
+//! for another node, file or offset. Such a batch can come from a misdirected write or a copied file.
+//!
+//! Recovery looks for headers in every page, including the pages of payloads. A client can guess the place of its
+//! payload. So the checksum also depends on the *salt*, a random number of the segment that never leaves the node.
 //!
 //! Invariant (chain): a batch contains the header checksum of the batch before it. When recovery discards an
 //! incomplete write (a torn tail), its batches can stay in the file. If the log later writes a different
@@ -194,6 +196,8 @@ pub(crate) struct Place {
     pub(crate) node_id: NodeId,
     pub(crate) segment: u64,
     pub(crate) offset: u64,
+    /// The random number in the header of the segment.
+    pub(crate) salt: u32,
 }
 
 impl Place {
@@ -203,7 +207,7 @@ impl Place {
             crc.update(&part.to_le_bytes());
         }
         crc.update(&header[8..HEADER]);
-        crc.finalize()
+        crc.finalize() ^ self.salt
     }
 }
 

@@ -133,11 +133,11 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
             refusals.push(OpenError::MissingSegment { path: folder.segment_path(sequences[at - 1] + 1) });
         }
         match Segment::open(&folder, node_id, sequence, false) {
-            Ok((segment, owner)) => {
+            Ok(segment) => {
                 // `publish` makes the bytes before the given offset readable, and forbids writes to them. An
                 // inspection never writes, so it can make the whole file readable.
                 segment.publish(segment.capacity);
-                node_id = Some(owner);
+                node_id = Some(segment.owner);
                 segments.push(Arc::new(segment));
             }
             // The process that uses the log has removed this segment since the folder was listed.
@@ -183,10 +183,10 @@ impl<F: Fs> Inspection<F> {
     ) -> Result<(), IoFailure> {
         let mut offset = FIRST_BATCH;
         while !segments.is_empty() {
-            let mut recovery = Recovery::new(self.node_id, Verify::All, segments.clone(), offset);
+            let mut recovery = Recovery::new(Verify::All, segments.clone(), offset);
             let refusal = recovery.walk(folder).err();
             self.add(recovery);
-            offset = skip_damage(&mut segments, self.node_id, refusal.as_ref())?;
+            offset = skip_damage(&mut segments, refusal.as_ref())?;
             let is_new = |refusal: &OpenError| match refusal {
                 // `inspect` has already reported the segments that are missing between two others. If the
                 // last segment seems to be missing, check again: another process may have just created it.
@@ -214,7 +214,7 @@ impl<F: Fs> Inspection<F> {
         let damaged = damaged_ranges(&recovery);
         let (first, last) = (recovery.span.base().index.next(), recovery.span.last().index);
         let durable = Arc::new(Durable::new(recovery.index, recovery.segments));
-        let reader = LogReader::new(self.node_id, durable, Arc::default());
+        let reader = LogReader::new(durable, Arc::default());
         let part = Part { first, last, reader };
         self.damage.extend(damaged.into_iter().filter_map(|(first, last)| match part.read(first) {
             Err(ReadFailure::Damaged { reason, .. }) => Some(DamagedEntries { first, last, reason }),
@@ -254,7 +254,6 @@ impl<F: Fs> Part<F> {
 /// `OpenError::Damaged`. In every other case, this function empties `segments`.
 fn skip_damage<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
-    node_id: NodeId,
     refusal: Option<&OpenError>,
 ) -> Result<u64, IoFailure> {
     let damage = match refusal {
@@ -263,7 +262,7 @@ fn skip_damage<F: Fs>(
     };
     while let Some(segment) = segments.front() {
         if let Some(damage) = damage.filter(|damage| damage.path == segment.path) {
-            let next = Window::new(segment, node_id).next_header(damage.offset + PAGE as u64)?;
+            let next = Window::new(segment).next_header(damage.offset + PAGE as u64)?;
             if next.is_none() {
                 segments.pop_front();
             }

@@ -4,10 +4,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use raft_core::LogIndex;
 use raft_core::fs::Fs;
 use raft_core::storage::{LogEvent, LogStore, ReadRequest, Sink, Write};
-use raft_core::{NodeId, WriteId};
+use raft_core::{LogIndex, WriteId};
 
 use crate::background::Background;
 use crate::error::WriteError;
@@ -33,8 +32,8 @@ pub struct SegmentedLog<F: Fs> {
 }
 
 impl<F: Fs> SegmentedLog<F> {
-    pub(crate) fn new(writer: Writer<F>, node_id: NodeId, sink: Sink<LogEvent>) -> Self {
-        let reader = LogReader::new(node_id, writer.durable.clone(), writer.stats.clone());
+    pub(crate) fn new(writer: Writer<F>, sink: Sink<LogEvent>) -> Self {
+        let reader = LogReader::new(writer.durable.clone(), writer.stats.clone());
         // If `open` has reset the log to a snapshot, the segments from before the reset are obsolete.
         // `compact_through` starts at the base of the log, so that the first compaction removes those
         // segments.

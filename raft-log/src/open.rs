@@ -121,7 +121,7 @@ pub fn open<F: Fs>(
     let (metadata, repairs) = Metadata::load(&folder)?;
     let node_id = metadata.node_id();
     let segments = open_segments(&folder, node_id, &listing.segments)?;
-    let recovery = Recovery::run(&folder, node_id, options.verify, segments, floor.index)?;
+    let recovery = Recovery::run(&folder, options.verify, segments, floor)?;
     let reset_to = judge(&folder, &recovery, &metadata, floor)?;
     let (configurations, damaged) = match reset_to {
         Some(_) => (Vec::new(), Vec::new()),
@@ -144,7 +144,7 @@ pub fn open<F: Fs>(
         floor: VoteFloor::LastEntry,
     };
     writer.stats.bytes_recovered.add(writer.durable.bytes_from(floor.index.next()));
-    Ok((SegmentedLog::new(writer, node_id, sink), Opened { node_id, recovered, report }))
+    Ok((SegmentedLog::new(writer, sink), Opened { node_id, recovered, report }))
 }
 
 /// Fails if there are segments without metadata, which means that this node has lost its term and vote. A
@@ -259,7 +259,7 @@ impl<F: Fs> Changes<'_, F> {
             self.lock.clone(),
         );
         Writer {
-            tail: Tail::new(background, node_id, *self.options, durable.clone(), stats.clone(), end),
+            tail: Tail::new(background, *self.options, durable.clone(), stats.clone(), end),
             durable,
             stats,
             metadata,

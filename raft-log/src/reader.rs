@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raft_core::LogIndex;
 use raft_core::block::{Block, BlockError, ROW_BYTES};
 use raft_core::fs::Fs;
 use raft_core::storage::{ReadFailure, ReadRequest};
-use raft_core::{LogIndex, NodeId};
 
 use crate::batch::{BatchBlock, BatchFault, BatchHeader, HEADER, Place};
 use crate::durable::{Durable, Found};
@@ -18,14 +18,13 @@ use crate::stats::LogStats;
 /// Reads entries from the durable part of the log. It is cheap to clone and works on any thread, in parallel
 /// with the writer.
 pub struct LogReader<F: Fs> {
-    node_id: NodeId,
     durable: Arc<Durable<F>>,
     stats: Arc<LogStats>,
 }
 
 impl<F: Fs> Clone for LogReader<F> {
     fn clone(&self) -> Self {
-        Self { node_id: self.node_id, durable: self.durable.clone(), stats: self.stats.clone() }
+        Self { durable: self.durable.clone(), stats: self.stats.clone() }
     }
 }
 
@@ -65,8 +64,8 @@ fn last_that_fits(block: &Block, room: usize) -> LogIndex {
 }
 
 impl<F: Fs> LogReader<F> {
-    pub(crate) const fn new(node_id: NodeId, durable: Arc<Durable<F>>, stats: Arc<LogStats>) -> Self {
-        Self { node_id, durable, stats }
+    pub(crate) const fn new(durable: Arc<Durable<F>>, stats: Arc<LogStats>) -> Self {
+        Self { durable, stats }
     }
 
     /// Reads the requested entries, up to the last durable one. The answer is empty if the first entry is not
@@ -123,7 +122,7 @@ impl<F: Fs> LogReader<F> {
             let (path, offset) = (segment.path.clone(), position.offset);
             (index, Damage { path, offset, index, fault }.into())
         };
-        let place = Place { node_id: self.node_id, segment: segment.sequence, offset: position.offset };
+        let place = segment.place(position.offset);
         let head = segment.view(position.offset, HEADER as u64 + position.table_bytes);
         let head = head.map_err(|error| (from, error.into()))?;
         let table = head.slice(HEADER..);

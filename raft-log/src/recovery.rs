@@ -27,8 +27,8 @@
 //! Two kinds of damage look exactly like a torn tail:
 //!
 //! * Damage to the newest batches. Nothing on disk records these batches as durable until another batch or a
-//!   mark (a batch without entries) follows. The log writes a mark when it is opened, closed or idle. So
-//!   recovery can mistake such damage for a torn tail only after a crash within
+//!   mark (a batch without entries) follows. The log writes a mark when it is opened, closed, idle or out of
+//!   space. So recovery can mistake such damage for a torn tail only after a crash within
 //!   [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write.
 //! * Damage to a batch and to all later batches. Only later batches record that a batch was durable, so this
 //!   damage also destroys the evidence.
@@ -56,10 +56,9 @@ use crate::span::Span;
 
 /// The contents of the log, as recovery found them. The files are still unchanged.
 pub(crate) struct Recovery<F: Fs> {
-    node_id: NodeId,
     verify: Verify,
     /// The last entry that a verified snapshot covers.
-    covered: LogIndex,
+    covered: EntryId,
     pub(crate) segments: VecDeque<Arc<Segment<F>>>,
     pub(crate) span: Span,
     pub(crate) index: Index,
@@ -125,7 +124,7 @@ pub(crate) fn open_segments<F: Fs>(
     let settled_from = sequences.len().saturating_sub(2);
     let open = |(at, &sequence)| {
         let opened = Segment::open(folder, Some(node_id), sequence, at >= settled_from);
-        opened.map(|(segment, _owner)| Arc::new(segment))
+        opened.map(Arc::new)
     };
     sequences.iter().enumerate().map(open).collect()
 }
@@ -134,12 +133,11 @@ impl<F: Fs> Recovery<F> {
     /// Reads all segments.
     pub(crate) fn run(
         folder: &Folder<F>,
-        node_id: NodeId,
         verify: Verify,
         segments: VecDeque<Arc<Segment<F>>>,
-        covered: LogIndex,
+        covered: EntryId,
     ) -> Result<Self, OpenError> {
-        let mut recovery = Self { covered, ..Self::new(node_id, verify, segments, FIRST_BATCH) };
+        let mut recovery = Self { covered, ..Self::new(verify, segments, FIRST_BATCH) };
         recovery.walk(folder)?;
         recovery.report.segments = recovery.segments.len();
         recovery.report.damaged = recovery.damaged.len();
@@ -147,17 +145,11 @@ impl<F: Fs> Recovery<F> {
     }
 
     /// A recovery that has read nothing yet. [`walk`](Self::walk) starts at `offset` in the first segment.
-    pub(crate) fn new(
-        node_id: NodeId,
-        verify: Verify,
-        segments: VecDeque<Arc<Segment<F>>>,
-        offset: u64,
-    ) -> Self {
+    pub(crate) fn new(verify: Verify, segments: VecDeque<Arc<Segment<F>>>, offset: u64) -> Self {
         let link = (segments[0].sequence == 1 && offset == FIRST_BATCH).then_some(Link::FIRST);
         Self {
-            node_id,
             verify,
-            covered: LogIndex::ZERO,
+            covered: EntryId::ZERO,
             segments,
             span: Span::new(EntryId::ZERO),
             index: Index::new(LogIndex::ZERO),
@@ -198,7 +190,7 @@ impl<F: Fs> Recovery<F> {
             self.offset = FIRST_BATCH;
         }
         let segment = self.segments[last].clone();
-        let remains = survey(&segment, self.node_id, FIRST_BATCH)?;
+        let remains = survey(&segment, FIRST_BATCH)?;
         self.watermark = self.watermark.max(remains.watermark);
         let stop = self.read(&segment, self.watermark, true)?;
         if let Some(lost) = self.lost.take() {
@@ -231,9 +223,9 @@ impl<F: Fs> Recovery<F> {
     fn set_aside_unused(&mut self) -> Result<(), IoFailure> {
         let Some(before_last) = self.segments.len().checked_sub(2) else { return Ok(()) };
         let last = &self.segments[before_last + 1];
-        let is_used = Window::new(last, self.node_id).header(FIRST_BATCH)?.is_ok()
-            || !survey(last, self.node_id, FIRST_BATCH)?.headers.is_empty()
-            || survey(&self.segments[before_last], self.node_id, FIRST_BATCH)?.is_sealed;
+        let is_used = Window::new(last).header(FIRST_BATCH)?.is_ok()
+            || !survey(last, FIRST_BATCH)?.headers.is_empty()
+            || survey(&self.segments[before_last], FIRST_BATCH)?.is_sealed;
         if !is_used {
             last.check_read_from(FIRST_BATCH)?;
             self.unused = self.segments.pop_back();
@@ -245,7 +237,7 @@ impl<F: Fs> Recovery<F> {
     /// are known to have been durable. Returns where the log ends, or `None` if the log continues in the next
     /// segment.
     fn read(&mut self, segment: &Segment<F>, durable: u64, check: bool) -> Result<Option<Stop>, OpenError> {
-        let mut window = Window::new(segment, self.node_id);
+        let mut window = Window::new(segment);
         let mut offset = self.offset;
         loop {
             let header = window.header(offset)?.and_then(|header| self.check_link(header));
@@ -334,19 +326,29 @@ impl<F: Fs> Recovery<F> {
     /// * Otherwise, if a snapshot covers the base, the log starts there. The node needs no earlier entry.
     /// * In all remaining cases, recovery fails, because it cannot determine which entries the damaged
     ///   batches truncated.
+    ///
+    /// Invariant (lost-is-not-compacted): if the oldest batch is damaged, the last entry of the snapshot takes the
+    /// place of the last recovered entry. The log must not simply start at `next`. The lost entries may be
+    /// uncommitted, and a node treats all entries before its log as committed.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
-        let (last, base) = (self.span.last(), next.base);
-        if next.kind == BatchKind::Reset || self.link.is_none() {
+        let is_covered = next.base.index <= self.covered.index;
+        if next.kind == BatchKind::Reset {
             return Ok(());
         }
+        if self.link.is_none() {
+            // Enforces invariant `lost-is-not-compacted`: the log starts no later than the snapshot ends.
+            self.start_at(if is_covered { next.base } else { self.covered });
+            self.link = Some(Link { sequence: next.sequence, previous: next.previous });
+        }
+        let (last, base) = (self.span.last(), next.base);
         if self.span.entry(base.index) == Some(base) {
             self.truncate_after(base);
             return Ok(());
         }
         let first = last.index.next();
         if !next.has_one_term_after(last) {
-            if base.index > self.covered {
+            if !is_covered {
                 return Err(OpenError::Damaged(lost));
             }
             self.start_at(base);

@@ -1,10 +1,9 @@
 //! Reads the batches of a segment from its file. The module `recovery` decides which of them are valid.
 
 use bytes::Bytes;
-use raft_core::NodeId;
 use raft_core::fs::Fs;
 
-use crate::batch::{BatchBlock, BatchFault, BatchHeader, HEADER, Place};
+use crate::batch::{BatchBlock, BatchFault, BatchHeader, HEADER};
 use crate::error::IoFailure;
 use crate::page::PAGE;
 use crate::segment::Segment;
@@ -34,12 +33,8 @@ pub(crate) struct Remains {
 }
 
 /// Looks for a batch header at the start of every page from `offset` to the end of the segment.
-pub(crate) fn survey<F: Fs>(
-    segment: &Segment<F>,
-    node_id: NodeId,
-    offset: u64,
-) -> Result<Remains, IoFailure> {
-    let mut window = Window::new(segment, node_id);
+pub(crate) fn survey<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<Remains, IoFailure> {
+    let mut window = Window::new(segment);
     let mut remains = Remains::default();
     for offset in (offset..segment.capacity).step_by(PAGE) {
         if let Ok(header) = window.header(offset)? {
@@ -54,14 +49,13 @@ pub(crate) fn survey<F: Fs>(
 /// Reads a segment in pieces of [`WINDOW_BYTES`], and keeps the last piece in memory.
 pub(crate) struct Window<'a, F: Fs> {
     segment: &'a Segment<F>,
-    node_id: NodeId,
     start: u64,
     bytes: Vec<u8>,
 }
 
 impl<'a, F: Fs> Window<'a, F> {
-    pub(crate) const fn new(segment: &'a Segment<F>, node_id: NodeId) -> Self {
-        Self { segment, node_id, start: 0, bytes: Vec::new() }
+    pub(crate) const fn new(segment: &'a Segment<F>) -> Self {
+        Self { segment, start: 0, bytes: Vec::new() }
     }
 
     /// Returns bytes of the file. The caller checks that the range is inside the file.
@@ -78,7 +72,7 @@ impl<'a, F: Fs> Window<'a, F> {
 
     /// Reads the header of the batch at `offset`.
     pub(crate) fn header(&mut self, offset: u64) -> Result<Result<BatchHeader, BatchFault>, IoFailure> {
-        let place = Place { node_id: self.node_id, segment: self.segment.sequence, offset };
+        let place = self.segment.place(offset);
         let room = self.segment.capacity.saturating_sub(offset);
         if room < PAGE as u64 {
             return Ok(Err(BatchFault::Length { found: PAGE as u64, room }));

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! page 0   stamped page (see `page`): 16 sequence u64 | 24 node id u64 | 32 length of the file u64
+//!          40 salt u32 (see `batch`)
 //! page 1…  batches, each on whole pages (see `batch`)
 //!          unused pages to the end of the file: zeros, or old bytes without meaning
 //! ```
@@ -20,6 +21,7 @@ use bytes::Bytes;
 use raft_core::NodeId;
 use raft_core::fs::{File, Fs};
 
+use crate::batch::Place;
 use crate::error::{Action, IoFailure, OpenError};
 use crate::folder::Folder;
 use crate::map::Map;
@@ -35,12 +37,35 @@ const EIO: i32 = 5;
 /// Offset of the first batch.
 pub(crate) const FIRST_BATCH: u64 = PAGE as u64;
 
+/// The fields of a segment's first page.
+#[derive(Clone, Copy)]
+pub(crate) struct Header {
+    pub(crate) sequence: u64,
+    pub(crate) owner: NodeId,
+    pub(crate) capacity: u64,
+    pub(crate) salt: u32,
+}
+
+impl Header {
+    pub(crate) fn encode(self) -> [u8; PAGE] {
+        let mut page = Page::new(MAGIC);
+        page.put_u64(16, self.sequence);
+        page.put_u64(24, self.owner.get());
+        page.put_u64(32, self.capacity);
+        page.put_u32(40, self.salt);
+        page.stamp()
+    }
+}
+
 /// An open segment, which the writer and the readers share.
 pub(crate) struct Segment<F: Fs> {
     pub(crate) sequence: u64,
+    /// The node that has created the segment.
+    pub(crate) owner: NodeId,
     pub(crate) path: PathBuf,
     /// Length of the file in bytes.
     pub(crate) capacity: u64,
+    salt: u32,
     file: F::File,
     /// End of the durable batches. The bytes before this offset never change: see [`crate::map`].
     durable_end: AtomicU64,
@@ -51,24 +76,30 @@ pub(crate) struct Segment<F: Fs> {
 }
 
 impl<F: Fs> Segment<F> {
-    /// The header page of a segment.
-    pub(crate) fn header(node_id: NodeId, sequence: u64, capacity: u64) -> [u8; PAGE] {
-        let mut header = Page::new(MAGIC);
-        header.put_u64(16, sequence);
-        header.put_u64(24, node_id.get());
-        header.put_u64(32, capacity);
-        header.stamp()
-    }
-
     /// A segment without batches.
-    pub(crate) const fn new(sequence: u64, path: PathBuf, capacity: u64, file: F::File) -> Self {
+    pub(crate) const fn new(header: Header, path: PathBuf, file: F::File) -> Self {
+        let Header { sequence, owner, capacity, salt } = header;
         let (durable_end, unreadable_end) = (AtomicU64::new(FIRST_BATCH), AtomicU64::new(0));
-        Self { sequence, path, capacity, file, durable_end, unreadable_end, map: OnceLock::new() }
+        Self {
+            sequence,
+            owner,
+            path,
+            capacity,
+            salt,
+            file,
+            durable_end,
+            unreadable_end,
+            map: OnceLock::new(),
+        }
     }
 
-    /// Opens a segment of this folder and checks its header. Does not change its contents. Returns the
-    /// segment, and the node that has created it. If `node_id` is given, fails if another node created the
-    /// segment.
+    /// The place of the batch at `offset`.
+    pub(crate) const fn place(&self, offset: u64) -> Place {
+        Place { node_id: self.owner, segment: self.sequence, offset, salt: self.salt }
+    }
+
+    /// Opens a segment of this folder and checks its header. Does not change its contents. If `node_id` is
+    /// given, fails if another node created the segment.
     ///
     /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the
     /// page cache. The page cache may contain bytes that an earlier process wrote but never synced. After a
@@ -78,7 +109,7 @@ impl<F: Fs> Segment<F> {
         node_id: Option<NodeId>,
         sequence: u64,
         settle: bool,
-    ) -> Result<(Self, NodeId), OpenError> {
+    ) -> Result<Self, OpenError> {
         let path = folder.segment_path(sequence);
         let file = folder.open(&path)?;
         if settle {
@@ -113,7 +144,7 @@ impl<F: Fs> Segment<F> {
         if found != capacity {
             return Err(OpenError::FileLength { path, found, expected: capacity });
         }
-        Ok((Self::new(sequence, path, capacity, file), owner))
+        Ok(Self::new(Header { sequence, owner, capacity, salt: header.u32(40) }, path, file))
     }
 
     /// Returns the file of a removed segment, or `None` if a reader still uses it or a page was unreadable.

@@ -18,7 +18,7 @@ use raft_core::fs::Fs;
 use crate::error::IoFailure;
 use crate::folder::{Created, Folder};
 use crate::page::PAGE;
-use crate::segment::Segment;
+use crate::segment::{Header, Segment};
 
 /// The log writes a new spare file in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
@@ -97,11 +97,12 @@ impl<F: Fs> Spare<F> {
         node_id: NodeId,
         sequence: u64,
     ) -> Result<Segment<F>, IoFailure> {
-        self.file.write(&Segment::<F>::header(node_id, sequence, self.length), 0)?;
+        let header = Header { sequence, owner: node_id, capacity: self.length, salt: folder.fs.salt() };
+        self.file.write(&header.encode(), 0)?;
         self.sync()?;
         let path = folder.segment_path(sequence);
         let file = folder.rename(self.file, &path)?;
-        Ok(Segment::new(sequence, path, self.length, file))
+        Ok(Segment::new(header, path, file))
     }
 
     fn sync(&self) -> Result<(), IoFailure> {

@@ -13,11 +13,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft_core::EntryId;
 use raft_core::fs::Fs;
-use raft_core::{EntryId, NodeId};
 
 use crate::background::Background;
-use crate::batch::{BatchKind, Draft, Link, Place};
+use crate::batch::{BatchKind, Draft, Link};
 use crate::durable::Durable;
 use crate::error::IoFailure;
 use crate::index::{Change, Position};
@@ -26,10 +26,10 @@ use crate::page::PAGE;
 use crate::segment::{FIRST_BATCH, Segment};
 use crate::stats::LogStats;
 
-/// Number of pages at the end of a segment that are reserved for two empty batches: a *mark*, which records
-/// earlier batches as durable, and the *seal*, which closes the segment. So the log can write a mark when it
-/// opens or closes, even if the segment and the disk are full.
-const RESERVED_PAGES: u64 = 2;
+/// Number of pages at the end of a segment that are reserved for three empty batches: a *mark*, which records
+/// earlier batches as durable, a reset, and the *seal*, which closes the segment. So the log can open and close
+/// even if the segment and the disk are full.
+const RESERVED_PAGES: u64 = 3;
 
 /// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.
 pub(crate) const fn least_capacity(batch_bytes: u64) -> u64 {
@@ -55,7 +55,6 @@ pub(crate) struct End<F: Fs> {
 /// Encodes, writes and syncs batches.
 pub(crate) struct Tail<F: Fs> {
     background: Background<F>,
-    node_id: NodeId,
     options: LogOptions,
     durable: Arc<Durable<F>>,
     stats: Arc<LogStats>,
@@ -83,7 +82,6 @@ pub(crate) struct Tail<F: Fs> {
 impl<F: Fs> Tail<F> {
     pub(crate) fn new(
         background: Background<F>,
-        node_id: NodeId,
         options: LogOptions,
         durable: Arc<Durable<F>>,
         stats: Arc<LogStats>,
@@ -93,7 +91,6 @@ impl<F: Fs> Tail<F> {
         let (watermark, buffer, changes) = (link.sequence - 1, Vec::new(), Vec::new());
         Self {
             background,
-            node_id,
             options,
             durable,
             stats,
@@ -115,7 +112,7 @@ impl<F: Fs> Tail<F> {
     pub(crate) fn frame(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
         let bytes = draft.disk_bytes();
         // `open` may have to reset the log, and must succeed on a full disk. So a reset without entries may
-        // use one of the two pages reserved at the end of the segment.
+        // use any reserved page except that of the seal.
         let is_reset = draft.kind == BatchKind::Reset && draft.blocks.is_empty();
         let reserved = if is_reset { 1 } else { RESERVED_PAGES };
         let fits = self.end() + bytes + reserved * PAGE as u64 <= self.segment.capacity;
@@ -131,7 +128,7 @@ impl<F: Fs> Tail<F> {
     /// the reserved page then holds either an earlier mark or an empty reset. The earlier mark already
     /// records all entries as durable. After the reset, the log has no entries.
     pub(crate) fn frame_mark(&mut self) {
-        if self.end() + 2 * PAGE as u64 <= self.segment.capacity {
+        if self.end() + RESERVED_PAGES * PAGE as u64 <= self.segment.capacity {
             self.encode(&self.mark(false));
         }
     }
@@ -204,7 +201,14 @@ impl<F: Fs> Tail<F> {
                 return Ok(false);
             }
             let (sequence, capacity) = (self.segment.sequence + 1, least_capacity(bytes));
-            let Some(next) = self.background.take(sequence, capacity)? else { return Ok(false) };
+            let Some(next) = self.background.take(sequence, capacity)? else {
+                // The wait can be long, and no later batch records the last one as durable.
+                if !self.marked {
+                    self.frame_mark();
+                }
+                // The second attempt commits the mark, and reports whether the disk is still full.
+                return if self.is_durable() { Ok(false) } else { self.rotate(bytes) };
+            };
             self.next = Some(next);
             self.encode(&self.mark(true));
         }
@@ -227,7 +231,7 @@ impl<F: Fs> Tail<F> {
 
     fn encode(&mut self, draft: &Draft) {
         let offset = self.end();
-        let place = Place { node_id: self.node_id, segment: self.segment.sequence, offset };
+        let place = self.segment.place(offset);
         let header = draft.encode(place, self.link, self.watermark, &mut self.buffer);
         let position = draft.blocks.first().zip(draft.blocks.last()).map(|(first, last)| Position {
             first: first.first_index(),

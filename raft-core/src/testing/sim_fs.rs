@@ -331,6 +331,10 @@ impl Fs for SimFs {
         outcome
     }
 
+    fn salt(&self) -> u32 {
+        u32::from_le_bytes(*b"salt")
+    }
+
     fn lock(&self, path: &Path) -> io::Result<SimLock> {
         let mut disk = self.live_disk()?;
         let node = match disk.find_file(path) {

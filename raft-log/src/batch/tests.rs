@@ -3,7 +3,7 @@ use raft_core::BlockBuilder;
 use super::*;
 use crate::page::PAGE;
 
-const PLACE: Place = Place { node_id: NodeId::new(7).unwrap(), segment: 3, offset: 8192 };
+const PLACE: Place = Place { node_id: NodeId::new(7).unwrap(), segment: 3, offset: 8192, salt: 0 };
 
 fn block(first: u64, payloads: &[&[u8]]) -> Block {
     let mut builder = BlockBuilder::new();
@@ -70,6 +70,7 @@ fn a_batch_at_another_place_is_invalid() {
         Place { node_id: NodeId::new(8).unwrap(), ..PLACE },
         Place { segment: 4, ..PLACE },
         Place { offset: 4096, ..PLACE },
+        Place { salt: 1, ..PLACE },
     ];
     for place in elsewhere {
         assert!(matches!(read(&bytes, place), Err(BatchFault::HeaderChecksum { .. })), "{place:?}");

@@ -304,7 +304,7 @@ fn forge(fs: &SimFs, offset: usize, at: usize, byte: u8) {
     let mut crc = crc32fast::Hasher::new();
     [node_id().get(), 1, offset as u64].iter().for_each(|part| crc.update(&part.to_le_bytes()));
     crc.update(&bytes[offset + 8..offset + 72]);
-    bytes[offset + 4..offset + 8].copy_from_slice(&crc.finalize().to_le_bytes());
+    bytes[offset + 4..offset + 8].copy_from_slice(&(crc.finalize() ^ fs.salt()).to_le_bytes());
     fs.set_contents(path, bytes).unwrap();
 }
 
@@ -345,9 +345,9 @@ fn a_full_disk_prevents_creation_but_not_opening() {
     let opening = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
     assert_eq!(opening.opened.recovered.last.index, LogIndex(2));
     let error = create(Path::new("/data/other"), world.fs.clone(), &SMALL, node_id()).unwrap_err();
-    assert!(matches!(error, OpenError::NoRoom { needed: 20480, .. }), "{error}");
+    assert!(matches!(error, OpenError::NoRoom { needed: 24576, .. }), "{error}");
     let text =
-        "/data/other: found no room for a segment (expected 20480 bytes); free some space, then try again";
+        "/data/other: found no room for a segment (expected 24576 bytes); free some space, then try again";
     assert_eq!(error.to_string(), text);
     world.fs.set_capacity(None);
     create(Path::new("/data/other"), world.fs, &SMALL, node_id()).unwrap();

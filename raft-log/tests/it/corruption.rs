@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use raft_core::block::{BlockBuilder, EntryKind};
-use raft_core::fs::Fs;
+use raft_core::fs::{Fs, StdFs};
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogStore, ReadFailure, ReadRequest, Write};
 use raft_core::testing::SimFs;
@@ -14,7 +14,7 @@ use raft_core::{EntryId, HardState, LogIndex, Term, WriteId};
 use raft_log::{LogOptions, OpenError, Verify, create, inspect};
 
 use crate::hook_fs::{Call, HookFs};
-use crate::support::{DIR, SMALL, node_id, open_log};
+use crate::support::{DIR, Opening, SMALL, node_id, open_log, open_or_create};
 use crate::world::{Entry, State, Step, World, block, entries_of, snapshot};
 
 type Image = BTreeMap<String, Vec<u8>>;
@@ -390,4 +390,67 @@ fn an_unreadable_page_is_damage_but_never_an_incomplete_write() {
             (_, found) => panic!("page {page}: {found:?}"),
         }
     }
+}
+
+/// Writes one entry for each of `terms`, each in its own batch. Compacts the first segment, which has the entries 1
+/// and 2. Damages the header of the next batch, and opens the log with a snapshot through `floor`.
+fn after_losing_the_oldest_batch(terms: [u64; 4], floor: EntryId) -> Result<Opening<SimFs>, OpenError> {
+    let (fs, dir) = (SimFs::new(1), Path::new(DIR));
+    fs.create_dir_all(Path::new("/data")).unwrap();
+    let mut opening = open_or_create(&fs, dir, &SMALL, &SnapshotMeta::NONE).unwrap();
+    for (id, term) in (1..).zip(terms.map(Term)) {
+        let hard_state = Some(HardState { current_term: term, ..HardState::default() });
+        let append = vec![block(EntryId::new(term, LogIndex(id - 1)), term, 1, 50)].into();
+        opening.log.submit(Write { id: WriteId(id), hard_state, append, ..Write::default() });
+        opening.run();
+    }
+    opening.log.compact(LogIndex(2));
+    opening.run();
+    while opening.log.prepare() {}
+    drop(opening);
+    fs.flip_bit(dir.join("0000000000000002.seg"), (4096 + 8) * 8).unwrap();
+    open_log(&fs, dir, &SMALL, &SnapshotMeta { last: floor, ..SnapshotMeta::NONE })
+}
+
+/// A node treats compacted entries as committed, and its leader then commits them without a quorum.
+#[test]
+fn the_entries_of_a_lost_oldest_batch_do_not_count_as_compacted() {
+    let entry = |term, index| EntryId::new(Term(term), LogIndex(index));
+    for (terms, floor, damaged) in [
+        ([1, 1, 1, 1], entry(1, 2), &[3][..]),
+        ([1, 1, 2, 3], entry(1, 2), &[3]),
+        ([1, 1, 1, 1], entry(1, 3), &[]),
+        // The newest snapshot is lost too.
+        ([1, 1, 1, 1], entry(1, 1), &[2, 3]),
+    ] {
+        let found = after_losing_the_oldest_batch(terms, floor).unwrap().opened.recovered;
+        assert_eq!((found.base, found.last), (floor, entry(terms[3], 4)));
+        assert_eq!(found.damaged.iter().map(|index| index.0).collect::<Vec<_>>(), damaged);
+    }
+    let unknown_terms = after_losing_the_oldest_batch([1, 2, 3, 3], entry(1, 1)).err();
+    assert!(matches!(unknown_terms, Some(OpenError::Damaged(_))), "{unknown_terms:?}");
+}
+
+/// A client knows the node id and the format. So it can run its own log, and put that log's pages into a value.
+#[test]
+fn a_payload_cannot_imitate_a_batch_header() {
+    let options = LogOptions { segment_bytes: 16 * 4096, ..SMALL };
+    let write = |payloads: &[&[u8]]| {
+        let dir = tempfile::tempdir().unwrap();
+        let mut opening = open_or_create(&StdFs, dir.path(), &options, &SnapshotMeta::NONE).unwrap();
+        for (id, payload) in (1..).zip(payloads) {
+            let mut builder = BlockBuilder::new();
+            builder.push(EntryKind::Normal, &[payload]);
+            let append = vec![builder.finish(LogIndex(id), Term(0)).unwrap()].into();
+            opening.log.submit(Write { id: WriteId(id), append, ..Write::default() });
+            opening.run();
+        }
+        (std::fs::read(dir.path().join("0000000000000001.seg")).unwrap(), dir)
+    };
+    let (imitated, _) = write(&[&b"payload"[..]; 8]);
+    let range = imitated.windows(7).position(|part| part == b"payload").unwrap()..9 * 4096;
+    let (attacked, dir) = write(&[&imitated[range.clone()]]);
+    assert!(attacked[range.clone()] == imitated[range], "each imitated header is at its own offset");
+    let found = open_log(&StdFs, dir.path(), &options, &SnapshotMeta::NONE).unwrap().opened.recovered;
+    assert_eq!((found.last.index, found.damaged), (LogIndex(1), Vec::new()));
 }

@@ -162,7 +162,7 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
 /// The reserve leaves room for one short segment, which holds one entry.
 #[test]
 fn the_log_continues_with_short_segments_and_needs_a_permit_for_the_reserve() {
-    const SHORT: u64 = 4 * 4096;
+    const SHORT: u64 = 5 * 4096;
     let fs = disk();
     fs.set_capacity(Some(100 * 4096));
     let mut opening = log(&fs);
@@ -233,4 +233,40 @@ fn the_threads_try_again_until_the_disk_has_room() {
     is_full.store(false, Ordering::SeqCst);
     wait_for("room");
     wait_for("D3");
+}
+
+/// Returns a full disk with a log whose entries 1 and 2 are durable. Entry 3 waits for a new segment.
+fn waiting_for_a_segment() -> (SimFs, Opening<SimFs>) {
+    let fs = disk();
+    let mut opening = log(&fs);
+    fs.fill_up();
+    let events = [1, 2, 3].map(|id| {
+        opening.log.submit(entry(id));
+        told(&opening.run())
+    });
+    assert_eq!(events, ["D1", "D2", "full"]);
+    (fs, opening)
+}
+
+/// The wait can be long. Without a mark, recovery would remove a damaged entry 2 as an incomplete write.
+#[test]
+fn the_log_writes_a_mark_before_it_waits_for_a_segment() {
+    let (fs, opening) = waiting_for_a_segment();
+    drop(opening);
+    fs.flip_bit(Path::new(DIR).join("0000000000000001.seg"), (2 * 4096 + 8) * 8).unwrap();
+    let recovered = log(&fs).opened.recovered;
+    assert_eq!((recovered.last.index, recovered.damaged), (LogIndex(2), vec![LogIndex(2)]));
+}
+
+/// The node has received a snapshot, and has crashed before it could reset its log.
+#[test]
+fn a_full_segment_with_a_mark_has_room_for_a_reset() {
+    let (fs, mut opening) = waiting_for_a_segment();
+    opening.log.mark();
+    drop(opening);
+    let received = SnapshotMeta { last: EntryId::new(Term(0), LogIndex(9)), ..SnapshotMeta::NONE };
+    for _ in 0..3 {
+        let opening = open_log(&fs, Path::new(DIR), &SMALL, &received).unwrap();
+        assert_eq!(opening.opened.recovered.base, received.last);
+    }
 }
