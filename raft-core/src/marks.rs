@@ -85,6 +85,7 @@ mod counters {
         DiskFull: "a disk is full",
         EntryDamaged: "an entry on a disk is damaged",
         HoleReported: "a follower reports a damaged entry to its leader",
+        RepairAnswered: "a node sends entries to a damaged node that knows no leader",
         HoleFilled: "a follower replaces a damaged entry",
         TailLost: "a disk loses the last entries of its log, and the store detects it",
         TailForgotten: "a disk loses the last entries of its log, and the store cannot tell how many there were",

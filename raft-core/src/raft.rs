@@ -6,8 +6,8 @@
 //! that role's type, so the compiler prevents a follower from running the code of a leader.
 //!
 //! The modules form layers. `log` is the lowest, followed by `server` and the roles `follower`, `candidate`
-//! and `leader`. Above these, `election`, `replication`, `reads` and `snapshots` pass each input to the
-//! current role, and change the role.
+//! and `leader`. Above these, `election`, `replication`, `repair`, `reads` and `snapshots` pass each input
+//! to the current role, and change the role.
 
 mod candidate;
 pub(crate) mod effect;
@@ -20,6 +20,7 @@ mod leader;
 pub(crate) mod log;
 pub mod message;
 mod reads;
+mod repair;
 mod replication;
 mod role;
 mod server;
@@ -265,6 +266,8 @@ impl Raft {
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat),
             Message::Committed(message) => self.on_committed(from, message),
             Message::TimeoutNow(order) => self.on_timeout_now(from, order),
+            Message::Repair(request) => self.server.on_repair(from, request),
+            Message::RepairResponse(response) => self.on_repair_response(response),
             Message::AppendEntriesResponse(_)
             | Message::HeartbeatResponse(_)
             | Message::ReadIndex(_)

@@ -28,6 +28,7 @@ impl Raft {
     /// forgets its leader, and refuses the reads that wait for this leader. `[Raft §5.2]`
     pub(super) fn election_timeout(&mut self) {
         self.server.restart_election_timer();
+        self.server.request_repair();
         // A candidate whose vote for itself is not durable yet does not start a new campaign. A new campaign
         // would need another disk write, which would have to wait for the pending one.
         let waits_for_disk = matches!(self.role, Role::Candidate(_)) && !self.server.vote_is_durable();

@@ -111,8 +111,11 @@ impl Raft {
     fn mix_fetches(&self, mixer: &mut Mixer<'_>) {
         mixer.list(&self.server.fetches, |mixer, (id, fetch)| {
             mixer.add(self.server.next_fetch.saturating_sub(*id));
-            if let Fetch::Peer(peer) = fetch {
+            if let Fetch::Peer(peer) | Fetch::Repair(peer, _) = fetch {
                 mixer.node(*peer);
+            }
+            if let Fetch::Repair(_, from) = fetch {
+                mixer.index(*from);
             }
             // Hashes whether the result of this log read will be used. Of the reads started for one peer, the
             // leader uses only the newest.
@@ -121,7 +124,7 @@ impl Raft {
                     leader.progress.get(*peer).is_some_and(|progress| progress.fetching == Some(*id))
                 }
                 (Fetch::Peer(_), _) => false,
-                (Fetch::Apply, _) => true,
+                (Fetch::Apply | Fetch::Repair(..), _) => true,
             };
             mixer.flag(counts);
         });

@@ -154,10 +154,7 @@ impl Server {
     /// that the log lacks. If an entry is already in the log but damaged, the leader's copy replaces it.
     fn accept_block(&mut self, from: NodeId, block: Block) -> Result<(), Halt> {
         let new_from = self.terms.first_mismatch(&block);
-        let known_through = new_from.map_or(block.last_index(), LogIndex::prev);
-        if block.first_index() <= known_through {
-            self.fill_holes(&block.slice(block.first_index(), known_through))?;
-        }
+        self.fill_holes(&block, new_from)?;
         let Some(new_from) = new_from else { return Ok(()) };
         let new = block.into_tail(new_from);
         // Enforces invariant `truncate-on-conflict`: the log has an entry with another term at `new_from`.
@@ -181,9 +178,15 @@ impl Server {
         self.damage.truncate(from);
     }
 
-    /// Replaces damaged entries by the leader's copies. All entries of `known` are already in the log.
-    fn fill_holes(&mut self, known: &Block) -> Result<(), Halt> {
-        for fill in self.damage.fill(known, self.writes.open_id()) {
+    /// Replaces damaged entries by their copies in `block`. `mismatch` is the first entry of `block` that the log
+    /// does not contain.
+    pub(super) fn fill_holes(&mut self, block: &Block, mismatch: Option<LogIndex>) -> Result<(), Halt> {
+        let known_through = mismatch.map_or(block.last_index(), LogIndex::prev);
+        if known_through < block.first_index() {
+            return Ok(());
+        }
+        let known = block.slice(block.first_index(), known_through);
+        for fill in self.damage.fill(&known, self.writes.open_id()) {
             self.adopt_configurations(&fill)?;
             self.writes.fill(fill);
         }

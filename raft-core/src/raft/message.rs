@@ -33,6 +33,10 @@ pub enum Message {
     ReadIndex(ReadIndex),
     /// Answers [`ReadIndex`].
     ReadIndexResponse(ReadIndexResponse),
+    /// A node that knows no leader asks for an intact copy of a damaged entry.
+    Repair(Repair),
+    /// Answers [`Repair`].
+    RepairResponse(RepairResponse),
 }
 
 impl Message {
@@ -51,6 +55,18 @@ impl Message {
             Self::TimeoutNow(message) => message.term,
             Self::ReadIndex(message) => message.term,
             Self::ReadIndexResponse(message) => message.term,
+            Self::Repair(message) => message.term,
+            Self::RepairResponse(message) => message.term,
+        }
+    }
+
+    /// The entries in this message. Empty for most kinds of messages.
+    #[must_use]
+    pub fn blocks(&self) -> &[Block] {
+        match self {
+            Self::AppendEntries(message) => &message.blocks,
+            Self::RepairResponse(message) => &message.blocks,
+            _ => &[],
         }
     }
 }
@@ -275,4 +291,23 @@ pub struct ReadIndexResponse {
     /// The read index: the follower serves the reads after applying all entries through this index. `None` if
     /// the receiver of the request does not lead, or cannot accept the reads now.
     pub index: Option<LogIndex>,
+}
+
+/// Asks a member for its copy of an entry. A member without an intact copy does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Repair {
+    /// The current term of the sender. The receiver does not adopt it.
+    pub term: Term,
+    /// The sender's first damaged entry.
+    pub entry: EntryId,
+}
+
+/// Answers [`Repair`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepairResponse {
+    /// The current term of the sender. The receiver does not adopt it.
+    pub term: Term,
+    /// Contiguous entries of the sender's log, from the requested index on.
+    pub blocks: Blocks,
 }

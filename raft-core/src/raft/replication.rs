@@ -110,6 +110,7 @@ impl Raft {
             (Some(Fetch::Peer(peer)), Role::Leader(leader)) => {
                 leader.on_fetched(&mut self.server, id, peer, answer);
             }
+            (Some(Fetch::Repair(peer, from)), _) => self.server.on_repair_read(peer, from, answer),
             _ => {}
         }
     }

@@ -40,6 +40,7 @@ mod paper_7_receiver;
 mod paper_8;
 mod quorums;
 mod regressions;
+mod repair;
 mod room;
 mod scripts;
 mod simulation;

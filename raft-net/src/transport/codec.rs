@@ -1,7 +1,7 @@
 //! Encodes messages into frames, and decodes them.
 //!
 //! ```text
-//! head  message header in postcard format; for AppendEntries, then for each block: block header | table
+//! head  message header in postcard format, then for each block of entries: block header | table
 //! tail  the payloads of all blocks, concatenated; or the bytes of a snapshot chunk
 //! ```
 //! Block headers and tables have the layout of [`raft_core::block`], which is also the layout on disk. A
@@ -28,7 +28,7 @@ use raft_core::block::{Block, BlockError, BlockHeader, Blocks, ROW_BYTES};
 use raft_core::configuration::ConfigurationError;
 use raft_core::message::{
     AppendEntries, AppendEntriesResponse, Committed, Heartbeat, HeartbeatResponse, Message, ReadIndex,
-    ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+    ReadIndexResponse, Repair, RepairResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
 use raft_core::time::Time;
 use raft_core::types::{EntryId, LogIndex, Term};
@@ -61,7 +61,7 @@ pub enum CodecError {
     #[error(transparent)]
     Block(#[from] BlockError),
     /// A block does not start at the index after the preceding entry.
-    #[error("AppendEntries: block starts at index {found} (expected {expected})")]
+    #[error("entries: block starts at index {found} (expected {expected})")]
     Gap {
         /// First index of the block.
         found: LogIndex,
@@ -114,6 +114,8 @@ enum Header {
     ReadIndex(ReadIndex),
     ReadIndexResponse(ReadIndexResponse),
     Committed(Committed),
+    Repair(Repair),
+    RepairResponse { term: Term, blocks: u32 },
 }
 
 /// [`AppendEntries`] without its blocks.
@@ -129,6 +131,7 @@ struct AppendHeader {
 
 impl Header {
     fn of(message: &Message) -> Self {
+        let blocks = u32::try_from(message.blocks().len()).expect("a message holds fewer than 2^32 blocks");
         match message {
             Message::RequestVote(message) => Self::RequestVote(*message),
             Message::RequestVoteResponse(message) => Self::RequestVoteResponse(*message),
@@ -138,7 +141,7 @@ impl Header {
                 leader_commit: message.leader_commit,
                 read_seq: message.read_seq,
                 sent_at: message.sent_at,
-                blocks: u32::try_from(message.blocks.len()).expect("a message holds fewer than 2^32 blocks"),
+                blocks,
             }),
             Message::AppendEntriesResponse(message) => Self::AppendEntriesResponse(*message),
             Message::Heartbeat(message) => Self::Heartbeat(*message),
@@ -147,6 +150,8 @@ impl Header {
             Message::ReadIndex(message) => Self::ReadIndex(*message),
             Message::ReadIndexResponse(message) => Self::ReadIndexResponse(*message),
             Message::Committed(message) => Self::Committed(*message),
+            Message::Repair(message) => Self::Repair(*message),
+            Message::RepairResponse(message) => Self::RepairResponse { term: message.term, blocks },
         }
     }
 }
@@ -164,10 +169,7 @@ impl Encoder {
     /// [`CodecError::TooLong`]: the message exceeds the frame limits of `out`, and nothing was appended.
     pub fn message(&mut self, message: &Message, out: &mut WriteBuffer) -> Result<(), CodecError> {
         self.start("message", &Header::of(message))?;
-        let blocks = match message {
-            Message::AppendEntries(message) => &message.blocks[..],
-            _ => &[],
-        };
+        let blocks = message.blocks();
         for block in blocks {
             block.header().encode(&mut self.head);
             self.head.extend_from_slice(block.table());
@@ -189,10 +191,26 @@ impl Encoder {
 /// # Errors
 /// [`CodecError`]: the sender has a bug or uses another protocol. Close the connection.
 pub fn decode_message(frame: Frame) -> Result<Message, CodecError> {
-    let (header, rest) = split_header::<Header>("message", &frame.head)?;
+    let (header, mut head) = split_header::<Header>("message", &frame.head)?;
+    let mut tail = frame.tail;
     let message = match header {
-        Header::AppendEntries(header) => {
-            return Ok(Message::AppendEntries(decode_append(header, rest, frame.tail)?));
+        Header::AppendEntries(AppendHeader {
+            term,
+            prev_entry,
+            leader_commit,
+            read_seq,
+            sent_at,
+            blocks,
+        }) => {
+            let blocks = take_blocks(blocks, Some(prev_entry.index.next()), &mut head, &mut tail)?;
+            Message::AppendEntries(AppendEntries {
+                term,
+                prev_entry,
+                blocks,
+                leader_commit,
+                read_seq,
+                sent_at,
+            })
         }
         Header::RequestVote(message) => Message::RequestVote(message),
         Header::RequestVoteResponse(message) => Message::RequestVoteResponse(message),
@@ -203,40 +221,44 @@ pub fn decode_message(frame: Frame) -> Result<Message, CodecError> {
         Header::ReadIndex(message) => Message::ReadIndex(message),
         Header::ReadIndexResponse(message) => Message::ReadIndexResponse(message),
         Header::Committed(message) => Message::Committed(message),
+        Header::Repair(message) => Message::Repair(message),
+        Header::RepairResponse { term, blocks } => {
+            let blocks = take_blocks(blocks, None, &mut head, &mut tail)?;
+            Message::RepairResponse(RepairResponse { term, blocks })
+        }
     };
-    nothing_left("message", FramePart::Head, &rest)?;
-    nothing_left("message", FramePart::Tail, &frame.tail)?;
+    nothing_left("message", FramePart::Head, &head)?;
+    nothing_left("message", FramePart::Tail, &tail)?;
     Ok(message)
 }
 
-fn decode_append(
-    header: AppendHeader,
-    mut head: Bytes,
-    mut tail: Bytes,
-) -> Result<AppendEntries, CodecError> {
-    const WHAT: &str = "AppendEntries";
+/// Removes `count` contiguous blocks from the start of `head` and `tail`. If `next` is given, the first block must
+/// start at this index.
+fn take_blocks(
+    count: u32,
+    mut next: Option<LogIndex>,
+    head: &mut Bytes,
+    tail: &mut Bytes,
+) -> Result<Blocks, CodecError> {
+    const WHAT: &str = "entries";
     // The block count in the header is untrusted. So reserve memory only for as many blocks as fit into
     // `head`, where each block takes at least `ROW_BYTES`.
-    let mut blocks = Blocks::with_capacity((header.blocks as usize).min(head.len() / ROW_BYTES));
-    let mut expected = header.prev_entry.index.next();
-    for _ in 0..header.blocks {
-        let (block_header, length) = BlockHeader::decode(&head)?;
+    let mut blocks = Blocks::with_capacity((count as usize).min(head.len() / ROW_BYTES));
+    for _ in 0..count {
+        let (block_header, length) = BlockHeader::decode(head)?;
         let _header = head.split_to(length);
-        let table = take(WHAT, FramePart::Head, &mut head, block_header.table_bytes())?;
-        let payload = take(WHAT, FramePart::Tail, &mut tail, block_header.payload_bytes as usize)?;
+        let table = take(WHAT, FramePart::Head, head, block_header.table_bytes())?;
+        let payload = take(WHAT, FramePart::Tail, tail, block_header.payload_bytes as usize)?;
         let block = Block::from_parts(block_header, table, payload)?;
         let found = block.first_index();
-        if found != expected {
+        if let Some(expected) = next.filter(|expected| found != *expected) {
             return Err(CodecError::Gap { found, expected });
         }
         block.verify()?;
-        expected = block.last_index().next();
+        next = Some(block.last_index().next());
         blocks.push(block);
     }
-    nothing_left(WHAT, FramePart::Head, &head)?;
-    nothing_left(WHAT, FramePart::Tail, &tail)?;
-    let AppendHeader { term, prev_entry, leader_commit, read_seq, sent_at, .. } = header;
-    Ok(AppendEntries { term, prev_entry, blocks, leader_commit, read_seq, sent_at })
+    Ok(blocks)
 }
 
 /// Decodes the postcard value at the start of `head`. Also returns the bytes after it.

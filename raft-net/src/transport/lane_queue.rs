@@ -116,11 +116,7 @@ impl LaneQueue {
 }
 
 fn encoded_len(message: &Message) -> usize {
-    let blocks = match message {
-        Message::AppendEntries(message) => message.blocks.iter().map(Block::encoded_bytes).sum(),
-        _ => 0,
-    };
-    MESSAGE_BYTES + blocks
+    MESSAGE_BYTES + message.blocks().iter().map(Block::encoded_bytes).sum::<usize>()
 }
 
 #[cfg(test)]

@@ -261,7 +261,7 @@ impl State {
     pub(crate) fn send(&self, to: NodeId, message: Message) -> Result<(), SendError> {
         let links = self.links.get(&to).ok_or(SendError::UnknownPeer { to })?;
         let link = match message {
-            Message::AppendEntries(_) => &links.append,
+            Message::AppendEntries(_) | Message::RepairResponse(_) => &links.append,
             _ => &links.control,
         };
         link.push(message).map_err(|Rejected| SendError::Unavailable { to })

@@ -5,7 +5,7 @@ use crate::fingerprint::Mixer;
 use crate::membership::configuration::{Configuration, Member};
 use crate::raft::message::{
     AppendEntries, AppendEntriesResponse, AppendOutcome, Committed, Heartbeat, HeartbeatResponse, Message,
-    ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse, TimeoutNow,
+    ReadIndex, ReadIndexResponse, Repair, RepairResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
 use crate::snapshot::{SnapshotInfo, SnapshotMeta};
 
@@ -114,6 +114,14 @@ impl Message {
                 mixer.add(8);
                 mixer.request(*request);
                 mixer.option(*index, Mixer::index);
+            }
+            Self::Repair(Repair { term: _, entry }) => {
+                mixer.add(10);
+                mixer.entry(*entry);
+            }
+            Self::RepairResponse(RepairResponse { term: _, blocks }) => {
+                mixer.add(11);
+                mixer.list(blocks, |mixer, block| block.mix(mixer));
             }
         }
     }

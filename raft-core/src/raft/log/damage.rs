@@ -2,8 +2,8 @@
 //! the log. The node may have acknowledged these entries, so a leader may have relied on this node's copies
 //! to commit them.
 //!
-//! A *hole* is a damaged entry. A *fill* is a write that replaces damaged entries with intact copies from the
-//! leader. The *floor* is the last entry that the node may ever have acknowledged.
+//! A *hole* is a damaged entry. A *fill* is a write that replaces damaged entries with intact copies from a
+//! peer. The *floor* is the last entry that the node may ever have acknowledged.
 //!
 //! Invariant (no-ack-over-hole): a node that has lost entries acknowledges and applies only the entries
 //! before the first lost one. Until the log is complete again, the node does not campaign, even in a
@@ -75,7 +75,7 @@ impl Damage {
         self.holes.insert(index);
     }
 
-    /// Returns the parts of the leader's `block` that replace damaged entries. The caller must add them to
+    /// Returns the parts of a peer's `block` that replace damaged entries. The caller must add them to
     /// the write `id`. Each entry of `block` must already be in the log, intact or damaged.
     pub(crate) fn fill(&mut self, block: &Block, id: WriteId) -> Vec<Block> {
         let mut fills = Vec::new();
@@ -94,7 +94,7 @@ impl Damage {
     }
 
     /// The first damaged entry at or after `from` that no pending write replaces.
-    fn open_hole(&self, from: LogIndex) -> Option<LogIndex> {
+    pub(crate) fn open_hole(&self, from: LogIndex) -> Option<LogIndex> {
         self.holes.range(from..).copied().find(|hole| !self.is_being_filled(*hole))
     }
 

@@ -18,6 +18,8 @@ pub(in crate::raft) enum Fetch {
     Apply,
     /// The entries are read so that the leader can send them to this peer.
     Peer(NodeId),
+    /// The entries are read for this peer, which knows no leader and has a damaged entry at this index.
+    Repair(NodeId, LogIndex),
 }
 
 impl Server {
@@ -34,7 +36,7 @@ impl Server {
     }
 
     pub(in crate::raft) fn forget_peer_fetches(&mut self) {
-        self.fetches.retain(|_, fetch| *fetch == Fetch::Apply);
+        self.fetches.retain(|_, fetch| !matches!(fetch, Fetch::Peer(_)));
     }
 
     /// The last entry that a read can return if it starts at `from`. The read ends before the next damaged

@@ -20,6 +20,8 @@ pub const fn kind(message: &Message) -> &'static str {
         Message::TimeoutNow(_) => "TimeoutNow",
         Message::ReadIndex(_) => "ReadIndex",
         Message::ReadIndexResponse(_) => "ReadIndexResponse",
+        Message::Repair(_) => "Repair",
+        Message::RepairResponse(_) => "RepairResponse",
     }
 }
 
@@ -88,6 +90,10 @@ fn facts(message: &Message) -> String {
             Some(index) => format!(", read at {index}"),
             None => ", refused".to_owned(),
         },
+        Message::Repair(request) => format!(", entry {}", request.entry),
+        Message::RepairResponse(response) => {
+            response.blocks.last().map(|block| format!(", through {}", block.last_id())).unwrap_or_default()
+        }
     };
     format!("term {}{rest}", message.term())
 }

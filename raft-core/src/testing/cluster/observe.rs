@@ -29,6 +29,7 @@ pub(super) fn sent(message: &Message) {
             }
             AppendOutcome::SnapshotLost { .. } => mark!(SnapshotLost),
         },
+        Message::RepairResponse(_) => mark!(RepairAnswered),
         Message::TimeoutNow(_) => mark!(TimeoutNowSent),
         Message::ReadIndexResponse(response) if response.index.is_none() => mark!(ReadForwardRefused),
         _ => {}

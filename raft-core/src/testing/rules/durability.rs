@@ -49,7 +49,9 @@ impl Needs {
             | Message::HeartbeatResponse(_)
             | Message::TimeoutNow(_)
             | Message::ReadIndex(_)
-            | Message::ReadIndexResponse(_) => Self::Nothing,
+            | Message::ReadIndexResponse(_)
+            | Message::Repair(_)
+            | Message::RepairResponse(_) => Self::Nothing,
         }
     }
 

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::raft::message::{
     AppendEntriesResponse, AppendOutcome, Committed, Message, ReadIndex, ReadIndexResponse, ReadProof,
-    RequestVote, RequestVoteResponse, TimeoutNow,
+    Repair, RepairResponse, RequestVote, RequestVoteResponse, TimeoutNow,
 };
 use crate::time::Time;
 use crate::transport::{SendError, Transport, TransportEvent};
@@ -52,6 +52,11 @@ fn every_kind(number: u64) -> Vec<Message> {
         Message::TimeoutNow(TimeoutNow { term, expires_at: Time::ZERO + Duration::from_millis(number) }),
         Message::ReadIndex(ReadIndex { term, request: u64::MAX - number, proof: ReadProof::Lease }),
         Message::ReadIndexResponse(ReadIndexResponse { term, request: number, index: None }),
+        Message::Repair(Repair { term, entry: last_entry }),
+        Message::RepairResponse(RepairResponse {
+            term,
+            blocks: append(number, 100).blocks().to_vec().into(),
+        }),
     ]
 }
 

@@ -48,6 +48,10 @@ fn response(outcome: AppendOutcome, hole: Option<LogIndex>) -> Message {
 
 /// At least one message of each kind, with its encoded bytes: first the head, then the tail.
 fn messages() -> Vec<(Message, &'static str)> {
+    [consensus_messages(), repair_messages()].concat()
+}
+
+fn consensus_messages() -> Vec<(Message, &'static str)> {
     let last_entry = EntryId::new(Term(6), LogIndex(200));
     let (read_seq, sent_at, expires_at) = (1, Time::from_nanos(2), Time::from_nanos(5));
     let hint = EntryId::new(Term(2), LogIndex(4));
@@ -114,6 +118,18 @@ fn messages() -> Vec<(Message, &'static str)> {
             "08 07 09 00 |",
         ),
         (Message::Committed(Committed { term: Term(7), leader_commit: LogIndex(300) }), "09 07 ac02 |"),
+    ]
+}
+
+fn repair_messages() -> Vec<(Message, &'static str)> {
+    let (term, blocks) = (Term(7), vec![block(13, 6, &[b"z"])].into());
+    vec![
+        (Message::Repair(Repair { term, entry: EntryId::new(Term(6), LogIndex(13)) }), "0a 07 060d |"),
+        (
+            Message::RepairResponse(RepairResponse { term, blocks }),
+            "0b 07 01 0d00000000000000 01000000 01000000 01000000 0d00000000000000 0600000000000000 \
+             01000000 af77d262 00 000000 | 7a",
+        ),
     ]
 }
 

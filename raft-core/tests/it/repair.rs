@@ -1,0 +1,73 @@
+//! Tests the repair of damaged entries while the cluster has no leader.
+
+use raft_core::message::{Repair, RepairResponse};
+use raft_core::{LogIndex, Message, Term};
+
+use crate::support::{Network, Peer, append, entry};
+
+/// Nodes 1 and 2 have the entries through 7, and node 3 those through 5. All nodes have restarted, and have found
+/// the `damaged` entries, which are pairs of a node and an index.
+fn after_a_power_failure(damaged: &[(u64, u64)]) -> Network {
+    let mut net = Network::of(3);
+    net.elect(1);
+    net.node(1).proposes_all(&["a", "b", "c"]).unwrap();
+    net.heartbeats(1, 2);
+    net.isolate(3);
+    net.node(1).proposes_all(&["d", "e"]).unwrap();
+    net.heartbeats(1, 2);
+    for &(number, index) in damaged {
+        assert!(net.node(number).disk.log.damage(LogIndex(index)));
+    }
+    (1..=3).for_each(|number| net.restart(number));
+    net.heal();
+    net
+}
+
+#[test]
+fn two_damaged_logs_repair_each_other() {
+    let mut net = after_a_power_failure(&[(1, 3), (2, 4), (1, 6), (2, 7)]);
+    let leader = net.run_until_a_leader_emerges();
+    net.heartbeats(leader, 6);
+    assert_eq!([1, 2, 3].map(|number| net.node(number).last_applied()), [LogIndex(8); 3]);
+}
+
+#[test]
+fn a_short_log_repairs_the_only_log_that_can_win() {
+    let mut net = after_a_power_failure(&[(1, 4)]);
+    net.crash(2);
+    assert_eq!(net.run_until_a_leader_emerges(), 1);
+    net.heartbeats(1, 6);
+    assert_eq!([1, 3].map(|number| net.node(number).last_applied()), [LogIndex(8); 2]);
+}
+
+/// Invariant (same-entry): the response has another entry 4, and an additional entry 5.
+#[test]
+fn a_repair_replaces_only_equal_entries_and_asks_once_for_the_rest() {
+    let mut node = Peer::with_log(&[1, 1, 1, 2]);
+    assert!([3, 4].into_iter().all(|index| node.disk.log.damage(LogIndex(index))));
+    node.restarts();
+    let blocks = append(3, entry(1, 2), &[1, 3, 3], 0).blocks().to_vec().into();
+    let response = Message::RepairResponse(RepairResponse { term: Term(3), blocks });
+    node.receives(2, response.clone());
+    node.receives(3, response);
+    assert_eq!(node.sent_to(2), [Message::Repair(Repair { term: Term(2), entry: entry(2, 4) })]);
+    node.restarts();
+    assert_eq!((node.raft.status().first_hole, node.raft.last_entry()), (Some(LogIndex(4)), entry(2, 4)));
+}
+
+#[test]
+fn a_member_answers_only_with_an_intact_copy() {
+    for knows_its_damage in [true, false] {
+        let mut node = Peer::with_log(&[1, 1, 1, 1]);
+        assert!(node.disk.log.damage(LogIndex(3)));
+        if knows_its_damage {
+            node.restarts();
+        }
+        let answers =
+            [entry(0, 0), entry(1, 2), entry(1, 3), entry(1, 4), entry(2, 4), entry(1, 5)].map(|entry| {
+                node.receives(2, Message::Repair(Repair { term: Term(5), entry }));
+                node.sent_to(2).pop().map(|answer| answer.blocks().last().unwrap().last_index().0)
+            });
+        assert_eq!((answers, node.term()), ([None, Some(2), None, Some(4), None, None], 1));
+    }
+}
