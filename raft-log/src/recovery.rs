@@ -73,6 +73,11 @@ pub(crate) struct Recovery<F: Fs> {
     /// The first damaged batch whose entries are still unknown. [`Recovery::bridge`] infers their indexes and
     /// terms from the next intact header.
     lost: Option<Damage>,
+    /// The damage to the oldest batch, if the log starts after that batch.
+    ///
+    /// Invariant (lost-is-not-compacted): such a log must reach back to the snapshot, perhaps through a later
+    /// truncation. The lost entries may be uncommitted, and a node treats all entries before its log as committed.
+    lost_start: Option<Damage>,
     /// Header of the last batch.
     pub(crate) newest: Option<BatchHeader>,
     /// Offset of the next batch in the segment that recovery is reading. After recovery, the offset is in the
@@ -139,6 +144,11 @@ impl<F: Fs> Recovery<F> {
     ) -> Result<Self, OpenError> {
         let mut recovery = Self { covered, ..Self::new(verify, segments, FIRST_BATCH) };
         recovery.walk(folder)?;
+        // Enforces invariant `lost-is-not-compacted`: no gap remains between the snapshot and the log.
+        if let Some(lost) = recovery.lost_start.take().filter(|_| recovery.span.base().index > covered.index)
+        {
+            return Err(OpenError::Damaged(lost));
+        }
         recovery.report.segments = recovery.segments.len();
         recovery.report.damaged = recovery.damaged.len();
         Ok(recovery)
@@ -158,6 +168,7 @@ impl<F: Fs> Recovery<F> {
             watermark: 0,
             link,
             lost: None,
+            lost_start: None,
             newest: None,
             offset,
             dirty_pages: Vec::new(),
@@ -327,18 +338,19 @@ impl<F: Fs> Recovery<F> {
     /// * In all remaining cases, recovery fails, because it cannot determine which entries the damaged
     ///   batches truncated.
     ///
-    /// Invariant (lost-is-not-compacted): if the oldest batch is damaged, the last entry of the snapshot takes the
-    /// place of the last recovered entry. The log must not simply start at `next`. The lost entries may be
-    /// uncommitted, and a node treats all entries before its log as committed.
+    /// If the oldest batch is damaged, the last entry of the snapshot takes the place of the last recovered entry.
+    /// If the terms after that entry are unknown, the log starts at `next`, see `lost_start`.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
-        let is_covered = next.base.index <= self.covered.index;
         if next.kind == BatchKind::Reset {
             return Ok(());
         }
         if self.link.is_none() {
-            // Enforces invariant `lost-is-not-compacted`: the log starts no later than the snapshot ends.
-            self.start_at(if is_covered { next.base } else { self.covered });
+            if !next.has_one_term_after(self.covered) {
+                self.lost_start = Some(lost);
+                return Ok(());
+            }
+            self.start_at(self.covered);
             self.link = Some(Link { sequence: next.sequence, previous: next.previous });
         }
         let (last, base) = (self.span.last(), next.base);
@@ -348,7 +360,7 @@ impl<F: Fs> Recovery<F> {
         }
         let first = last.index.next();
         if !next.has_one_term_after(last) {
-            if !is_covered {
+            if base.index > self.covered.index {
                 return Err(OpenError::Damaged(lost));
             }
             self.start_at(base);

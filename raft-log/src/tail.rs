@@ -27,8 +27,8 @@ use crate::segment::{FIRST_BATCH, Segment};
 use crate::stats::LogStats;
 
 /// Number of pages at the end of a segment that are reserved for three empty batches: a *mark*, which records
-/// earlier batches as durable, a reset, and the *seal*, which closes the segment. So the log can open and close
-/// even if the segment and the disk are full.
+/// earlier batches as durable, a reset, and the *seal*, which closes the segment. So the log can open, close,
+/// and reset itself once, even if the segment and the disk are full.
 const RESERVED_PAGES: u64 = 3;
 
 /// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.

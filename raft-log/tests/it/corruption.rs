@@ -392,22 +392,24 @@ fn an_unreadable_page_is_damage_but_never_an_incomplete_write() {
     }
 }
 
-/// Writes one entry for each of `terms`, each in its own batch. Compacts the first segment, which has the entries 1
+/// Writes each of `entries` (index and term) in its own batch. Removes the first segment, which has the entries 1
 /// and 2. Damages the header of the next batch, and opens the log with a snapshot through `floor`.
-fn after_losing_the_oldest_batch(terms: [u64; 4], floor: EntryId) -> Result<Opening<SimFs>, OpenError> {
+fn after_losing_the_oldest_batch(
+    entries: impl IntoIterator<Item = (u64, u64)>,
+    floor: EntryId,
+) -> Result<Opening<SimFs>, OpenError> {
     let (fs, dir) = (SimFs::new(1), Path::new(DIR));
     fs.create_dir_all(Path::new("/data")).unwrap();
     let mut opening = open_or_create(&fs, dir, &SMALL, &SnapshotMeta::NONE).unwrap();
-    for (id, term) in (1..).zip(terms.map(Term)) {
+    for (id, (index, term)) in (1..).zip(entries) {
+        let (term, truncate_from) = (Term(term), Some(LogIndex(index)));
         let hard_state = Some(HardState { current_term: term, ..HardState::default() });
-        let append = vec![block(EntryId::new(term, LogIndex(id - 1)), term, 1, 50)].into();
-        opening.log.submit(Write { id: WriteId(id), hard_state, append, ..Write::default() });
+        let append = vec![block(EntryId::new(term, LogIndex(index - 1)), term, 1, 50)].into();
+        opening.log.submit(Write { id: WriteId(id), hard_state, truncate_from, append, ..Write::default() });
         opening.run();
     }
-    opening.log.compact(LogIndex(2));
-    opening.run();
-    while opening.log.prepare() {}
     drop(opening);
+    fs.remove_file(&dir.join("0000000000000001.seg")).unwrap();
     fs.flip_bit(dir.join("0000000000000002.seg"), (4096 + 8) * 8).unwrap();
     open_log(&fs, dir, &SMALL, &SnapshotMeta { last: floor, ..SnapshotMeta::NONE })
 }
@@ -423,12 +425,20 @@ fn the_entries_of_a_lost_oldest_batch_do_not_count_as_compacted() {
         // The newest snapshot is lost too.
         ([1, 1, 1, 1], entry(1, 1), &[2, 3]),
     ] {
-        let found = after_losing_the_oldest_batch(terms, floor).unwrap().opened.recovered;
+        let found = after_losing_the_oldest_batch((1..).zip(terms), floor).unwrap().opened.recovered;
         assert_eq!((found.base, found.last), (floor, entry(terms[3], 4)));
         assert_eq!(found.damaged.iter().map(|index| index.0).collect::<Vec<_>>(), damaged);
     }
-    let unknown_terms = after_losing_the_oldest_batch([1, 2, 3, 3], entry(1, 1)).err();
+    let unknown_terms = after_losing_the_oldest_batch((1..).zip([1, 2, 3, 3]), entry(1, 1)).err();
     assert!(matches!(unknown_terms, Some(OpenError::Damaged(_))), "{unknown_terms:?}");
+}
+
+#[test]
+fn a_lost_oldest_batch_is_harmless_if_its_entries_were_replaced() {
+    let floor = EntryId::new(Term(2), LogIndex(2));
+    let entries = [(1, 1), (2, 1), (3, 1), (4, 1), (2, 2), (3, 2)];
+    let found = after_losing_the_oldest_batch(entries, floor).unwrap().opened.recovered;
+    assert_eq!((found.last, found.damaged), (EntryId::new(Term(2), LogIndex(3)), Vec::new()));
 }
 
 /// A client knows the node id and the format. So it can run its own log, and put that log's pages into a value.
