@@ -8,6 +8,7 @@
 //! this lock, so they do not block the node during a transfer.
 
 use std::path::PathBuf;
+use std::sync::{Arc, Weak};
 
 use raft_core::types::EntryId;
 
@@ -20,6 +21,8 @@ pub(crate) struct Inbox<F> {
     /// The ticket (sequence number) of the sink that may write. Newer sinks have higher tickets, and the
     /// first ticket is 1.
     owner: u64,
+    /// The ticket as the owner holds it. It expires when the owner is dropped.
+    held: Weak<u64>,
     /// A verified and durable file that waits to be published.
     pub(crate) finished: Option<Received<F>>,
 }
@@ -33,15 +36,22 @@ pub(crate) struct Received<F> {
 
 impl<F> Default for Inbox<F> {
     fn default() -> Self {
-        Self { owner: 0, finished: None }
+        Self { owner: 0, held: Weak::new(), finished: None }
     }
 }
 
 impl<F> Inbox<F> {
     /// Lets the sink with `ticket` write, unless a newer sink has already replaced it.
-    pub(crate) fn take_over(&mut self, ticket: u64, last: EntryId) -> Result<(), TransferError> {
-        self.owner = self.owner.max(ticket);
-        self.check_owner(ticket, last)
+    pub(crate) fn take_over(&mut self, ticket: &Arc<u64>, last: EntryId) -> Result<(), TransferError> {
+        if **ticket > self.owner {
+            (self.owner, self.held) = (**ticket, Arc::downgrade(ticket));
+        }
+        self.check_owner(**ticket, last)
+    }
+
+    /// Whether no sink can write, and no file waits to be published.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.held.strong_count() == 0 && self.finished.is_none()
     }
 
     /// Checks that the sink with `ticket` may write.

@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use raft_core::fs::File;
 use raft_core::snapshot::{SnapshotInfo, SnapshotMeta};
@@ -97,6 +98,8 @@ pub(crate) struct Verified<F> {
     pub(crate) info: SnapshotInfo,
     pub(crate) pages: Pages,
     pub(crate) file: Arc<F>,
+    /// Whether a transfer has since failed to read a part of the file.
+    pub(crate) is_unreadable: AtomicBool,
 }
 
 impl<F: File> Verified<F> {
@@ -124,7 +127,7 @@ impl<F: File> Verified<F> {
         }
         let (pages, digest) = (scan.layout.pages, scan.digest());
         let info = SnapshotInfo { meta: scan.meta, length: file_bytes(&pages), chunk_bytes, digest };
-        Ok(Self { info, pages, file })
+        Ok(Self { info, pages, file, is_unreadable: AtomicBool::new(false) })
     }
 
     /// Checks that the snapshot ends at `last`, the entry that its file name states.

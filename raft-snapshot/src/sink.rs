@@ -40,7 +40,7 @@ pub(crate) struct FileSink<F: Fs> {
     shared: Arc<Shared<F>>,
     info: SnapshotInfo,
     /// Decides which sink may write: a newer sink has a higher ticket and replaces older sinks.
-    ticket: u64,
+    ticket: Arc<u64>,
     stage: Stage<F::File>,
 }
 
@@ -57,8 +57,8 @@ enum Stage<F> {
 }
 
 impl<F: Fs> FileSink<F> {
-    pub(crate) const fn new(shared: Arc<Shared<F>>, info: SnapshotInfo, ticket: u64) -> Self {
-        Self { shared, info, ticket, stage: Stage::Offered }
+    pub(crate) fn new(shared: Arc<Shared<F>>, info: SnapshotInfo, ticket: u64) -> Self {
+        Self { shared, info, ticket: Arc::new(ticket), stage: Stage::Offered }
     }
 
     const fn last(&self) -> EntryId {
@@ -132,7 +132,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         if !shared.is_newer(self.last()) {
             return Err(TransferError::NotNewer { last: self.last(), latest: shared.last() }.into());
         }
-        inbox.take_over(self.ticket, self.last())?;
+        inbox.take_over(&self.ticket, self.last())?;
         if let Some(Received { part, snapshot }) = &mut inbox.finished
             && snapshot.info.digest == self.info.digest
         {
@@ -152,7 +152,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         let last = self.last();
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
-        inbox.check_owner(self.ticket, last)?;
+        inbox.check_owner(*self.ticket, last)?;
         let Stage::Receiving { file, held } = &mut self.stage else {
             return Err(TransferError::OutOfOrder { last, called: "write_chunk" }.into());
         };
@@ -175,7 +175,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
         let last = self.last();
         let shared = Arc::clone(&self.shared);
         let mut inbox = shared.inbox();
-        inbox.check_owner(self.ticket, last)?;
+        inbox.check_owner(*self.ticket, last)?;
         let file = match &self.stage {
             Stage::Finished => return Ok(()),
             Stage::Receiving { file, held } => {

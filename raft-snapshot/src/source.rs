@@ -1,6 +1,7 @@
 //! Sends a published snapshot.
 
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, mem};
 
@@ -73,11 +74,14 @@ impl<F: File> ChunkSource for FileSource<F> {
             slot.was_used = true;
             slot.snapshot.clone().ok_or(TransferError::Removed { last: self.last })?
         };
-        let Verified { info, pages, file } = &*snapshot;
+        let Verified { info, pages, file, is_unreadable } = &*snapshot;
         let Some((offset, length)) = info.chunk_range(number) else {
             let chunks = info.chunk_count();
             return Err(TransferError::Chunk { number, found: 0, expected: 0, chunks }.into());
         };
-        read_range(&**file, pages, offset, length).map_err(|flaw| flaw.of(&self.path).into())
+        read_range(&**file, pages, offset, length).map_err(|flaw| {
+            is_unreadable.store(true, Ordering::Relaxed);
+            flaw.of(&self.path).into()
+        })
     }
 }

@@ -115,7 +115,8 @@ impl<F: Fs> Worker<F> {
         let mut written = self.write(&part, meta, &*view);
         if written.as_ref().is_err_and(JobError::is_full) {
             self.shared.folder.remove(&part)?;
-            if self.shared.make_room()? || had_parts {
+            let had_abandoned = self.remove_abandoned_parts();
+            if self.shared.make_room()? || had_parts || had_abandoned {
                 written = self.write(&part, meta, &*view);
             }
         }
@@ -175,7 +176,9 @@ impl<F: Fs> Worker<F> {
     /// space that the server refuses writes permanently. Also removes partial files that no transfer can
     /// continue.
     fn retire(&mut self) {
-        let needed = self.shared.latest_info().map_or(0, |newest| newest.length * 2);
+        // If the newest snapshot is damaged, a restart needs the older one.
+        let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
+        let needed = intact.map_or(0, |newest| newest.info.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);
         let removed =
             if lacks_room { self.shared.remove_spare_snapshots().map(drop) } else { self.keep(KEPT) };
@@ -191,6 +194,18 @@ impl<F: Fs> Worker<F> {
         let is_useless = |last: EntryId| last.index <= covered.index || last.term < covered.term;
         // Close the received file first, because a removed file occupies disk space until it is closed.
         drop(self.shared.inbox().finished.take_if(|received| is_useless(received.snapshot.info.meta.last)));
+        self.remove_parts(is_useless)
+    }
+
+    /// Removes the files of interrupted transfers. Such a transfer may never resume, because the next leader can
+    /// send entries instead. Returns whether there was such a file.
+    fn remove_abandoned_parts(&self) -> bool {
+        // The inbox stays locked, so that no sink resumes a file during its removal.
+        let inbox = self.shared.inbox();
+        inbox.is_idle() && self.remove_parts(|_| true)
+    }
+
+    fn remove_parts(&self, is_useless: impl Fn(EntryId) -> bool) -> bool {
         let folder = &self.shared.folder;
         let mut names = folder.names().unwrap_or_default();
         names.retain(|name| matches!(name, Name::Receiving(last, _) if is_useless(*last)));

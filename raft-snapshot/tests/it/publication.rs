@@ -483,3 +483,38 @@ fn the_writer_pauses_for_as_long_as_it_has_worked() {
     let event = only(store.run());
     assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
 }
+
+#[test]
+fn a_full_disk_removes_the_file_of_a_transfer_only_after_the_transfer_has_ended() {
+    let fs = disk();
+    let mut store = Store::open(&fs);
+    let (info, _) = from_another_node(40);
+    fs.set_capacity(Some(info.length as usize + 200));
+    let mut sink = store.sink(&info);
+    sink.have().unwrap();
+    assert!(matches!(store.try_create(10), SnapshotEvent::Failed { .. }));
+    drop(sink);
+    store.create(10);
+    assert_eq!(snapshots(&fs), [file_name(10)]);
+}
+
+#[test]
+fn on_a_small_disk_the_older_snapshot_stays_until_a_damaged_one_is_replaced() {
+    struct Failing;
+    impl SnapshotView for Failing {
+        fn write_to(&self, _: &mut dyn io::Write) -> io::Result<()> {
+            Err(io::Error::other("interrupted"))
+        }
+    }
+    let fs = disk();
+    let mut store = Store::open(&fs);
+    store.create(10);
+    let newest = store.create(20);
+    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
+    fs.set_capacity(Some(used + newest.length as usize));
+    fs.flip_bit(format!("{DIR}/{}", file_name(20)), 300 * 8).unwrap();
+    store.files.source().unwrap().1.read_chunk(1).unwrap_err();
+    store.files.create(meta_at(30), Box::new(Failing));
+    store.run();
+    assert_eq!(Store::open(&fs.kill()).latest_index(), 10);
+}
