@@ -76,6 +76,7 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
             is_urgent: has_new_entries && log.take_shortage(),
             has_failed: status.failed_snapshots > 0,
             is_sending: status.raft.peers.iter().any(|peer| peer.is_getting_snapshot),
+            is_receiving: status.raft.is_installing,
         };
         if pace.is_due(Instant::now(), demand) {
             node.trigger_snapshot().await;
@@ -107,6 +108,8 @@ struct Demand {
     has_failed: bool,
     /// Whether a peer is getting a snapshot from this node.
     is_sending: bool,
+    /// Whether this node is getting a snapshot from its leader.
+    is_receiving: bool,
 }
 
 /// Decides when the node takes a snapshot to free space.
@@ -134,6 +137,8 @@ impl Pace {
                 self.next_at = self.next_at.max(now);
                 return false;
             }
+            // Another attempt would fill the disk, and the transfer would then have to start again.
+            Demand { has_failed: true, is_receiving: true, .. } => self.next_at + LONGEST_DELAY,
             Demand { has_failed: true, .. } => self.next_at,
             Demand { is_urgent: true, .. } => now,
             _ => self.quiet_at.clamp(self.next_at, self.next_at + LONGEST_DELAY),
@@ -244,6 +249,12 @@ mod tests {
         assert_eq!(snapshots(|at| Demand { is_full: at > 1000, ..sending }), [1600, 2205]);
         assert_eq!(snapshots(|_| Demand { is_urgent: true, ..sending }), [0, 1]);
         assert_eq!(snapshots(|_| Demand { is_urgent: true, has_failed: true, ..sending }), [0, 5]);
+    }
+
+    #[test]
+    fn a_failed_snapshot_is_not_repeated_while_another_one_arrives() {
+        let failed = Demand { is_full: true, has_failed: true, ..Demand::default() };
+        assert_eq!(snapshots(|at| Demand { is_receiving: at < 30, ..failed }), [30, 35]);
     }
 
     /// Returns whether disk space is low after each `(free, needed)` measurement.

@@ -33,6 +33,8 @@ pub struct Status {
     pub commit_index: LogIndex,
     /// The last entry of the newest snapshot.
     pub snapshot: EntryId,
+    /// Whether the node is receiving or publishing a snapshot from a leader.
+    pub is_installing: bool,
     /// The first entry that the node may have stored, but that is damaged or lost. Until the node has this
     /// entry again, it does not campaign, and acknowledges and applies only earlier entries.
     pub first_hole: Option<LogIndex>,
@@ -129,6 +131,7 @@ impl Raft {
             durable_index: server.writes.durable_last(),
             commit_index: server.commit_index,
             snapshot: server.snapshot.last,
+            is_installing: server.installing.is_some(),
             first_hole: server.first_hole(),
             may_vote: server.damage.floor_above(last).is_some(),
             disk_is_full: server.disk_is_full,
