@@ -260,7 +260,10 @@ impl Raft {
             return;
         }
         match message {
-            Message::RequestVote(request) => self.on_request_vote(from, request),
+            Message::RequestVote(request) => {
+                self.on_request_vote(from, request);
+                self.server.request_repair_from_stranger(from);
+            }
             Message::RequestVoteResponse(response) => self.on_request_vote_response(from, response),
             Message::AppendEntries(request) => self.on_append_entries(from, request),
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, heartbeat),

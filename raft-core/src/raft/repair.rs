@@ -48,6 +48,14 @@ impl Server {
         }
     }
 
+    /// Asks a `candidate` that this node does not know. The damaged entry may be the configuration that lists it.
+    pub(super) fn request_repair_from_stranger(&mut self, candidate: NodeId) {
+        let mut members = self.configuration().into_iter().flat_map(|members| members.members());
+        if let Some(entry) = self.next_to_repair().filter(|_| members.all(|member| member.id != candidate)) {
+            self.send(candidate, Message::Repair(Repair { term: self.hard_state.current_term, entry }));
+        }
+    }
+
     /// The first damaged entry that no pending write replaces. Entries cannot replace a lost snapshot.
     fn next_to_repair(&self) -> Option<EntryId> {
         let index = self.damage.open_hole(LogIndex::ZERO).filter(|_| self.lost_snapshot().is_none())?;

@@ -61,7 +61,7 @@ fn a_node_with_a_damaged_entry_votes_but_does_not_campaign() {
     let mut node = damaged_at(&[1, 1, 1, 1], 2);
     node.times_out();
     assert_eq!(node.role(), RoleName::Follower);
-    assert!(node.sent().iter().all(|(_, message)| matches!(message, Message::Repair(_))));
+    assert!(matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]));
     node.receives(2, heartbeat(2, 0));
     node.receives(2, timeout_now(2));
     assert_eq!((node.role(), node.term()), (RoleName::Follower, 2));
@@ -284,7 +284,7 @@ fn a_damaged_configuration_takes_effect_when_it_is_repaired() {
     assert_eq!(node.voters(), [1, 2, 3]);
     node.times_out();
     assert_eq!(node.role(), RoleName::Follower, "a node does not campaign with outdated members");
-    assert!(node.sent().iter().all(|(_, message)| matches!(message, Message::Repair(_))));
+    assert!(matches!(node.sent()[..], [(2, Message::Repair(_)), (3, Message::Repair(_))]));
     let mut node = node.following_2_in(2);
     node.receives(2, append_blocks(2, entry(1, 1), vec![grown], 2));
     assert_eq!((node.voters(), node.commit()), (vec![1, 2, 3, 4, 5], 2));

@@ -31,13 +31,16 @@ fn two_damaged_logs_repair_each_other() {
     assert_eq!([1, 2, 3].map(|number| net.node(number).last_applied()), [LogIndex(8); 3]);
 }
 
+/// Entry 1 is the only configuration. Without it, node 1 knows no member.
 #[test]
 fn a_short_log_repairs_the_only_log_that_can_win() {
-    let mut net = after_a_power_failure(&[(1, 4)]);
-    net.crash(2);
-    assert_eq!(net.run_until_a_leader_emerges(), 1);
-    net.heartbeats(1, 6);
-    assert_eq!([1, 3].map(|number| net.node(number).last_applied()), [LogIndex(8); 2]);
+    for damaged in [4, 1] {
+        let mut net = after_a_power_failure(&[(1, damaged)]);
+        net.crash(2);
+        assert_eq!(net.run_until_a_leader_emerges(), 1);
+        net.heartbeats(1, 6);
+        assert_eq!([1, 3].map(|number| net.node(number).last_applied()), [LogIndex(8); 2]);
+    }
 }
 
 /// Invariant (same-entry): the response has another entry 4, and an additional entry 5.
