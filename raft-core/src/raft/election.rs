@@ -25,20 +25,23 @@ use crate::types::{EntryId, HardState, NodeId, Term};
 
 impl Raft {
     /// The election timer has expired. If the node may campaign, it starts a campaign. Otherwise the node
-    /// forgets its leader, and refuses the reads that wait for this leader. `[Raft §5.2]`
+    /// ends its campaign, or forgets its leader and refuses the reads that wait for this leader. `[Raft §5.2]`
     pub(super) fn election_timeout(&mut self) {
         self.server.restart_election_timer();
         self.server.request_repair();
         // A candidate whose vote for itself is not durable yet does not start a new campaign. A new campaign
         // would need another disk write, which would have to wait for the pending one.
-        let waits_for_disk = matches!(self.role, Role::Candidate(_)) && !self.server.vote_is_durable();
+        if matches!(self.role, Role::Candidate(_)) && !self.server.vote_is_durable() {
+            return;
+        }
         if self.server.may_campaign() {
-            if !waits_for_disk {
-                self.pre_campaign();
-            }
+            self.pre_campaign();
         } else if let Role::Follower(follower) = &mut self.role {
             follower.leader = None;
             follower.refuse_reads(&mut self.server);
+        } else {
+            // A campaign must end, because its repeated requests keep the voters from campaigning.
+            self.become_follower(self.server.hard_state.current_term, None);
         }
     }
 

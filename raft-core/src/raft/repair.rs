@@ -50,8 +50,8 @@ impl Server {
 
     /// Asks a `candidate` that this node does not know. The damaged entry may be the configuration that lists it.
     pub(super) fn request_repair_from_stranger(&mut self, candidate: NodeId) {
-        let mut members = self.configuration().into_iter().flat_map(|members| members.members());
-        if let Some(entry) = self.next_to_repair().filter(|_| members.all(|member| member.id != candidate)) {
+        let is_stranger = self.configuration().is_none_or(|members| members.member(candidate).is_none());
+        if let Some(entry) = self.next_to_repair().filter(|_| is_stranger) {
             self.send(candidate, Message::Repair(Repair { term: self.hard_state.current_term, entry }));
         }
     }

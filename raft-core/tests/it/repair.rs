@@ -1,9 +1,9 @@
 //! Tests the repair of damaged entries while the cluster has no leader.
 
 use raft_core::message::{Repair, RepairResponse};
-use raft_core::{LogIndex, Message, Term};
+use raft_core::{LogIndex, Message, RoleName, Term};
 
-use crate::support::{Network, Peer, append, entry};
+use crate::support::{Network, Peer, append, entry, pre_vote_answer};
 
 /// Nodes 1 and 2 have the entries through 7, and node 3 those through 5. All nodes have restarted, and have found
 /// the `damaged` entries, which are pairs of a node and an index.
@@ -41,6 +41,28 @@ fn a_short_log_repairs_the_only_log_that_can_win() {
         net.heartbeats(1, 6);
         assert_eq!([1, 3].map(|number| net.node(number).last_applied()), [LogIndex(8); 2]);
     }
+}
+
+/// Node 1 finds damage during its campaign, and receives no more messages. Each of its vote requests restarts the
+/// election timers of the others, so they can elect a leader only after node 1 gives up.
+#[test]
+fn a_candidate_that_finds_damage_ends_its_campaign() {
+    let mut net = Network::with_logs(&[&[1, 1, 1], &[1, 1, 1], &[1, 1, 1]]);
+    net.node(1).reads_stall();
+    net.node(1).receives(2, append(1, entry(1, 3), &[], 3));
+    net.node(1).times_out();
+    net.node(1).receives(2, pre_vote_answer(2, true));
+    assert!(net.node(1).disk.log.damage(LogIndex(2)));
+    net.node(1).read_is_answered(None);
+    let status = net.node(1).raft.status();
+    assert_eq!((status.role, status.first_hole), (RoleName::Candidate, Some(LogIndex(2))));
+    for number in [2, 3] {
+        net.node(number).now = net.node(1).now;
+        net.cut(number, 1);
+    }
+    net.deliver();
+    assert_eq!([2, 3].map(|number| net.node(number).voted_for()), [Some(1); 2]);
+    assert_ne!(net.run_until_a_leader_emerges(), 1);
 }
 
 /// Invariant (same-entry): the response has another entry 4, and an additional entry 5.
