@@ -206,6 +206,7 @@ impl<F: Fs> Inspection<F> {
                 segment.ranges.push(ids.expect("the index and the span contain the same entries"));
             }
         }
+        self.refusals.extend(recovery.check_start().err());
         match recovery.configurations() {
             Ok(mut configurations) => self.configuration = configurations.pop().or(self.configuration.take()),
             Err(refusal) => self.refusals.push(refusal),

@@ -144,11 +144,7 @@ impl<F: Fs> Recovery<F> {
     ) -> Result<Self, OpenError> {
         let mut recovery = Self { covered, ..Self::new(verify, segments, FIRST_BATCH) };
         recovery.walk(folder)?;
-        // Enforces invariant `lost-is-not-compacted`: no gap remains between the snapshot and the log.
-        if let Some(lost) = recovery.lost_start.take().filter(|_| recovery.span.base().index > covered.index)
-        {
-            return Err(OpenError::Damaged(lost));
-        }
+        recovery.check_start()?;
         recovery.report.segments = recovery.segments.len();
         recovery.report.damaged = recovery.damaged.len();
         Ok(recovery)
@@ -174,6 +170,14 @@ impl<F: Fs> Recovery<F> {
             dirty_pages: Vec::new(),
             unused: None,
             report: RecoveryReport::default(),
+        }
+    }
+
+    /// Enforces invariant `lost-is-not-compacted`: fails if damage leaves a gap between the snapshot and the log.
+    pub(crate) fn check_start(&mut self) -> Result<(), OpenError> {
+        match self.lost_start.take() {
+            Some(lost) if self.span.base().index > self.covered.index => Err(OpenError::Damaged(lost)),
+            _ => Ok(()),
         }
     }
 

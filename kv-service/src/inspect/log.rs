@@ -61,6 +61,9 @@ pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool
     for refusal in refusals {
         writeln!(out, "kvd run refuses this log: {refusal}")?;
     }
+    if log.refusals.iter().any(|refusal| matches!(refusal, raft_log::OpenError::Damaged(_))) {
+        writeln!(out, "note: kvd run can skip a damaged batch if a snapshot covers its entries")?;
+    }
     Ok(is_intact(&log))
 }
 
