@@ -107,14 +107,17 @@ struct Files<F: Fs> {
 /// set.
 #[derive(Clone, Copy, Default)]
 struct Lacks {
+    /// The spare file does not fit.
     spare: bool,
+    /// The spare file could not become a segment.
+    segment: bool,
     /// A write to an existing file has failed.
     write: bool,
 }
 
 impl Lacks {
     const fn is_any(self) -> bool {
-        self.spare || self.write
+        self.spare || self.segment || self.write
     }
 }
 
@@ -329,10 +332,7 @@ impl<F: Fs> Background<F> {
     /// Returns `Ok(None)` if `written` is a disk-full error. In that case, the caller must keep the data and
     /// write all of it again later, because the kernel does not write the data again after a failed sync.
     pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
-        let written = match written {
-            Err(error) if is_full(&error.source) => None,
-            written => Some(written?),
-        };
+        let written = none_if_full(written)?;
         self.report(|lacks| lacks.write = written.is_none());
         Ok(written)
     }
@@ -398,8 +398,9 @@ impl<F: Fs> Background<F> {
         let spare = files.spare.take().expect("the spare file is complete");
         // Writing the header or renaming the file can fail on a full disk. The file then stays on disk, and
         // the next attempt reopens it.
-        let segment = spare.into_segment(&self.0.folder, self.0.node_id, sequence);
-        let Some(segment) = self.unless_full(segment)? else { return Ok(None) };
+        let segment = none_if_full(spare.into_segment(&self.0.folder, self.0.node_id, sequence))?;
+        self.report(|lacks| lacks.segment = segment.is_none());
+        let Some(segment) = segment else { return Ok(None) };
         self.0.folder.sync()?;
         self.0.stats.unprepared_segments.add(u64::from(!was_prepared));
         files.wanted = self.0.usual;
@@ -454,6 +455,13 @@ impl<F: Fs> Background<F> {
     pub(crate) fn abandon(&self) {
         lock(&self.0.orders).unneeded.clear();
         self.close();
+    }
+}
+
+fn none_if_full<T>(result: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
+    match result {
+        Err(error) if is_full(&error.source) => Ok(None),
+        result => result.map(Some),
     }
 }
 

@@ -135,7 +135,7 @@ impl<F: Fs> SegmentedLog<F> {
             return Ok(());
         }
         self.writer.tail.background().check()?;
-        self.writer.compact(self.compact_through);
+        self.writer.compact(self.compact_through)?;
         if !self.writer.is_waiting() {
             while let Some(write) = self.writes.pop_front_if(|write| !self.writer.must_commit_before(write)) {
                 self.writer.add(write)?;

@@ -133,6 +133,16 @@ impl<F: Fs> Tail<F> {
         }
     }
 
+    /// Writes and syncs a mark, unless the newest batch is a mark or the buffer waits for disk space. If the disk
+    /// is full, the mark stays in the buffer.
+    pub(crate) fn commit_mark(&mut self) -> Result<(), IoFailure> {
+        if !self.marked && self.is_durable() {
+            self.frame_mark();
+            self.commit()?;
+        }
+        Ok(())
+    }
+
     /// Writes the batches in the buffer with one write, and makes them durable with one sync. Returns `false`
     /// if the disk is full. The next call then writes all of these batches again.
     pub(crate) fn commit(&mut self) -> Result<bool, IoFailure> {
@@ -203,11 +213,8 @@ impl<F: Fs> Tail<F> {
             let (sequence, capacity) = (self.segment.sequence + 1, least_capacity(bytes));
             let Some(next) = self.background.take(sequence, capacity)? else {
                 // The wait can be long, and no later batch records the last one as durable.
-                if !self.marked {
-                    self.frame_mark();
-                }
-                // The second attempt commits the mark, and reports whether the disk is still full.
-                return if self.is_durable() { Ok(false) } else { self.rotate(bytes) };
+                self.commit_mark()?;
+                return Ok(false);
             };
             self.next = Some(next);
             self.encode(&self.mark(true));

@@ -392,12 +392,8 @@ fn an_unreadable_page_is_damage_but_never_an_incomplete_write() {
     }
 }
 
-/// Writes each of `entries` (index and term) in its own batch. Removes the first segment, which has the entries 1
-/// and 2. Damages the header of the next batch, and opens the log with a snapshot through `floor`.
-fn after_losing_the_oldest_batch(
-    entries: impl IntoIterator<Item = (u64, u64)>,
-    floor: EntryId,
-) -> Result<Opening<SimFs>, OpenError> {
+/// Writes each of `entries` (index and term) in its own batch. A segment holds two batches.
+fn log_of(entries: impl IntoIterator<Item = (u64, u64)>) -> (SimFs, Opening<SimFs>) {
     let (fs, dir) = (SimFs::new(1), Path::new(DIR));
     fs.create_dir_all(Path::new("/data")).unwrap();
     let mut opening = open_or_create(&fs, dir, &SMALL, &SnapshotMeta::NONE).unwrap();
@@ -408,9 +404,20 @@ fn after_losing_the_oldest_batch(
         opening.log.submit(Write { id: WriteId(id), hard_state, truncate_from, append, ..Write::default() });
         opening.run();
     }
-    drop(opening);
+    (fs, opening)
+}
+
+/// Writes `entries`, and removes the first segment. Damages the header of the next batch, and opens the log with a
+/// snapshot through `floor`. An inspection must report the damage.
+fn after_losing_the_oldest_batch(
+    entries: impl IntoIterator<Item = (u64, u64)>,
+    floor: EntryId,
+) -> Result<Opening<SimFs>, OpenError> {
+    let (fs, dir) = (log_of(entries).0, Path::new(DIR));
     fs.remove_file(&dir.join("0000000000000001.seg")).unwrap();
     fs.flip_bit(dir.join("0000000000000002.seg"), (4096 + 8) * 8).unwrap();
+    let log = inspect(dir, fs.clone()).unwrap();
+    assert!(!log.refusals.is_empty() || !log.damage.is_empty());
     open_log(&fs, dir, &SMALL, &SnapshotMeta { last: floor, ..SnapshotMeta::NONE })
 }
 
@@ -439,6 +446,23 @@ fn a_lost_oldest_batch_is_harmless_if_its_entries_were_replaced() {
     let entries = [(1, 1), (2, 1), (3, 1), (4, 1), (2, 2), (3, 2)];
     let found = after_losing_the_oldest_batch(entries, floor).unwrap().opened.recovered;
     assert_eq!((found.last, found.damaged), (EntryId::new(Term(2), LogIndex(3)), Vec::new()));
+}
+
+/// The newest batch replaces entry 2, so the first segment can be removed. If recovery took that batch for an
+/// incomplete write, the log would start after the old entry 2, which is not committed.
+#[test]
+fn damage_does_not_undo_the_truncation_that_allowed_a_compaction() {
+    let (fs, mut opening) = log_of([(1, 1), (2, 1), (3, 1), (2, 2)]);
+    opening.log.compact(LogIndex(1));
+    opening.run();
+    while opening.log.prepare() {}
+    drop(opening);
+    let path = Path::new(DIR).join("0000000000000002.seg");
+    let payload = fs.contents(&path).unwrap().windows(5).position(|bytes| bytes == b"<2@2>").unwrap();
+    fs.flip_bit(path, payload * 8).unwrap();
+    let snapshot = SnapshotMeta { last: EntryId::new(Term(1), LogIndex(1)), ..SnapshotMeta::NONE };
+    let found = open_log(&fs, Path::new(DIR), &SMALL, &snapshot).unwrap().opened.recovered;
+    assert_eq!((found.base, found.last.term, found.damaged), (snapshot.last, Term(2), vec![LogIndex(2)]));
 }
 
 /// A client knows the node id and the format. So it can run its own log, and put that log's pages into a value.

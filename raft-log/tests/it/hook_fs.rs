@@ -94,11 +94,19 @@ impl<F: Fs> Fs for HookFs<F> {
         (self.hook)(Call::Change)?;
         self.inner.lock(path)
     }
+
+    fn salt(&self) -> u32 {
+        self.inner.salt()
+    }
 }
 
 impl<T: File> File for HookFile<T> {
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
+    }
+
+    fn allocated(&self) -> io::Result<u64> {
+        self.inner.allocated()
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {

@@ -71,11 +71,19 @@ impl Fs for LyingDisk {
     fn lock(&self, path: &Path) -> io::Result<SimLock> {
         self.fs.lock(path)
     }
+
+    fn salt(&self) -> u32 {
+        self.fs.salt()
+    }
 }
 
 impl File for LyingFile {
     fn len(&self) -> io::Result<u64> {
         self.file.len()
+    }
+
+    fn allocated(&self) -> io::Result<u64> {
+        self.file.allocated()
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {

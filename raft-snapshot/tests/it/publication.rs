@@ -232,13 +232,18 @@ fn too_many_jobs_fail_at_once_and_the_others_are_done_in_order() {
     assert!(created.eq((10..=160).step_by(10)));
 }
 
+/// Shrinks the disk, so that only `bytes` are free.
+fn leave_free(fs: &SimFs, bytes: usize) {
+    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
+    fs.set_capacity(Some(used + bytes));
+}
+
 #[test]
 fn a_full_disk_fails_the_job_and_its_file_is_removed() {
     let fs = disk();
     let mut store = Store::open(&fs);
     store.create(10);
-    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
-    fs.set_capacity(Some(used + 200));
+    leave_free(&fs, 200);
     let event = store.try_create(20);
     assert!(reason(&event).contains(".part: writing the view failed after"), "{}", reason(&event));
     assert_eq!(snapshots(&fs), [file_name(10)]);
@@ -253,9 +258,8 @@ fn a_snapshot_that_needs_the_room_of_the_oldest_one_replaces_it() {
     let mut store = Store::open(&fs);
     store.create(10);
     let newest = store.create(20);
-    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
     let free = 2 * newest.length as usize;
-    fs.set_capacity(Some(used + free));
+    leave_free(&fs, free);
     store.files.create(meta_at(30), Box::new(State(vec![7; free])));
     let event = only(store.run());
     assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
@@ -276,8 +280,7 @@ fn on_a_small_disk_the_older_snapshot_is_removed_before_the_next_one_is_written(
     let mut store = Store::open(&fs);
     store.create(10);
     let newest = store.create(20);
-    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
-    fs.set_capacity(Some(used + newest.length as usize));
+    leave_free(&fs, newest.length as usize);
     store.files.create(meta_at(30), Box::new(Looking(fs)));
     let event = only(store.run());
     assert!(matches!(event, SnapshotEvent::Created(_)), "{event:?}");
@@ -398,8 +401,7 @@ fn the_older_snapshot_is_removed_if_a_received_one_needs_its_room() {
     store.create(10);
     store.create(20);
     let (info, mut source) = from_another_node(30);
-    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
-    fs.set_capacity(Some(used + info.length as usize / 2));
+    leave_free(&fs, info.length as usize / 2);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap_err();
     assert_eq!(snapshots(&fs), [file_name(20)]);
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
@@ -510,8 +512,7 @@ fn on_a_small_disk_the_older_snapshot_stays_until_a_damaged_one_is_replaced() {
     let mut store = Store::open(&fs);
     store.create(10);
     let newest = store.create(20);
-    let used: usize = fs.image(DIR).unwrap().values().map(Vec::len).sum();
-    fs.set_capacity(Some(used + newest.length as usize));
+    leave_free(&fs, newest.length as usize);
     fs.flip_bit(format!("{DIR}/{}", file_name(20)), 300 * 8).unwrap();
     store.files.source().unwrap().1.read_chunk(1).unwrap_err();
     store.files.create(meta_at(30), Box::new(Failing));
