@@ -144,10 +144,12 @@ impl Raft {
     /// the rival has a more up-to-date log, or an equally up-to-date log and a greater id.
     ///
     /// When a leader fails, several nodes can ask for pre-votes at the same moment. Without this rule, these
-    /// nodes would often split the vote.
+    /// nodes would often split the vote. The rule applies only while the node remembers that leader, which it
+    /// forgets when it gives up. Otherwise a rival that receives no answers could end every campaign.
     fn yields_to(&self, rival: NodeId, last_entry: EntryId) -> bool {
         let own = (self.server.terms.last(), self.server.id);
-        matches!(self.role, Role::PreCandidate(_)) && (last_entry, rival) > own
+        let Role::PreCandidate(candidate) = &self.role else { return false };
+        candidate.follower.leader.is_some() && (last_entry, rival) > own
     }
 
     /// Sends this node's vote request to `rival` again, after this node has refused the rival's pre-vote. The

@@ -58,7 +58,7 @@ fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
 /// follower again. It could not get the other node's vote, so it lets the other node win.
 #[test]
 fn a_pre_candidate_withdraws_only_for_a_longer_log() {
-    let mut node = Peer::with_log(&[1, 1]);
+    let mut node = Peer::with_log(&[1, 1]).following_2_in(1);
     node.times_out();
     node.receives(3, pre_vote(2, entry(1, 1)));
     assert_eq!(node.role(), RoleName::PreCandidate);
@@ -284,4 +284,16 @@ fn a_follower_with_a_full_disk_delays_its_next_leader_by_a_heartbeat_interval() 
     net.node(2).timer_looks();
     net.deliver();
     assert_eq!(net.node(2).role(), RoleName::Leader);
+}
+
+/// Node 3 receives nothing, so it repeats its request forever. Each request arrives before the answer of node 2.
+#[test]
+fn a_pre_candidate_yields_to_a_rival_only_once() {
+    let mut node = Peer::with_log(&[1]).following_2_in(1);
+    for expected in [RoleName::Follower, RoleName::Candidate] {
+        node.times_out();
+        node.receives(3, pre_vote(2, entry(1, 1)));
+        node.receives(2, pre_vote_answer(2, true));
+        assert_eq!(node.role(), expected);
+    }
 }
