@@ -458,6 +458,10 @@ impl<F: Fs> Recovery<F> {
     /// the entry before the batch's first entry.
     fn move_to_base(&mut self, header: &BatchHeader) -> Result<(), BatchFault> {
         let base = header.base;
+        if header.kind == BatchKind::Reset {
+            // The base of a reset is committed, so earlier losses no longer matter.
+            self.lost_start = None;
+        }
         // The recovered log starts empty at `base` in three cases:
         // * This is the first batch left after compaction.
         // * The batch is a reset.

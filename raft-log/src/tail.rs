@@ -26,10 +26,10 @@ use crate::page::PAGE;
 use crate::segment::{FIRST_BATCH, Segment};
 use crate::stats::LogStats;
 
-/// Number of pages at the end of a segment that are reserved for three empty batches: a *mark*, which records
-/// earlier batches as durable, a reset, and the *seal*, which closes the segment. So the log can open, close,
-/// and reset itself once, even if the segment and the disk are full.
-const RESERVED_PAGES: u64 = 3;
+/// Number of pages at the end of a segment that are reserved for four empty batches: a *mark*, which records
+/// earlier batches as durable, a reset, its mark, and the *seal*, which closes the segment. So the log can open,
+/// close, and reset itself once, even if the segment and the disk are full.
+const RESERVED_PAGES: u64 = 4;
 
 /// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.
 pub(crate) const fn least_capacity(batch_bytes: u64) -> u64 {
@@ -115,8 +115,7 @@ impl<F: Fs> Tail<F> {
         // use any reserved page except that of the seal.
         let is_reset = draft.kind == BatchKind::Reset && draft.blocks.is_empty();
         let reserved = if is_reset { 1 } else { RESERVED_PAGES };
-        let fits = self.end() + bytes + reserved * PAGE as u64 <= self.segment.capacity;
-        if !fits && !self.rotate(bytes)? {
+        if !self.fits(bytes, reserved) && !self.rotate(bytes)? {
             return Ok(false);
         }
         self.encode(draft);
@@ -124,11 +123,11 @@ impl<F: Fs> Tail<F> {
     }
 
     /// Encodes a mark into the buffer. A mark is an empty batch that records that all earlier batches are
-    /// durable. Does nothing if the segment has no page left for the mark. Skipping the mark is safe, because
-    /// the reserved page then holds either an earlier mark or an empty reset. The earlier mark already
-    /// records all entries as durable. After the reset, the log has no entries.
+    /// durable. A mark that records the newest batch for the first time may use any reserved page except that
+    /// of the seal. Other marks may use only the first reserved page. Does nothing if no such page is left.
     pub(crate) fn frame_mark(&mut self) {
-        if self.end() + RESERVED_PAGES * PAGE as u64 <= self.segment.capacity {
+        let reserved = if self.needs_mark() { 1 } else { RESERVED_PAGES - 1 };
+        if self.fits(PAGE as u64, reserved) {
             self.encode(&self.mark(false));
         }
     }
@@ -136,7 +135,7 @@ impl<F: Fs> Tail<F> {
     /// Writes and syncs a mark, unless the newest batch is a mark or the buffer waits for disk space. If the disk
     /// is full, the mark stays in the buffer.
     pub(crate) fn commit_mark(&mut self) -> Result<(), IoFailure> {
-        if !self.marked && self.is_durable() {
+        if self.needs_mark() {
             self.frame_mark();
             self.commit()?;
         }
@@ -196,6 +195,16 @@ impl<F: Fs> Tail<F> {
     /// Whether the newest batch is a mark (an empty batch) that records all earlier batches as durable.
     pub(crate) const fn is_marked(&self) -> bool {
         self.marked
+    }
+
+    /// Whether the newest batch is durable, but nothing on the disk records that.
+    const fn needs_mark(&self) -> bool {
+        !self.marked && self.is_durable()
+    }
+
+    /// Whether a batch of `bytes` leaves `reserved` pages of the segment free.
+    fn fits(&self, bytes: u64, reserved: u64) -> bool {
+        self.end() + bytes + reserved * PAGE as u64 <= self.segment.capacity
     }
 
     /// Offset of the next batch to encode.

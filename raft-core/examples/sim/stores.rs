@@ -15,7 +15,7 @@ const LOG: &str = "/log";
 const SNAPSHOTS: &str = "/snapshots";
 
 /// Segments and chunks are small, so that even short runs fill several log segments and snapshot chunks.
-const SEGMENT_PAGES: u64 = 9;
+const SEGMENT_PAGES: u64 = 10;
 const SNAPSHOT_OPTIONS: Options = Options { page_bytes: 128, chunk_bytes: 256, state_version: 1 };
 
 /// Opens the stores of a simulated node, in the same order as a server opens them.

@@ -345,9 +345,9 @@ fn a_full_disk_prevents_creation_but_not_opening() {
     let opening = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(EntryId::ZERO)).unwrap();
     assert_eq!(opening.opened.recovered.last.index, LogIndex(2));
     let error = create(Path::new("/data/other"), world.fs.clone(), &SMALL, node_id()).unwrap_err();
-    assert!(matches!(error, OpenError::NoRoom { needed: 24576, .. }), "{error}");
+    assert!(matches!(error, OpenError::NoRoom { needed: 28672, .. }), "{error}");
     let text =
-        "/data/other: found no room for a segment (expected 24576 bytes); free some space, then try again";
+        "/data/other: found no room for a segment (expected 28672 bytes); free some space, then try again";
     assert_eq!(error.to_string(), text);
     world.fs.set_capacity(None);
     create(Path::new("/data/other"), world.fs, &SMALL, node_id()).unwrap();

@@ -407,15 +407,19 @@ fn log_of(entries: impl IntoIterator<Item = (u64, u64)>) -> (SimFs, Opening<SimF
     (fs, opening)
 }
 
-/// Writes `entries`, and removes the first segment. Damages the header of the next batch, and opens the log with a
-/// snapshot through `floor`. An inspection must report the damage.
+/// Removes the first segment, and damages the header of the next batch.
+fn lose_the_oldest_batch(fs: &SimFs) {
+    fs.remove_file(&Path::new(DIR).join("0000000000000001.seg")).unwrap();
+    fs.flip_bit(Path::new(DIR).join("0000000000000002.seg"), (4096 + 8) * 8).unwrap();
+}
+
+/// Opens the damaged log with a snapshot through `floor`. An inspection must report the damage.
 fn after_losing_the_oldest_batch(
     entries: impl IntoIterator<Item = (u64, u64)>,
     floor: EntryId,
 ) -> Result<Opening<SimFs>, OpenError> {
     let (fs, dir) = (log_of(entries).0, Path::new(DIR));
-    fs.remove_file(&dir.join("0000000000000001.seg")).unwrap();
-    fs.flip_bit(dir.join("0000000000000002.seg"), (4096 + 8) * 8).unwrap();
+    lose_the_oldest_batch(&fs);
     let log = inspect(dir, fs.clone()).unwrap();
     assert!(!log.refusals.is_empty() || !log.damage.is_empty());
     open_log(&fs, dir, &SMALL, &SnapshotMeta { last: floor, ..SnapshotMeta::NONE })
@@ -446,6 +450,19 @@ fn a_lost_oldest_batch_is_harmless_if_its_entries_were_replaced() {
     let entries = [(1, 1), (2, 1), (3, 1), (4, 1), (2, 2), (3, 2)];
     let found = after_losing_the_oldest_batch(entries, floor).unwrap().opened.recovered;
     assert_eq!((found.last, found.damaged), (EntryId::new(Term(2), LogIndex(3)), Vec::new()));
+}
+
+/// The snapshot of the reset is lost. A leader can replace it, because the base of a reset is committed.
+#[test]
+fn a_lost_oldest_batch_is_harmless_before_a_reset() {
+    let ((fs, mut opening), dir) = (log_of((1..).zip([1, 2, 3, 3])), Path::new(DIR));
+    let reset = EntryId::new(Term(3), LogIndex(9));
+    opening.log.submit(Write { id: WriteId(5), reset: Some(reset), ..Write::default() });
+    opening.run();
+    drop(opening);
+    lose_the_oldest_batch(&fs);
+    let error = open_log(&fs, dir, &SMALL, &SnapshotMeta::NONE).err();
+    assert!(matches!(error, Some(OpenError::EntriesLost { base, .. }) if base == reset), "{error:?}");
 }
 
 /// The newest batch replaces entry 2, so the first segment can be removed. If recovery took that batch for an

@@ -162,7 +162,7 @@ fn the_log_gives_back_the_spare_if_the_next_snapshot_needs_its_room() {
 /// The reserve leaves room for one short segment, which holds one entry.
 #[test]
 fn the_log_continues_with_short_segments_and_needs_a_permit_for_the_reserve() {
-    const SHORT: u64 = 5 * 4096;
+    const SHORT: u64 = 6 * 4096;
     let fs = disk();
     fs.set_capacity(Some(100 * 4096));
     let mut opening = log(&fs);
@@ -269,4 +269,14 @@ fn a_full_segment_with_a_mark_has_room_for_a_reset() {
         let opening = open_log(&fs, Path::new(DIR), &SMALL, &received).unwrap();
         assert_eq!(opening.opened.recovered.base, received.last);
     }
+}
+
+/// Without a mark, damage to the reset would bring back the log from before it, whose segments may be removed.
+#[test]
+fn a_full_segment_has_room_for_a_mark_after_a_reset() {
+    let fs = waiting_for_a_segment().0;
+    let received = SnapshotMeta { last: EntryId::new(Term(0), LogIndex(9)), ..SnapshotMeta::NONE };
+    open_log(&fs, Path::new(DIR), &SMALL, &received).unwrap().log.mark();
+    let report = open_log(&fs, Path::new(DIR), &SMALL, &received).unwrap().opened.report;
+    assert_eq!(report.watermark, 4, "two entries, a mark and the reset");
 }

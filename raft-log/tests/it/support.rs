@@ -13,10 +13,10 @@ use raft_log::{LogOptions, OpenError, Opened, SegmentedLog, Verify, create, open
 /// The folder of the log under test. Its parent folder exists.
 pub(crate) const DIR: &str = "/data/log";
 
-/// Segments of six pages: a header, two small batches, and the three pages that every segment reserves at its
+/// Segments of seven pages: a header, two small batches, and the four pages that every segment reserves at its
 /// end.
 pub(crate) const SMALL: LogOptions =
-    LogOptions { segment_bytes: 6 * 4096, group_bytes: 64 << 10, verify: Verify::Tail, idle_mark: NEVER };
+    LogOptions { segment_bytes: 7 * 4096, group_bytes: 64 << 10, verify: Verify::Tail, idle_mark: NEVER };
 
 /// An `idle_mark` timeout that never expires, so that an idle log writes nothing. Only the tests of
 /// `idle_mark` set a shorter timeout.
