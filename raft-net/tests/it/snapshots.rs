@@ -418,3 +418,27 @@ async fn a_transfer_survives_a_receivers_disk_that_is_busy_for_longer_than_the_s
     }
     assert!(received(&mut two).await);
 }
+
+/// The store keeps a finished file for its publication. So the node must learn that the file is complete.
+#[tokio::test]
+async fn a_snapshot_is_complete_even_if_the_sender_leaves_during_the_verification() {
+    let wires = Wires::default();
+    let stall_timeout = Duration::from_secs(1);
+    let mut two = Node::start(&wires, local(2), Options { stall_timeout, ..options() });
+    let (mut raw, _) = Raw::call(&wires, "n2:1", &local(1).hello(Lane::Snapshot, Some(id(2)))).await;
+    let offer = offer(10);
+    raw.send_snapshot_message(&SnapshotMessage::Offer(offer.clone())).await;
+    let (transfer, _) = offered(&mut two, 1).await;
+    let (start, mut started) = tokio::sync::mpsc::unbounded_channel();
+    let mut sink = Sink::new(&offer);
+    sink.finishing = Box::new(move || {
+        start.send(()).unwrap();
+        std::thread::sleep(stall_timeout);
+    });
+    two.transport.accept_snapshot(transfer, Box::new(sink));
+    raw.send_snapshot_message(&SnapshotMessage::Chunk { number: 0, bytes: chunk(&offer, 0) }).await;
+    raw.send_snapshot_message(&SnapshotMessage::Done).await;
+    started.recv().await;
+    drop(raw);
+    assert!(received(&mut two).await);
+}

@@ -178,7 +178,8 @@ impl Receiving<'_> {
         };
         let (done, sink) = ended.map_err(|panicked| sink_failed(doing, panicked.into()))?;
         self.sink = Some(sink);
-        sent?;
+        // A lost connection fails the next message instead. After `finish`, it must not fail the transfer: the
+        // store would keep a complete file that the node never publishes.
         done.map_err(|source| sink_failed(doing, source))
     }
 }
