@@ -76,7 +76,7 @@ pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log
             is_urgent: has_new_entries && log.take_shortage(),
             has_failed: status.failed_snapshots > 0,
             is_sending: status.raft.peers.iter().any(|peer| peer.is_getting_snapshot),
-            is_receiving: status.raft.is_installing,
+            is_receiving: status.raft.is_receiving_snapshot,
         };
         if pace.is_due(Instant::now(), demand) {
             node.trigger_snapshot().await;
@@ -121,27 +121,32 @@ struct Pace {
     next_at: Instant,
     /// The end of the pause after the last transfer. In this pause, the peer gets the later entries.
     quiet_at: Instant,
+    /// The end of the pause after the last transfer to this node. In this pause, the leader can resume it.
+    abandoned_at: Instant,
 }
 
 impl Pace {
     const fn new(now: Instant) -> Self {
-        Self { next_at: now, quiet_at: now }
+        Self { next_at: now, quiet_at: now, abandoned_at: now }
     }
 
     fn is_due(&mut self, now: Instant, demand: Demand) -> bool {
         if demand.is_sending {
             self.quiet_at = now + SNAPSHOT_PAUSE;
         }
+        if demand.is_receiving {
+            self.abandoned_at = now + SNAPSHOT_PAUSE;
+        }
+        let latest = self.next_at + LONGEST_DELAY;
         let due_at = match demand {
             Demand { is_full: false, is_urgent: false, .. } => {
                 self.next_at = self.next_at.max(now);
                 return false;
             }
-            // Another attempt would fill the disk, and the transfer would then have to start again.
-            Demand { has_failed: true, is_receiving: true, .. } => self.next_at + LONGEST_DELAY,
-            Demand { has_failed: true, .. } => self.next_at,
+            // Another attempt would fill the disk, and a transfer to this node would then have to start again.
+            Demand { has_failed: true, .. } => self.abandoned_at.clamp(self.next_at, latest),
             Demand { is_urgent: true, .. } => now,
-            _ => self.quiet_at.clamp(self.next_at, self.next_at + LONGEST_DELAY),
+            _ => self.quiet_at.clamp(self.next_at, latest),
         };
         if now >= due_at {
             self.next_at = now + SNAPSHOT_PAUSE;
@@ -254,7 +259,9 @@ mod tests {
     #[test]
     fn a_failed_snapshot_is_not_repeated_while_another_one_arrives() {
         let failed = Demand { is_full: true, has_failed: true, ..Demand::default() };
-        assert_eq!(snapshots(|at| Demand { is_receiving: at < 30, ..failed }), [30, 35]);
+        assert_eq!(snapshots(|at| Demand { is_receiving: at <= 30, ..failed }), [35, 40]);
+        let with_interruptions = |at| Demand { is_receiving: at <= 30 && at % 3 == 0, ..failed };
+        assert_eq!(snapshots(with_interruptions), [35, 40]);
     }
 
     /// Returns whether disk space is low after each `(free, needed)` measurement.

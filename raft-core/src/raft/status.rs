@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::raft::Raft;
 use crate::raft::leader::progress::{Progress, ProgressState};
 use crate::raft::role::{Role, RoleName};
+use crate::raft::server::snapshots::Installing;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
@@ -33,8 +34,8 @@ pub struct Status {
     pub commit_index: LogIndex,
     /// The last entry of the newest snapshot.
     pub snapshot: EntryId,
-    /// Whether the node is receiving or publishing a snapshot from a leader.
-    pub is_installing: bool,
+    /// Whether the node is receiving the chunks of a snapshot from a leader.
+    pub is_receiving_snapshot: bool,
     /// The first entry that the node may have stored, but that is damaged or lost. Until the node has this
     /// entry again, it does not campaign, and acknowledges and applies only earlier entries.
     pub first_hole: Option<LogIndex>,
@@ -131,7 +132,7 @@ impl Raft {
             durable_index: server.writes.durable_last(),
             commit_index: server.commit_index,
             snapshot: server.snapshot.last,
-            is_installing: server.installing.is_some(),
+            is_receiving_snapshot: matches!(server.installing, Some(Installing::Receiving(_))),
             first_hole: server.first_hole(),
             may_vote: server.damage.floor_above(last).is_some(),
             disk_is_full: server.disk_is_full,
