@@ -176,7 +176,8 @@ impl<F: Fs> Worker<F> {
     /// space that the server refuses writes permanently. Also removes partial files that no transfer can
     /// continue.
     fn retire(&mut self) {
-        // If the newest snapshot is damaged, a restart needs the older one.
+        // If the newest snapshot is damaged, a restart needs the older one. It stays until a write fails for
+        // lack of space. Keeping it even then would prevent every later snapshot.
         let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
         let needed = intact.map_or(0, |newest| newest.info.length * 2);
         let lacks_room = self.shared.folder.available().is_ok_and(|available| available < needed);

@@ -137,6 +137,28 @@ async fn damaged_entries_are_repaired_while_the_cluster_serves() {
     assert!(!log[before..].contains("damaged"), "the log is whole after the repair: {}", &log[before..]);
 }
 
+/// No node may campaign, because each has lost another entry.
+#[tokio::test]
+async fn members_repair_each_other_without_a_leader() {
+    let mut cluster = Cluster::start(3);
+    let client = cluster.client();
+    let keys = [b'a', b'b', b'c'].map(|byte| [byte; 64]);
+    for key in &keys {
+        client.put(key, b"intact").await.expect("three nodes are a cluster");
+    }
+    cluster.settle().await;
+    for (node, key) in cluster.nodes.iter_mut().zip(keys) {
+        assert!(node.terminate().await.success());
+        let segment = &files(&node.dir.join("log"), "seg")[0];
+        damage(segment, fs::read(segment).unwrap().windows(64).position(|bytes| bytes == key).unwrap());
+    }
+    cluster.nodes.iter_mut().for_each(Node::start);
+    for (node, key) in cluster.nodes.iter_mut().zip(keys) {
+        node.says("found damaged entries").await;
+        node.has_applied(str::from_utf8(&key).unwrap(), b"intact").await;
+    }
+}
+
 /// A follower crashes directly after a write, and that write is damaged. No later batch shows that the write
 /// was complete, so the follower removes it when it restarts. The leader, which has not changed, must send
 /// the entry again.

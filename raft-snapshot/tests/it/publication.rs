@@ -501,7 +501,7 @@ fn a_full_disk_removes_the_file_of_a_transfer_only_after_the_transfer_has_ended(
 }
 
 #[test]
-fn on_a_small_disk_the_older_snapshot_stays_until_a_damaged_one_is_replaced() {
+fn the_older_snapshot_is_not_removed_in_advance_if_the_newest_is_damaged() {
     struct Failing;
     impl SnapshotView for Failing {
         fn write_to(&self, _: &mut dyn io::Write) -> io::Result<()> {

@@ -480,3 +480,15 @@ fn a_partial_file_of_another_length_gets_the_offered_length() {
     }
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
 }
+
+#[test]
+fn a_resumed_transfer_needs_no_room_for_what_it_has_stored() {
+    let fs = disk();
+    let mut store = Store::open(&fs);
+    let (info, mut source) = from_another_node(10);
+    fs.set_capacity(Some(info.length as usize));
+    let mut sink = store.sink(&info);
+    sink.have().unwrap();
+    sink.write_chunk(0, &source.read_chunk(0).unwrap()).unwrap();
+    assert!(store.sink(&info).have().unwrap().contains(0));
+}
