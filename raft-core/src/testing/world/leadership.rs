@@ -28,8 +28,9 @@ impl World {
     /// undamaged members follow the same leader.
     pub(super) fn check_stable_leadership(&mut self) -> Result<(), Violation> {
         // A late message from the fault injection phase can delay heartbeats, or grant a pre-vote. The checks
-        // therefore start only after all late messages have arrived.
-        self.run_until(self.network.last_arrival, |_| false)?;
+        // therefore start only after all late messages have arrived. They also wait for one election timeout,
+        // because a leader that the faults have cut off from its quorum can still be about to step down.
+        self.run_until(self.network.last_arrival.max(self.now + self.plan.election_timeout()), |_| false)?;
         self.isolate_follower()?;
         self.pause_all()?;
         self.delay_transfer()?;
