@@ -121,7 +121,8 @@ struct Pace {
     next_at: Instant,
     /// The end of the pause after the last transfer. In this pause, the peer gets the later entries.
     quiet_at: Instant,
-    /// The end of the pause after the last transfer to this node. In this pause, the leader can resume it.
+    /// The end of the pause after the last transfer to this node. In this pause, the leader can resume it,
+    /// unless repeated failures have made its backoff longer.
     abandoned_at: Instant,
 }
 

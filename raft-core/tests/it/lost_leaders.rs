@@ -54,8 +54,8 @@ fn followers_that_lose_their_leader_at_the_same_moment_do_not_split_the_vote() {
     }
 }
 
-/// `[Raft §5.4.1]` If two nodes request pre-votes from each other, the node with the shorter log becomes a
-/// follower again. It could not get the other node's vote, so it lets the other node win.
+/// `[Raft §5.4.1]` If two nodes lose their leader and request pre-votes from each other, the node with the
+/// shorter log becomes a follower again. It could not get the other node's vote, so it lets the other node win.
 #[test]
 fn a_pre_candidate_withdraws_only_for_a_longer_log() {
     let mut node = Peer::with_log(&[1, 1]).following_2_in(1);
