@@ -159,6 +159,18 @@ pub trait File: Send + Sync + 'static {
     /// An error of the operating system. The file may then contain some of the bytes.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
+    /// Like [`write_all_at`](Self::write_all_at), but bypasses the page cache if the file system supports that.
+    /// The bytes are still durable only after [`sync_data`](Self::sync_data).
+    ///
+    /// The offset, the length and the address of `bytes` should be multiples of 4096. Otherwise the write may use
+    /// the page cache. During the call, the file must not be mapped, and no other thread may read or write it.
+    ///
+    /// # Errors
+    /// The errors of [`write_all_at`](Self::write_all_at).
+    fn write_direct_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
+    }
+
     /// Changes the length of the file. New bytes are zero.
     ///
     /// # Errors

@@ -36,6 +36,10 @@ impl<F: Fs> Created<F> {
         self.file.write_all_at(bytes, offset).map_err(IoFailure::on(Action::Write, &self.path))
     }
 
+    pub(crate) fn write_direct(&self, pages: &[u8], offset: u64) -> Result<(), IoFailure> {
+        self.file.write_direct_at(pages, offset).map_err(IoFailure::on(Action::Write, &self.path))
+    }
+
     pub(crate) fn set_len(&self, length: u64) -> Result<(), IoFailure> {
         self.file.set_len(length).map_err(IoFailure::on(Action::Write, &self.path))
     }

@@ -95,6 +95,7 @@
 //! # }
 //! ```
 
+mod aligned;
 mod background;
 mod batch;
 mod compaction;

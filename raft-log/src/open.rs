@@ -14,6 +14,7 @@ use raft_core::fs::{Fs, is_full};
 use raft_core::storage::{LogEvent, Recovered, Sink, VoteFloor};
 use raft_core::{EntryId, HardState, NodeId};
 
+use crate::aligned::AlignedBuffer;
 use crate::background::Background;
 use crate::durable::Durable;
 use crate::error::{Action, IoFailure, OpenError};
@@ -276,7 +277,7 @@ impl<F: Fs> Changes<'_, F> {
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;
     for &page in dirty_pages.iter().filter(|&&page| page >= segment.durable_end()) {
-        segment.write(&[0; PAGE], page)?;
+        segment.write(&AlignedBuffer::zeros(PAGE), page)?;
         wiped = true;
     }
     if wiped { segment.sync() } else { Ok(()) }

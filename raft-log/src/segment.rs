@@ -11,11 +11,16 @@
 //!
 //! The file of a removed segment can become a new segment. The old batches in the file then fail their
 //! checksums, because the checksum of a batch also covers the sequence number of its segment.
+//!
+//! Most segments are never read, so writes bypass the page cache (ADR 0018).
+//!
+//! Invariant (direct until mapped): the last direct write to a segment ends before the segment is mapped. Later
+//! writes use the page cache, because a direct write could evict pages that a reader has loaded and verified.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use raft_core::NodeId;
@@ -73,6 +78,8 @@ pub(crate) struct Segment<F: Fs> {
     unreadable_end: AtomicU64,
     /// The memory map, which is created at the first read. `None` if the file cannot be mapped.
     map: OnceLock<Option<Map>>,
+    /// Whether writes bypass the page cache. The writer holds this lock during each write.
+    is_direct: Mutex<bool>,
 }
 
 impl<F: Fs> Segment<F> {
@@ -90,6 +97,7 @@ impl<F: Fs> Segment<F> {
             durable_end,
             unreadable_end,
             map: OnceLock::new(),
+            is_direct: Mutex::new(true),
         }
     }
 
@@ -161,7 +169,12 @@ impl<F: Fs> Segment<F> {
     pub(crate) fn write(&self, pages: &[u8], offset: u64) -> Result<(), IoFailure> {
         let end = offset + pages.len() as u64;
         assert!(self.durable_end() <= offset && end <= self.capacity, "durable bytes never change");
-        self.file.write_all_at(pages, offset).map_err(IoFailure::on(Action::Write, &self.path))
+        let is_direct = self.is_direct.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = match *is_direct {
+            true => self.file.write_direct_at(pages, offset),
+            false => self.file.write_all_at(pages, offset),
+        };
+        written.map_err(IoFailure::on(Action::Write, &self.path))
     }
 
     #[track_caller]
@@ -230,7 +243,11 @@ impl<F: Fs> Segment<F> {
         let (Ok(start), Ok(length)) = (usize::try_from(offset), usize::try_from(length)) else {
             return Err(failure(io::ErrorKind::FileTooLarge.into()));
         };
-        let map = self.map.get_or_init(|| self.file.descriptor().and_then(|file| Map::new(file).ok()));
+        let map = self.map.get_or_init(|| {
+            // Enforces invariant `direct until mapped`: the lock waits for a write that has already started.
+            *self.is_direct.lock().unwrap_or_else(PoisonError::into_inner) = false;
+            self.file.descriptor().and_then(|file| Map::new(file).ok())
+        });
         // If the map fails, read the file itself. That read either succeeds or returns a more precise error.
         match map.as_ref().and_then(|map| map.view(start, length).ok()) {
             Some(bytes) => Ok(bytes),

@@ -11,10 +11,12 @@
 //! have no meaning, the file of a removed segment can also become a spare file.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use raft_core::NodeId;
 use raft_core::fs::Fs;
 
+use crate::aligned::AlignedBuffer;
 use crate::error::IoFailure;
 use crate::folder::{Created, Folder};
 use crate::page::PAGE;
@@ -23,10 +25,7 @@ use crate::segment::{Header, Segment};
 /// The log writes a new spare file in pieces of this size.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The zeros that one write adds to the spare file. Linux can cache the data of one write as a single
-/// multi-page unit. A later sync of one changed page is slower if that page belongs to a large unit. So this
-/// buffer is small.
-static ZEROS: [u8; 64 << 10] = [0; _];
+static ZEROS: LazyLock<AlignedBuffer> = LazyLock::new(|| AlignedBuffer::zeros(PIECE_BYTES));
 
 /// The file that becomes the next segment.
 pub(crate) struct Spare<F: Fs> {
@@ -75,9 +74,7 @@ impl<F: Fs> Spare<F> {
     /// pieces limits how long a concurrent sync of log entries must wait for the disk.
     pub(crate) fn extend(&mut self, length: u64) -> Result<(), IoFailure> {
         let bytes = (length - self.length).min(PIECE_BYTES as u64);
-        for done in (0..bytes).step_by(ZEROS.len()) {
-            self.file.write(&ZEROS[..ZEROS.len().min((bytes - done) as usize)], self.length + done)?;
-        }
+        self.file.write_direct(&ZEROS[..bytes as usize], self.length)?;
         self.sync()?;
         self.length += bytes;
         Ok(())

@@ -7,8 +7,8 @@ use raft_core::metrics::{Counter, Histogram};
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct LogStats {
-    /// The duration of each sync of a segment. The log syncs once per group commit, once per mark (see
-    /// `marks`), and up to twice more when a segment becomes full.
+    /// The duration of each sync of a segment, including the write before it. The log syncs once per group
+    /// commit, once per mark (see `marks`), and up to twice more when a segment becomes full.
     pub syncs: Histogram,
     /// Syncs of the metadata file: two for each new term or vote.
     pub metadata_syncs: Counter,

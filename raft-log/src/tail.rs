@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use raft_core::EntryId;
 use raft_core::fs::Fs;
 
+use crate::aligned::AlignedBuffer;
 use crate::background::Background;
 use crate::batch::{BatchKind, Draft, Link};
 use crate::durable::Durable;
@@ -72,7 +73,7 @@ pub(crate) struct Tail<F: Fs> {
     /// Whether the newest batch is a mark that records all earlier batches as durable.
     marked: bool,
     /// The encoded batches that are not durable yet.
-    buffer: Vec<u8>,
+    buffer: AlignedBuffer,
     changes: Vec<Change>,
     /// The next segment. Set while the batch that closes the current segment (the seal) is encoded but not
     /// durable yet.
@@ -88,7 +89,7 @@ impl<F: Fs> Tail<F> {
         end: End<F>,
     ) -> Self {
         let End { segment, offset, link, last, before_term, marked } = end;
-        let (watermark, buffer, changes) = (link.sequence - 1, Vec::new(), Vec::new());
+        let (watermark, buffer, changes) = (link.sequence - 1, AlignedBuffer::default(), Vec::new());
         Self {
             background,
             options,
@@ -154,22 +155,22 @@ impl<F: Fs> Tail<F> {
         self.watermark = self.link.sequence - 1;
         self.segment.publish(self.offset);
         self.durable.publish(self.changes.drain(..));
-        self.buffer.clear();
-        // Shrink the buffer if an unusually large write has enlarged it.
-        self.buffer.shrink_to(2 * self.options.group_bytes);
+        // Free the buffer if an unusually large write has enlarged it.
+        self.buffer.clear(2 * self.options.group_bytes);
         Ok(true)
     }
 
-    /// Writes the whole buffer and syncs it. Returns the duration of the sync.
+    /// Writes the whole buffer and syncs it. Returns the duration of both, because a direct write also waits for
+    /// the disk.
     fn write(&self) -> Result<Duration, IoFailure> {
-        self.segment.write(&self.buffer, self.offset)?;
         let started = Instant::now();
+        self.segment.write(&self.buffer, self.offset)?;
         self.segment.sync()?;
         Ok(started.elapsed())
     }
 
     /// Whether all encoded batches are durable.
-    pub(crate) const fn is_durable(&self) -> bool {
+    pub(crate) fn is_durable(&self) -> bool {
         self.buffer.is_empty()
     }
 
@@ -198,7 +199,7 @@ impl<F: Fs> Tail<F> {
     }
 
     /// Whether the newest batch is durable, but nothing on the disk records that.
-    const fn needs_mark(&self) -> bool {
+    fn needs_mark(&self) -> bool {
         !self.marked && self.is_durable()
     }
 
@@ -208,7 +209,7 @@ impl<F: Fs> Tail<F> {
     }
 
     /// Offset of the next batch to encode.
-    const fn end(&self) -> u64 {
+    fn end(&self) -> u64 {
         self.offset + self.buffer.len() as u64
     }
 
@@ -248,7 +249,8 @@ impl<F: Fs> Tail<F> {
     fn encode(&mut self, draft: &Draft) {
         let offset = self.end();
         let place = self.segment.place(offset);
-        let header = draft.encode(place, self.link, self.watermark, &mut self.buffer);
+        let length = draft.disk_bytes() as usize;
+        let header = self.buffer.append(length, |out| draft.encode(place, self.link, self.watermark, out));
         let position = draft.blocks.first().zip(draft.blocks.last()).map(|(first, last)| Position {
             first: first.first_index(),
             last: last.last_index(),

@@ -6,6 +6,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+
 use super::{File, Fs};
 
 /// The file system of the operating system.
@@ -93,6 +95,20 @@ impl File for fs::File {
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        FileExt::write_all_at(self, bytes, offset)
+    }
+
+    fn write_direct_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        // The flag is set only for this write, because it would make unaligned reads and writes fail.
+        let flags = fcntl_getfl(self)?;
+        if fcntl_setfl(self, flags | OFlags::DIRECT).is_ok() {
+            let written = FileExt::write_all_at(self, bytes, offset);
+            fcntl_setfl(self, flags)?;
+            let is_unaligned = matches!(&written, Err(error) if error.kind() == io::ErrorKind::InvalidInput);
+            if !is_unaligned {
+                return written;
+            }
+        }
         FileExt::write_all_at(self, bytes, offset)
     }
 

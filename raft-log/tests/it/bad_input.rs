@@ -125,7 +125,7 @@ fn a_folder_below_a_file_is_refused_with_its_path() {
 fn a_folder_on_a_read_only_mount_is_refused() {
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     let fs = HookFs::new(world.fs.clone(), |call| match call {
-        Call::Change | Call::Write => Err(ErrorKind::ReadOnlyFilesystem.into()),
+        Call::Change | Call::Write | Call::Direct => Err(ErrorKind::ReadOnlyFilesystem.into()),
         Call::Read { .. } | Call::Sync | Call::Measure => Ok(()),
     });
     let before = world.fs.image(DIR).unwrap();

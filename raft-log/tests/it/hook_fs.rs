@@ -19,6 +19,8 @@ pub(crate) enum Call {
         end: u64,
     },
     Write,
+    /// Follows the `Write` of a write that bypasses the page cache.
+    Direct,
     Sync,
     Measure,
 }
@@ -117,6 +119,14 @@ impl<T: File> File for HookFile<T> {
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         (self.hook)(Call::Write)?;
         self.inner.write_all_at(bytes, offset)
+    }
+
+    fn write_direct_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let remainders = [bytes.as_ptr().addr(), bytes.len(), offset as usize].map(|number| number % 4096);
+        assert_eq!(remainders, [0; 3], "address, length and offset are aligned");
+        (self.hook)(Call::Write)?;
+        (self.hook)(Call::Direct)?;
+        self.inner.write_direct_at(bytes, offset)
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {

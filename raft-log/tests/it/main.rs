@@ -5,6 +5,7 @@ mod bad_input;
 mod conformance;
 mod corruption;
 mod crash;
+mod direct;
 mod full_disk;
 mod golden;
 mod group_commit;
