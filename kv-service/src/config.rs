@@ -139,7 +139,11 @@ impl Config {
                 every_bytes: size(settings.snapshot_bytes),
                 alignment: settings.snapshot_every,
             },
-            log: LogOptions { segment_bytes: settings.log_segment.bytes(), ..LogOptions::default() },
+            log: LogOptions {
+                segment_bytes: settings.log_segment.bytes(),
+                page_cache: settings.log_page_cache,
+                ..LogOptions::default()
+            },
         }
     }
 }

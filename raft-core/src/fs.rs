@@ -163,7 +163,8 @@ pub trait File: Send + Sync + 'static {
     /// The bytes are still durable only after [`sync_data`](Self::sync_data).
     ///
     /// The offset, the length and the address of `bytes` should be multiples of 4096. Otherwise the write may use
-    /// the page cache. During the call, the file must not be mapped, and no other thread may read or write it.
+    /// the page cache. During the call, no other thread may use this handle. The write can evict neighbouring
+    /// pages from the cache, even if they are mapped.
     ///
     /// # Errors
     /// The errors of [`write_all_at`](Self::write_all_at).

@@ -37,10 +37,10 @@ impl AlignedBuffer {
         result
     }
 
-    /// Empties the buffer. Frees its memory if that exceeds `kept_bytes`.
+    /// Empties the buffer. Frees its memory if that exceeds `kept_bytes`, rounded up to a power of two.
     pub(crate) fn clear(&mut self, kept_bytes: usize) {
         self.bytes.truncate(self.padding);
-        if self.bytes.capacity() > kept_bytes {
+        if self.bytes.capacity() / 2 >= kept_bytes {
             *self = Self::default();
         }
     }

@@ -43,11 +43,20 @@ pub struct LogOptions {
     /// batches from an incomplete write. If `idle_mark` is shorter than the pauses between writes, a mark
     /// follows every write, which doubles the number of syncs.
     pub idle_mark: Duration,
+    /// Whether the log writes entries through the page cache. Default `false`: writes bypass the cache, which
+    /// saves processor time and memory. With `true`, reads of recent entries rarely need the disk.
+    pub page_cache: bool,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, group_bytes: 4 << 20, verify: Verify::Tail, idle_mark: IDLE_MARK }
+        Self {
+            segment_bytes: 64 << 20,
+            group_bytes: 4 << 20,
+            verify: Verify::Tail,
+            idle_mark: IDLE_MARK,
+            page_cache: false,
+        }
     }
 }
 

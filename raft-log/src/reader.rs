@@ -16,7 +16,7 @@ use crate::segment::Segment;
 use crate::stats::LogStats;
 
 /// Reads entries from the durable part of the log. It is cheap to clone and works on any thread, in parallel
-/// with the writer.
+/// with the writer. Only the first read of the newest segment waits for a write that has already started.
 pub struct LogReader<F: Fs> {
     durable: Arc<Durable<F>>,
     stats: Arc<LogStats>,

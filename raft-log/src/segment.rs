@@ -177,6 +177,11 @@ impl<F: Fs> Segment<F> {
         written.map_err(IoFailure::on(Action::Write, &self.path))
     }
 
+    /// Makes all later writes use the page cache. Waits for a write that has already started.
+    pub(crate) fn use_page_cache(&self) {
+        *self.is_direct.lock().unwrap_or_else(PoisonError::into_inner) = false;
+    }
+
     #[track_caller]
     pub(crate) fn sync(&self) -> Result<(), IoFailure> {
         self.file.sync_data().map_err(IoFailure::on(Action::Sync, &self.path))
@@ -244,8 +249,8 @@ impl<F: Fs> Segment<F> {
             return Err(failure(io::ErrorKind::FileTooLarge.into()));
         };
         let map = self.map.get_or_init(|| {
-            // Enforces invariant `direct until mapped`: the lock waits for a write that has already started.
-            *self.is_direct.lock().unwrap_or_else(PoisonError::into_inner) = false;
+            // Enforces invariant `direct until mapped`.
+            self.use_page_cache();
             self.file.descriptor().and_then(|file| Map::new(file).ok())
         });
         // If the map fails, read the file itself. That read either succeeds or returns a more precise error.

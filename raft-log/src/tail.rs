@@ -163,6 +163,9 @@ impl<F: Fs> Tail<F> {
     /// Writes the whole buffer and syncs it. Returns the duration of both, because a direct write also waits for
     /// the disk.
     fn write(&self) -> Result<Duration, IoFailure> {
+        if self.options.page_cache {
+            self.segment.use_page_cache();
+        }
         let started = Instant::now();
         self.segment.write(&self.buffer, self.offset)?;
         self.segment.sync()?;

@@ -130,6 +130,10 @@ impl Cluster {
         if self.nodes[node].is_new || node >= FIRST_MEMBERS {
             command.arg("--join-existing");
         }
+        // A simulated power cut discards only the page cache, so it cannot lose a direct write.
+        if node.is_multiple_of(2) {
+            command.arg("--log-page-cache");
+        }
         fs::create_dir_all(self.folder(node)).context("cannot create the folder of a node")?;
         let log = self.log(node)?;
         command.args(FLAGS.split(' ')).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);

@@ -101,6 +101,10 @@ pub struct Settings {
     /// Size of one file of the replicated log. On a small disk, the node uses an eighth of the disk instead.
     #[arg(long, env = "KV_LOG_SEGMENT", value_name = "SIZE", default_value = "64MiB")]
     pub log_segment: ByteSize,
+    /// Write the replicated log through the page cache. Writes cost more, but a restart and a lagging
+    /// member cause fewer reads of the disk.
+    #[arg(long, env = "KV_LOG_PAGE_CACHE")]
+    pub log_page_cache: bool,
     /// Level of the log messages, or levels per target, as in `info,raft_net=debug`.
     #[arg(long, env = "KV_LOG", value_name = "FILTER", default_value = "info",
           value_parser = crate::logging::check_filter)]

@@ -103,7 +103,7 @@ impl Page {
 
     fn disk(&self, to: &mut Writer<'_>) -> fmt::Result {
         let (log, disk) = (&self.log, &self.status.disk);
-        to.histogram("kv_log_sync_seconds", "The duration of the syncs of the log", &log.syncs)?;
+        to.histogram("kv_log_sync_seconds", "The time to write and sync entries of the log", &log.syncs)?;
         to.counter("kv_log_entries", "Entries that have become durable", log.entries.get())?;
         to.counter("kv_log_written_bytes", "Bytes written to the log", log.bytes_written.get())?;
         to.counter("kv_log_damaged_reads", "Reads of damaged entries", log.damaged_reads.get())?;

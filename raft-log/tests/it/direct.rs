@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Barrier};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -10,7 +10,7 @@ use raft_core::fs::{File, Fs, StdFs};
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::{LogStore, ReadRequest, Write};
 use raft_core::{Block, EntryId, LogIndex, Term, WriteId};
-use raft_log::{LogOptions, LogReader, SegmentedLog, create};
+use raft_log::{Inspection, LogOptions, LogReader, SegmentedLog, create, inspect};
 use tempfile::TempDir;
 
 use crate::hook_fs::{Call, HookFs};
@@ -20,11 +20,11 @@ use crate::world::block;
 /// A segment holds about 30 entries.
 const OPTIONS: LogOptions = LogOptions { segment_bytes: 1 << 20, ..SMALL };
 
-fn new_log<F: Fs>(fs: &F) -> (TempDir, SegmentedLog<F>) {
+fn new_log<F: Fs>(options: &LogOptions, fs: &F) -> (TempDir, SegmentedLog<F>) {
     // The system's folder for temporary files is often in memory.
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    create(dir.path(), fs.clone(), &OPTIONS, node_id()).unwrap();
-    let log = open_log(fs, dir.path(), &OPTIONS, &SnapshotMeta::NONE).unwrap().log;
+    create(dir.path(), fs.clone(), options, node_id()).unwrap();
+    let log = open_log(fs, dir.path(), options, &SnapshotMeta::NONE).unwrap().log;
     (dir, log)
 }
 
@@ -55,10 +55,11 @@ fn uncached_bytes(path: &Path) -> u64 {
 }
 
 #[test]
-fn segments_and_the_spare_file_stay_out_of_the_page_cache() {
-    let (dir, mut log) = new_log(&StdFs);
-    (1..=100).for_each(|index| append(&mut log, index));
-    for name in ["0000000000000002.seg", "spare"] {
+fn files_stay_out_of_the_page_cache_unless_the_option_asks_for_it() {
+    let segment = "0000000000000002.seg";
+    for (name, page_cache) in [(segment, false), ("spare", false), (segment, true)] {
+        let (dir, mut log) = new_log(&LogOptions { page_cache, ..OPTIONS }, &StdFs);
+        (1..=100).for_each(|index| append(&mut log, index));
         let path = dir.path().join(name);
         let uncached = uncached_bytes(&path);
         StdFs.open(&path, false).unwrap().drop_cache().unwrap();
@@ -66,13 +67,13 @@ fn segments_and_the_spare_file_stay_out_of_the_page_cache() {
         if all < OPTIONS.segment_bytes {
             return eprintln!("SKIPPED: {} is not an uncompressed file on a block device", path.display());
         }
-        assert!(uncached > all / 2, "{name}: only {uncached} of {all} bytes came from the device");
+        assert_eq!(uncached < all / 2, page_cache, "{name}: {uncached} of {all} bytes came from the device");
     }
 }
 
 #[test]
 fn reused_files_return_the_new_entries_although_their_old_pages_were_cached() {
-    let (_dir, mut log) = new_log(&StdFs);
+    let (_dir, mut log) = new_log(&OPTIONS, &StdFs);
     for last in (20..=400).step_by(20) {
         (last - 19..=last).for_each(|index| append(&mut log, index));
         (last - 19..=last).for_each(|index| check(&log.reader(), index));
@@ -83,29 +84,46 @@ fn reused_files_return_the_new_entries_although_their_old_pages_were_cached() {
 
 #[test]
 fn the_first_read_waits_for_a_direct_write_and_later_writes_use_the_page_cache() {
-    let shared = Arc::new((AtomicU64::new(0), AtomicBool::new(false), Barrier::new(2)));
-    let ((direct_writes, pauses, barrier), of_hook) = (&*shared, shared.clone());
-    let (_dir, mut log) = new_log(&HookFs::new(StdFs, move |call| {
-        let (direct_writes, pauses, barrier) = &*of_hook;
-        if call == Call::Write && pauses.swap(false, SeqCst) {
-            barrier.wait();
-            thread::sleep(Duration::from_millis(100));
-        }
-        direct_writes.fetch_add(u64::from(call == Call::Direct), SeqCst);
-        Ok(())
-    }));
+    let shared = Arc::new((AtomicU64::new(0), AtomicBool::new(false)));
+    let ((direct_writes, pauses), of_hook) = (&*shared, shared.clone());
+    let (report_pause, paused) = mpsc::channel();
+    let (_dir, mut log) = new_log(
+        &OPTIONS,
+        &HookFs::new(StdFs, move |call| {
+            let (direct_writes, pauses) = &*of_hook;
+            if call == Call::Write && pauses.swap(false, SeqCst) {
+                report_pause.send(()).unwrap();
+                thread::sleep(Duration::from_millis(100));
+            }
+            direct_writes.fetch_add(u64::from(call == Call::Direct), SeqCst);
+            Ok(())
+        }),
+    );
     append(&mut log, 1);
     direct_writes.store(0, SeqCst);
     pauses.store(true, SeqCst);
     let reader = log.reader();
     thread::scope(|scope| {
         scope.spawn(|| append(&mut log, 2));
-        barrier.wait();
+        paused.recv_timeout(Duration::from_secs(60)).unwrap();
         check(&reader, 1);
         assert_eq!(direct_writes.load(SeqCst), 1, "the read waits for the write");
     });
     append(&mut log, 3);
     assert_eq!(direct_writes.load(SeqCst), 1, "a segment with a reader gets no direct write");
+}
+
+#[test]
+fn inspections_during_direct_writes_leave_no_outdated_page_in_the_cache() {
+    let (dir, mut log) = new_log(&LogOptions { segment_bytes: 16 << 20, ..OPTIONS }, &StdFs);
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| (1..=400).for_each(|index| append(&mut log, index)));
+        while !writer.is_finished() {
+            let Inspection { damage, refusals, .. } = inspect(dir.path(), StdFs).unwrap();
+            assert!(damage.is_empty() && refusals.is_empty(), "{damage:?} {refusals:?}");
+        }
+    });
+    (1..=400).for_each(|index| check(&log.reader(), index));
 }
 
 #[test]

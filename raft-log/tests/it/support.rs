@@ -15,8 +15,13 @@ pub(crate) const DIR: &str = "/data/log";
 
 /// Segments of seven pages: a header, two small batches, and the four pages that every segment reserves at its
 /// end.
-pub(crate) const SMALL: LogOptions =
-    LogOptions { segment_bytes: 7 * 4096, group_bytes: 64 << 10, verify: Verify::Tail, idle_mark: NEVER };
+pub(crate) const SMALL: LogOptions = LogOptions {
+    segment_bytes: 7 * 4096,
+    group_bytes: 64 << 10,
+    verify: Verify::Tail,
+    idle_mark: NEVER,
+    page_cache: false,
+};
 
 /// An `idle_mark` timeout that never expires, so that an idle log writes nothing. Only the tests of
 /// `idle_mark` set a shorter timeout.
