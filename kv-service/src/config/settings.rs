@@ -101,8 +101,8 @@ pub struct Settings {
     /// Size of one file of the replicated log. On a small disk, the node uses an eighth of the disk instead.
     #[arg(long, env = "KV_LOG_SEGMENT", value_name = "SIZE", default_value = "64MiB")]
     pub log_segment: ByteSize,
-    /// Write the replicated log through the page cache. Writes cost more, but a restart and a lagging
-    /// member cause fewer reads of the disk.
+    /// Write log entries through the page cache. Writes cost more, but a lagging member and a restart
+    /// with a long log cause fewer reads of the disk.
     #[arg(long, env = "KV_LOG_PAGE_CACHE")]
     pub log_page_cache: bool,
     /// Level of the log messages, or levels per target, as in `info,raft_net=debug`.
