@@ -32,6 +32,6 @@ mod transport;
 
 #[cfg(feature = "transport")]
 pub use transport::{
-    BackoffBounds, ConnectionError, Greeting, LaneBounds, Local, NetTransport, Options, Statistics, codec,
-    greet, handshake,
+    BackoffBounds, ConnectionError, ExtraOptions, Greeting, LaneBounds, Local, NetTransport, Options,
+    Statistics, codec, greet, handshake,
 };

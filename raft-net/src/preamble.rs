@@ -11,6 +11,9 @@ use std::fmt;
 /// Length of a preamble, in bytes.
 pub const PREAMBLE_BYTES: usize = 4;
 
+/// The position of the version in a preamble.
+const VERSION_AT: usize = 3;
+
 /// A protocol whose messages are sent in [frames](crate::frame).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Preamble {
@@ -65,15 +68,32 @@ impl fmt::Display for Preamble {
 /// The stream starts with the bytes of another protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the stream starts with \"{}\" (expected \"{}\", {expected}): check the port in the address",
+    "the stream starts with \"{}\" (expected \"{}\", {expected}): {}",
     .found.escape_ascii(),
-    .expected.bytes().escape_ascii()
+    .expected.bytes().escape_ascii(),
+    self.advice()
 )]
 pub struct PreambleError {
     /// The first bytes of the stream.
     pub found: [u8; PREAMBLE_BYTES],
     /// The protocol that this port serves.
     pub expected: Preamble,
+}
+
+impl PreambleError {
+    /// Whether the stream has the expected protocol, but another version of the frame layout.
+    #[must_use]
+    pub fn is_other_version(&self) -> bool {
+        self.found[..VERSION_AT] == self.expected.bytes()[..VERSION_AT]
+    }
+
+    fn advice(&self) -> &'static str {
+        match self.found[VERSION_AT] > self.expected.bytes()[VERSION_AT] {
+            _ if !self.is_other_version() => "check the port in the address",
+            true => "the other program is newer: upgrade this one",
+            false => "the other program is older: upgrade it",
+        }
+    }
 }
 
 #[cfg(test)]
@@ -87,6 +107,14 @@ mod tests {
         for other in [*b"RFT\x02", *b"GET ", [0; 4]] {
             assert_eq!(Preamble::sniff(other), None);
         }
+    }
+
+    #[test]
+    fn an_error_for_another_version_says_which_program_to_upgrade() {
+        let advice = |found| Preamble::Peer.check(found).unwrap_err().to_string();
+        assert!(advice(*b"RFT\x02").ends_with("newer: upgrade this one"));
+        assert!(advice(*b"RFT\x00").ends_with("older: upgrade it"));
+        assert!(advice(*b"\0kv\x02").ends_with("check the port in the address"));
     }
 
     #[test]

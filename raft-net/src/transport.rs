@@ -32,5 +32,5 @@ pub use greeting::{Greeting, greet};
 pub use handshake::Local;
 pub use lane_queue::LaneBounds;
 pub use net_transport::NetTransport;
-pub use options::Options;
+pub use options::{ExtraOptions, Options};
 pub use statistics::Statistics;

@@ -30,8 +30,10 @@ use serde::{Deserialize, Serialize};
 use crate::frame::{FrameLimits, TooLong, WriteBuffer};
 use crate::transport::codec::CodecError;
 
-/// The versions of the peer protocol that this program supports.
-pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 1 };
+/// The versions of the peer protocol that this program supports. Version 2 has the same messages as
+/// version 1. A node requires it to keep out the programs that support only version 1, see
+/// [`ExtraOptions::oldest_protocol`](crate::ExtraOptions::oldest_protocol).
+pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 2 };
 
 /// The id of the only Raft group. The handshake already contains a group id, so that a later version can
 /// support several groups without changing the handshake format.

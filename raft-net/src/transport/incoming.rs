@@ -60,7 +60,7 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
 }
 
 async fn serve(shared: Arc<Shared>, stream: BoxStream, remote: String, mut handshake: PendingHandshake) {
-    let own = shared.state().directory.local().opening();
+    let own = shared.opening();
     let answering = answer(stream, own, shared.options.timeouts(), |caller| shared.admit(caller));
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));

@@ -14,7 +14,7 @@ use crate::connector::{Connector, Listener};
 use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
 use crate::transport::handshake::Local;
 use crate::transport::incoming::accept_callers;
-use crate::transport::options::Options;
+use crate::transport::options::{ExtraOptions, Options};
 use crate::transport::shared::Shared;
 use crate::transport::snapshot_transfer::send_snapshot;
 use crate::transport::statistics::Statistics;
@@ -91,7 +91,23 @@ impl NetTransport {
         listener: Box<dyn Listener>,
         events: mpsc::Sender<TransportEvent>,
     ) -> Self {
-        let shared = Shared::new(local, options, connector, events);
+        Self::start_with(local, options, ExtraOptions::default(), connector, listener, events)
+    }
+
+    /// Like [`start`](Self::start), with further options.
+    ///
+    /// # Panics
+    /// If it is called outside a tokio runtime.
+    #[must_use]
+    pub fn start_with(
+        local: Local,
+        options: Options,
+        extra: ExtraOptions,
+        connector: Arc<dyn Connector>,
+        listener: Box<dyn Listener>,
+        events: mpsc::Sender<TransportEvent>,
+    ) -> Self {
+        let shared = Shared::new(local, options, extra, connector, events);
         let accepting = spawn_cancellable(&shared.runtime, accept_callers(Arc::clone(&shared), listener));
         Self { shared, _accepting: accepting }
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::frame::FrameLimits;
 use crate::transport::backoff::BackoffBounds;
+use crate::transport::handshake::PROTOCOL;
 use crate::transport::handshake::exchange::Timeouts;
 use crate::transport::lane_queue::LaneBounds;
 
@@ -59,5 +60,20 @@ impl Default for Options {
 impl Options {
     pub(crate) const fn timeouts(&self) -> Timeouts {
         Timeouts { handshake: self.handshake_timeout, stall: self.stall_timeout }
+    }
+}
+
+/// Further options of a [`NetTransport`](crate::NetTransport). Unlike [`Options`], this type can get new
+/// fields: start with the default, and set the fields that you need.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ExtraOptions {
+    /// The oldest version of the peer protocol that the node accepts, at most [`PROTOCOL`]`.newest`.
+    pub oldest_protocol: u16,
+}
+
+impl Default for ExtraOptions {
+    fn default() -> Self {
+        Self { oldest_protocol: PROTOCOL.oldest }
     }
 }

@@ -20,11 +20,11 @@ use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::Welcome;
-use crate::transport::handshake::{Hello, Lane, Local, Refusal};
+use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
 use crate::transport::link::Link;
 use crate::transport::log_once::LogOnce;
-use crate::transport::options::Options;
+use crate::transport::options::{ExtraOptions, Options};
 use crate::transport::snapshot_transfer::Transfers;
 use crate::transport::statistics::Statistics;
 
@@ -35,6 +35,7 @@ const MAX_GREETINGS: usize = 64;
 /// State that all tasks of a transport share.
 pub(crate) struct Shared {
     pub options: Options,
+    extra: ExtraOptions,
     pub connector: Arc<dyn Connector>,
     pub statistics: Arc<Statistics>,
     pub runtime: Handle,
@@ -91,6 +92,7 @@ impl Shared {
     pub(crate) fn new(
         local: Local,
         options: Options,
+        extra: ExtraOptions,
         connector: Arc<dyn Connector>,
         events: mpsc::Sender<TransportEvent>,
     ) -> Arc<Self> {
@@ -106,7 +108,7 @@ impl Shared {
             shut_down: false,
         };
         let (statistics, runtime) = (Arc::default(), Handle::current());
-        Arc::new(Self { options, connector, statistics, runtime, events, state: Mutex::new(state) })
+        Arc::new(Self { options, extra, connector, statistics, runtime, events, state: Mutex::new(state) })
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -114,7 +116,16 @@ impl Shared {
     }
 
     pub(crate) fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
-        self.state().directory.local().hello(lane, receiver)
+        let hello = self.state().directory.local().hello(lane, receiver);
+        Hello { opening: self.opening(), ..hello }
+    }
+
+    /// The identity of this node, with the protocol versions that it accepts.
+    pub(crate) fn opening(&self) -> Opening {
+        let mut opening = self.state().directory.local().opening();
+        let protocol = &mut opening.protocol;
+        protocol.oldest = self.extra.oldest_protocol.clamp(protocol.oldest, protocol.newest);
+        opening
     }
 
     /// Sends an event to the node. Waits while the channel is full.

@@ -1,10 +1,13 @@
 //! Tests each reason to refuse a connection. The connecting node must get the reason, and both nodes must log
 //! it once.
 
+use std::sync::Arc;
+
 use raft_core::transport::Transport;
 use raft_core::types::ClusterId;
-use raft_net::Local;
+use raft_net::connector::MemoryNetwork;
 use raft_net::handshake::{Answer, AnswerBody, Lane, ProtocolRange, Refusal};
+use raft_net::{ExtraOptions, Local, NetTransport, greet};
 use tokio::time::sleep;
 
 use crate::support::{
@@ -43,6 +46,18 @@ async fn a_refused_caller_gets_the_reason_and_the_connection_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_can_require_a_newer_protocol() {
+    let network = MemoryNetwork::new();
+    let mut extra = ExtraOptions::default();
+    extra.oldest_protocol = 2;
+    let (listener, events) = (Box::new(network.listen("n1:1")), tokio::sync::mpsc::channel(8));
+    let _one =
+        NetTransport::start_with(local(1), options(), extra, Arc::new(network.clone()), listener, events.0);
+    let greeting = greet(&network, "n1:1", &local(2), PATIENCE).await.unwrap();
+    assert_eq!(greeting.hello.opening.protocol, ProtocolRange { oldest: 2, newest: 2 });
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unknown_group_is_refused() {
     let wires = Wires::default();
     let _one = Node::start(&wires, local(1), options());
@@ -64,7 +79,7 @@ async fn a_caller_of_another_protocol_version_is_refused_even_if_the_rest_of_its
     raw.send(|_, out| Ok(out.push(head, [])?)).await;
     let answer = raw.take_answer().await;
     let range = |oldest, newest| ProtocolRange { oldest, newest };
-    let refusal = Refusal::Protocol { sender: range(8, 9), receiver: range(1, 1) };
+    let refusal = Refusal::Protocol { sender: range(8, 9), receiver: range(1, 2) };
     assert_eq!(answer, AnswerBody::Refused(refusal));
     traces.assert_once(&["incoming connection refused", "n1", "new (0000000000000007)", "protocol 8 to 9"]);
 }
@@ -79,12 +94,12 @@ async fn a_peer_that_answers_in_another_protocol_version_is_reported() {
     for _lane in 0..2 {
         let (mut raw, _) = Raw::accept(&mut listener).await;
         let mut opening = local(2).opening();
-        opening.protocol = ProtocolRange { oldest: 2, newest: 3 };
+        opening.protocol = ProtocolRange { oldest: 3, newest: 4 };
         raw.answer(Answer { opening, body: AnswerBody::Refused(Refusal::NoCluster) }).await;
     }
     one.unreachable(2).await;
     one.unreachable(2).await;
-    traces.assert_once(&["peer unreachable", "n1", "n2", "protocol 1", "2 to 3"]);
+    traces.assert_once(&["peer unreachable", "n1", "n2", "protocol 1 to 2", "3 to 4"]);
 }
 
 #[tokio::test(start_paused = true)]

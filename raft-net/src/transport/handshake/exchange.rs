@@ -115,7 +115,14 @@ async fn receive<T>(
     own: Opening,
     judge: impl FnOnce(&Hello) -> Result<Welcome<T>, Refusal>,
 ) -> Result<Answered<T>, ConnectionError> {
-    stream.read_preamble(Preamble::Peer).await?;
+    if let Err(error) = stream.read_preamble(Preamble::Peer).await {
+        if matches!(&error, ConnectionError::Preamble(other) if other.is_other_version()) {
+            // The own preamble tells the caller which program is the older one.
+            stream.push_preamble(Preamble::Peer);
+            stream.flush().await?;
+        }
+        return Err(error);
+    }
     let frame = stream.next_frame().await?;
     let (opening, body) = Opening::decode(&frame.head)?;
     let (sender, receiver) = (opening.node.clone(), own.node.clone());

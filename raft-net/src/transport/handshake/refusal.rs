@@ -33,7 +33,8 @@ pub struct Refused {
 pub enum Refusal {
     /// The two nodes have no protocol version in common.
     #[error(
-        "the sender supports peer protocol {sender}, the receiver supports {receiver}: upgrade the older program"
+        "the sender supports peer protocol {sender}, the receiver supports {receiver}: upgrade the {}",
+        if sender.newest < receiver.newest { "sender" } else { "receiver" }
     )]
     Protocol {
         /// Versions that the sender supports.
