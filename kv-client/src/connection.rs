@@ -29,6 +29,7 @@ use crate::error::Problem;
 use crate::limit::Limit;
 use crate::protocol::{Answer, Body, ClientHello, Reply, Welcome};
 use crate::store::Response;
+pub(crate) use handshake::refusal_of_old_node;
 use raft_net::connector::BoxStream;
 
 /// The maximum size of frames in both directions. The head (the encoded message) must have room for

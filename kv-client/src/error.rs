@@ -215,7 +215,7 @@ pub enum Problem {
     #[error("the node uses TLS: connect with the certificate of its authority")]
     NeedsTls,
     /// The program that answers at this address is not a node.
-    #[error("not a node's client port: {0}")]
+    #[error("{what}: {0}", what = if .0.is_other_version() { "the node has another version" } else { "not a node's client port" })]
     Preamble(PreambleError),
     /// The node has sent an invalid frame.
     #[error("the stream is damaged: {0}")]

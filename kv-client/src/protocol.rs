@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use durations::Durations;
+pub(crate) use hello::FORMAT_0_HELLO;
 pub use hello::{ClientHello, Credentials, HelloRefusal, ProtocolRange, ServerHello, Welcome};
 pub use lease::LeaseStatus;
 pub use membership::{ChangeRefusal, MemberChange, MoveRefusal, WishedMember, WishedRole};

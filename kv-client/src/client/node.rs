@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::cluster::Cluster;
-use crate::connection::Connection;
+use crate::connection::{Connection, refusal_of_old_node};
 use crate::error::{NodeError, Problem};
 use crate::protocol::{ClientHello, ProtocolRange};
 
@@ -126,9 +126,19 @@ async fn connect(node: &Node, cluster: &Cluster) -> Dialed {
         let stream = cluster.connector().connect(node.address()).await;
         let stream = stream.map_err(|error| Problem::Unreachable(Arc::new(error)))?;
         let (credentials, forward) = (options.credentials.clone(), options.endpoints_only);
-        Connection::open(stream, &ClientHello { protocol: ProtocolRange::OURS, credentials, forward }).await
+        let hello = ClientHello { protocol: ProtocolRange::OURS, credentials, forward };
+        match Connection::open(stream, &hello).await {
+            Err(Problem::Closed) => Err(why_closed(node, cluster).await),
+            opened => opened,
+        }
     };
     let connection = timeout(limit, open).await.map_err(|_elapsed| Problem::ConnectTimeout(limit))??;
     cluster.admit(node, connection.welcome())?;
     Ok(Arc::new(connection))
+}
+
+/// Returns the problem of a node that has closed the connection during the handshake.
+async fn why_closed(node: &Node, cluster: &Cluster) -> Problem {
+    let Ok(stream) = cluster.connector().connect(node.address()).await else { return Problem::Closed };
+    refusal_of_old_node(stream).await.map_or(Problem::Closed, Problem::HelloRefused)
 }

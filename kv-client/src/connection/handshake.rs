@@ -3,18 +3,21 @@
 use bytes::BytesMut;
 use raft_net::frame::{FrameDecoder, WriteBuffer};
 use raft_net::preamble::{PREAMBLE_BYTES, Preamble};
+use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::FRAME_LIMITS;
 use super::driver::Incoming;
 use crate::error::Problem;
-use crate::protocol::{ClientHello, PREAMBLE, ServerHello, Welcome, decode_head, encode_head};
+use crate::protocol::{
+    FORMAT_0_HELLO, HelloRefusal, PREAMBLE, ProtocolRange, ServerHello, Welcome, decode_head, encode_head,
+};
 use raft_net::connector::BoxStream;
 
 /// Sends the client's hello. Returns the node's hello and the bytes that were read after it.
 pub(super) async fn greet(
     stream: &mut BoxStream,
-    hello: &ClientHello,
+    hello: &(impl Serialize + Sync),
 ) -> Result<(Welcome, Incoming), Problem> {
     let mut out = WriteBuffer::new(FRAME_LIMITS);
     out.push_raw(&PREAMBLE);
@@ -42,4 +45,11 @@ pub(super) async fn greet(
             return Err(Problem::Closed);
         }
     }
+}
+
+/// Finds out whether the node is too old for this client. Such a node closes the connection without a
+/// reason when it gets today's hello, but accepts the hello of its own version on a new `stream`.
+pub(crate) async fn refusal_of_old_node(mut stream: BoxStream) -> Option<HelloRefusal> {
+    let (Welcome { name, .. }, _) = greet(&mut stream, &FORMAT_0_HELLO).await.ok()?;
+    Some(HelloRefusal::Protocol { name, client: ProtocolRange::OURS, node: ProtocolRange::FORMAT_0 })
 }

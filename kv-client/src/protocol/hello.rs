@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::decode_head;
 use crate::command::Secret;
 
 /// The protocol versions that a program supports.
@@ -18,6 +19,10 @@ pub struct ProtocolRange {
 impl ProtocolRange {
     /// The versions that this program supports.
     pub const OURS: Self = Self { oldest: 1, newest: 1 };
+
+    /// The protocol of the programs whose data has format 0. These programs call it version 1, but their
+    /// hello lacks the field [`ClientHello::forward`].
+    pub(crate) const FORMAT_0: Self = Self { oldest: 0, newest: 0 };
 
     /// Returns the newest version that both ranges contain, or `None` if they have no common
     /// version.
@@ -63,6 +68,26 @@ pub struct ClientHello {
     pub forward: bool,
 }
 
+impl ClientHello {
+    /// Returns the protocol versions that the sender of the encoded hello `head` supports, even if this
+    /// program cannot decode the rest. The hello of each version starts with this range.
+    #[must_use]
+    pub fn versions(head: &[u8]) -> Option<ProtocolRange> {
+        match postcard::from_bytes(head).ok()? {
+            _ if decode_head::<Format0Hello>(head).is_ok_and(|(range, _)| range == FORMAT_0_HELLO.0) => {
+                Some(ProtocolRange::FORMAT_0)
+            }
+            range => Some(range),
+        }
+    }
+}
+
+/// The hello of [`ProtocolRange::FORMAT_0`]: the versions and a token.
+type Format0Hello = (ProtocolRange, Option<String>);
+
+/// A hello that only nodes of [`ProtocolRange::FORMAT_0`] accept.
+pub(crate) const FORMAT_0_HELLO: Format0Hello = (ProtocolRange { oldest: 1, newest: 1 }, None);
+
 /// A node's answer to [`ClientHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerHello {
@@ -90,7 +115,10 @@ pub struct Welcome {
 #[non_exhaustive]
 pub enum HelloRefusal {
     /// The client and the node support no common protocol version.
-    #[error("the client supports protocol {client}, node {name} supports {node}: upgrade the older program")]
+    #[error(
+        "the client supports protocol {client}, node {name} supports {node}: upgrade the {}",
+        if client.newest < node.newest { "client" } else { "node" }
+    )]
     Protocol {
         /// The name of the node.
         name: String,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kv_client::protocol::{HeadError, HelloRefusal, PREAMBLE};
 use raft_net::frame::{FrameError, TooLong};
+use raft_net::preamble::PreambleError;
 
 /// Why the connection of a client ended. Other connections are not affected.
 #[derive(Debug, thiserror::Error)]
@@ -15,6 +16,8 @@ pub(crate) enum ConnectionError {
         .found.escape_ascii(), PREAMBLE.escape_ascii()
     )]
     OtherProtocol { found: [u8; PREAMBLE.len()] },
+    #[error(transparent)]
+    OtherVersion(#[from] PreambleError),
     #[error("the client sent no hello within {0:?}")]
     NoHello(Duration),
     #[error("the client left before its hello was complete")]
@@ -61,6 +64,7 @@ impl ConnectionError {
             | Self::Http(_)
             | Self::Io(_) => false,
             Self::OtherProtocol { .. }
+            | Self::OtherVersion(_)
             | Self::Refused(_)
             | Self::Head(_)
             | Self::Frame(_)

@@ -8,6 +8,7 @@ use kv_client::protocol::{
 };
 use raft_net::connector::{Access, BoxStream};
 use raft_net::frame::{Frame, FrameDecoder, WriteBuffer};
+use raft_net::preamble::{Preamble, PreambleError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -114,10 +115,16 @@ impl Introduced {
             (Some(Protocol::Native), _) => self.inbox.advance(PREAMBLE.len()),
             // An HTTP client is accepted even above the connection limit, for health checks.
             (Some(http), _) => return Ok(http),
-            (None, _) => return Err(ConnectionError::OtherProtocol { found: first }),
+            (None, _) => return Err(self.refuse_preamble(first).await),
         }
-        let hello: ClientHello = decode_head(&self.frame().await?.head)?;
-        let judged = judge(&hello, access, service, room).await;
+        let head = self.frame().await?.head;
+        // The versions are compared first, because the rest of the hello depends on the version.
+        let (client, node) =
+            (ClientHello::versions(&head).unwrap_or(ProtocolRange::OURS), ProtocolRange::OURS);
+        let judged = match node.common(client) {
+            Some(protocol) => judge(&decode_head(&head)?, protocol, access, service, room).await,
+            None => Err(HelloRefusal::Protocol { name: service.local().name.clone(), client, node }),
+        };
         self.secret = service.access().secret().copied();
         let answer = match &judged {
             Ok((welcome, _)) => ServerHello::Welcome(welcome.clone()),
@@ -128,10 +135,19 @@ impl Introduced {
         out.push(&encode_head(&answer), [])?;
         self.stream.write_all_buf(&mut out).await?;
         self.stream.flush().await?;
-        let (_, user) = judged?;
-        self.caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
+        (_, self.caller) = judged?;
         self.decoder.set_limits(REQUEST_LIMITS);
         Ok(Protocol::Native)
+    }
+
+    /// Returns the error for a stream that starts with unknown bytes. A client with another frame layout
+    /// gets the node's preamble, which tells the client which program is the older one.
+    async fn refuse_preamble(&mut self, found: [u8; PREAMBLE.len()]) -> ConnectionError {
+        let error = PreambleError { found, expected: Preamble::Client };
+        if !error.is_other_version() {
+            return ConnectionError::OtherProtocol { found };
+        }
+        self.stream.write_all(&PREAMBLE).await.map_or_else(Into::into, |()| error.into())
     }
 
     async fn first_bytes(&mut self) -> Result<[u8; PREAMBLE.len()], ConnectionError> {
@@ -164,10 +180,11 @@ impl Introduced {
 /// Decides whether a client may use the node, and authenticates the client.
 async fn judge(
     hello: &ClientHello,
+    protocol: u16,
     access: &Access,
     service: &Service,
     room: Room,
-) -> Result<(Welcome, UserId), HelloRefusal> {
+) -> Result<(Welcome, service::Caller), HelloRefusal> {
     let local = service.local();
     let name = local.name.clone();
     if !access.is_granted() {
@@ -177,24 +194,19 @@ async fn judge(
     if let Room::None { most } = room {
         return Err(HelloRefusal::TooManyConnections { name, most });
     }
-    let (client, node) = (hello.protocol, ProtocolRange::OURS);
-    match node.common(client) {
-        Some(protocol) => {
-            let user = match &hello.credentials {
-                None => UserId::NONE,
-                Some(credentials) => match service.log_in(credentials).await {
-                    Ok(user) => user,
-                    Err(refusal @ Refusal::Access(_)) => {
-                        return Err(HelloRefusal::Credentials { name, reason: refusal.to_string() });
-                    }
-                    Err(refusal) => return Err(HelloRefusal::NotReady { name, reason: refusal.to_string() }),
-                },
-            };
-            let cluster_id = service.cluster_id().map(|cluster_id| cluster_id.0);
-            Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, user))
-        }
-        None => Err(HelloRefusal::Protocol { name, client, node }),
-    }
+    let user = match &hello.credentials {
+        None => UserId::NONE,
+        Some(credentials) => match service.log_in(credentials).await {
+            Ok(user) => user,
+            Err(refusal @ Refusal::Access(_)) => {
+                return Err(HelloRefusal::Credentials { name, reason: refusal.to_string() });
+            }
+            Err(refusal) => return Err(HelloRefusal::NotReady { name, reason: refusal.to_string() }),
+        },
+    };
+    let cluster_id = service.cluster_id().map(|cluster_id| cluster_id.0);
+    let caller = service::Caller { user, forwards: hello.forward, ..service::Caller::default() };
+    Ok((Welcome { protocol, cluster_id, node_id: local.node_id.get(), name }, caller))
 }
 
 /// Closes the node's side of the stream, and waits until the client closes the other side. Without
