@@ -4,7 +4,8 @@
 //! ```text
 //! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
 //! ```
-//! The state has the format of a snapshot, see [`store`](crate::store). The padding and the hash
+//! The state has the format of a snapshot, see [`store`](crate::store). Its second byte states the format of
+//! the backup. The padding and the hash
 //! are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
 
 mod file;
@@ -52,6 +53,21 @@ pub enum BackupError {
         path: PathBuf,
         /// What is wrong.
         reason: String,
+    },
+    /// A newer program has created the backup.
+    #[error(
+        "{}: the backup is intact, but has format {found}, and this program reads only formats up to {newest}; \
+         nothing was changed: upgrade this program",
+        path.display()
+    )]
+    #[non_exhaustive]
+    Newer {
+        /// The file.
+        path: PathBuf,
+        /// The format that the backup states.
+        found: u32,
+        /// The newest format that this program reads.
+        newest: u32,
     },
     /// The data folder already contains a node.
     #[error(

@@ -9,6 +9,7 @@
 //! have their own threads.
 
 mod error;
+mod migration;
 mod notify;
 mod peers;
 mod signals;
@@ -48,6 +49,7 @@ use crate::service::{self, Budget, Service, Shared};
 use crate::standing;
 use crate::store::Store;
 use crate::{CLUSTER_VERSION, upgrade};
+use migration::Migration;
 use notify::{State, Supervisor};
 use signals::Signals;
 
@@ -169,10 +171,11 @@ impl Daemon {
             let local = local(&config, node_id, cluster_id);
             peers::refuse_other_cluster(&config.dir, &local, &ancestors, &connector).await?;
         }
-        let channels = node::channels();
+        let (migration, channels) = (Migration::examine(&folder)?, node::channels());
         let peers = Peers::among(&config.join, config.peer_address.as_str());
         let opened = folder.open(&config.log, &channels.0, peers)?;
         refuse_other_member(&config, &opened)?;
+        migration.complete(&folder)?;
         // `ancestors` must list only the node's former clusters. `kvd recover` adds a cluster to the list
         // before the node leaves that cluster, so an interrupted recovery can leave the current one listed.
         ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
@@ -186,6 +189,7 @@ impl Daemon {
             local: local_copy,
             connector: connector_copy,
             listener,
+            transport: migration.transport(),
             channels,
             raft,
             snapshots,

@@ -4,6 +4,7 @@
 //! DIR/  LOCK    held while the node runs
 //!       log/    the log, term and vote, node id, cluster id (raft-log)
 //!       snap/   snapshots (raft-snapshot)
+//!       format-N     an empty file that states the format of the data
 //!       ancestor-…   an empty file for each earlier cluster of the node, from kvd recover
 //! ```
 //! The program locks the folder first. The program then reads the snapshots, opens the log (which must
@@ -21,6 +22,7 @@
 
 mod ancestors;
 mod error;
+mod format;
 #[cfg(test)]
 mod tests;
 
@@ -48,19 +50,24 @@ use rand::rngs::SysRng;
 use crate::advice::AWAIT_SNAPSHOT;
 
 pub use error::FolderError;
+pub(crate) use format::{FORMAT, stated_formats};
 
 const LOCK: &str = "LOCK";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snap";
+
+const ALLOW_ACCESS: &str =
+    "allow this user to read and write the folder, and check that its disk is not full";
 
 /// The pause before the second attempt to lock a folder.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
 /// A locked data folder.
 #[derive(Debug)]
-pub(crate) struct DataFolder {
+pub(crate) struct DataFolder<F: Fs = StdFs> {
+    fs: F,
     path: PathBuf,
-    _lock: <StdFs as Fs>::Lock,
+    _lock: F::Lock,
 }
 
 /// Whether a node may have peers that can replace a lost snapshot. The caller must supply this
@@ -81,24 +88,24 @@ impl Peers {
 }
 
 /// The contents of the data folder. The threads of the log and of the snapshot store have not started yet.
-pub(crate) struct Opened {
+pub(crate) struct Opened<F: Fs = StdFs> {
     pub(crate) node_id: NodeId,
     pub(crate) recovered: Recovered,
     pub(crate) findings: Findings,
     /// Whether the folder is new. If so, the node id has just been created.
     pub(crate) is_fresh: bool,
     newest_snapshot: SnapshotMeta,
-    log: SegmentedLog<StdFs>,
-    snapshots: SnapshotFiles<StdFs>,
+    log: SegmentedLog<F>,
+    snapshots: SnapshotFiles<F>,
 }
 
 /// The log and the snapshot store, after their threads have started.
-pub(crate) struct Started {
+pub(crate) struct Started<F: Fs> {
     pub(crate) recovered: Recovered,
     pub(crate) log: LogThread,
     pub(crate) log_stats: Arc<LogStats>,
     pub(crate) log_reserve: Reserve,
-    pub(crate) snapshots: SnapshotThread<StdFs>,
+    pub(crate) snapshots: SnapshotThread<F>,
 }
 
 /// The problems in the folder that were found and repaired. The node logs these problems.
@@ -114,25 +121,11 @@ impl DataFolder {
     /// owner, because the folder holds all values and the key that signs login tokens.
     pub(crate) fn lock(path: &Path) -> Result<Self, FolderError> {
         let is_new = !path.exists();
-        make_folder(&StdFs, path)?;
+        let folder = Self::lock_on(StdFs, path)?;
         if is_new && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)) {
             tracing::warn!(%error, "cannot protect {} from other users of this machine", path.display());
         }
-        let file = path.join(LOCK);
-        let lock = StdFs.lock(&file).or_else(|error| match error.kind() {
-            // Another process may be running `is_in_use`, which holds the lock briefly. The node
-            // retries once, so that this brief lock does not make the start fail.
-            io::ErrorKind::WouldBlock => {
-                thread::sleep(LOCK_PAUSE);
-                StdFs.lock(&file)
-            }
-            _ => Err(error),
-        });
-        let lock = lock.map_err(|source| match source.kind() {
-            io::ErrorKind::WouldBlock => FolderError::InUse { path: path.to_owned() },
-            _ => failed("open the lock file", &file, "choose a --dir that this user can write")(source),
-        })?;
-        Ok(Self { path: path.to_owned(), _lock: lock })
+        Ok(folder)
     }
 
     /// Whether a node uses the folder at `path` now. Changes nothing, but holds a shared lock for a
@@ -152,8 +145,50 @@ impl DataFolder {
     /// Returns the node and the cluster to which the folder at `path` belongs. Returns `None` if
     /// the folder is new or does not exist. Requires no lock and changes nothing.
     pub(crate) fn identify(path: &Path) -> Result<Option<(NodeId, Option<ClusterId>)>, FolderError> {
+        stated_formats(&StdFs, path)?;
         let found = raft_log::identify(&path.join(LOG), StdFs)?;
         Ok(found.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
+    }
+}
+
+impl<F: Fs> DataFolder<F> {
+    /// Like [`lock`](DataFolder::lock), on any file system. Refuses a folder of a newer program.
+    pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, FolderError> {
+        stated_formats(&fs, path)?;
+        make_folder(&fs, path)?;
+        let file = path.join(LOCK);
+        let lock = fs.lock(&file).or_else(|error| match error.kind() {
+            // Another process may be running `is_in_use`, which holds the lock briefly. The node
+            // retries once, so that this brief lock does not make the start fail.
+            io::ErrorKind::WouldBlock => {
+                thread::sleep(LOCK_PAUSE);
+                fs.lock(&file)
+            }
+            _ => Err(error),
+        });
+        let lock = lock.map_err(|source| match source.kind() {
+            io::ErrorKind::WouldBlock => FolderError::InUse { path: path.to_owned() },
+            _ => failed("open the lock file", &file, "choose a --dir that this user can write")(source),
+        })?;
+        Ok(Self { fs, path: path.to_owned(), _lock: lock })
+    }
+
+    pub(crate) const fn fs(&self) -> &F {
+        &self.fs
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Durably creates an empty file, unless the file exists.
+    fn add_empty_file(&self, name: &str) -> Result<(), FolderError> {
+        let path = self.path.join(name);
+        match self.fs.create_new(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => drop(created.map_err(failed("create the file", &path, ALLOW_ACCESS))?),
+        }
+        self.fs.sync_dir(&self.path).map_err(failed("sync the folder", &self.path, ALLOW_ACCESS))
     }
 
     /// Opens the contents of the folder. A new folder gets a node id and an empty log.
@@ -162,20 +197,20 @@ impl DataFolder {
         options: &LogOptions,
         sinks: &Sinks,
         peers: Peers,
-    ) -> Result<Opened, FolderError> {
+    ) -> Result<Opened<F>, FolderError> {
         let options_of_snapshots = raft_snapshot::Options::default();
-        let looked = SnapshotFiles::look(&self.path.join(SNAPSHOTS), StdFs, options_of_snapshots)?;
+        let looked = SnapshotFiles::look(&self.path.join(SNAPSHOTS), self.fs.clone(), options_of_snapshots)?;
         let newest = looked.latest().map_or(SnapshotMeta::NONE, |info| info.meta.clone());
         let log_path = self.path.join(LOG);
         let options =
             &LogOptions { segment_bytes: options.segment_bytes.min(self.longest_segment()), ..*options };
-        let open = |floor| raft_log::open(&log_path, StdFs, options, floor, sinks.log.clone());
+        let open = |floor| raft_log::open(&log_path, self.fs.clone(), options, floor, sinks.log.clone());
         let (is_fresh, opened) = match open(newest.last) {
             Err(raft_log::OpenError::NotInitialised { .. }) => {
                 if newest.last != EntryId::ZERO || !looked.damaged().is_empty() {
                     return Err(self.log_missing(looked));
                 }
-                raft_log::create(&log_path, StdFs, options, mint_node_id()?)?;
+                raft_log::create(&log_path, self.fs.clone(), options, mint_node_id()?)?;
                 (true, open(newest.last))
             }
             Err(raft_log::OpenError::EntriesLost { base, .. }) => match peers {
@@ -206,22 +241,22 @@ impl DataFolder {
         disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / SEGMENTS_PER_DISK)
     }
 
-    fn snapshot_lost(&self, base: EntryId, looked: raft_snapshot::Findings<StdFs>) -> FolderError {
+    fn snapshot_lost(&self, base: EntryId, looked: raft_snapshot::Findings<F>) -> FolderError {
         let whole = looked.latest().map_or(EntryId::ZERO, |info| info.meta.last);
         FolderError::SnapshotLost { path: self.path.clone(), base, whole, damaged: damaged_files(looked) }
     }
 
-    fn log_missing(&self, looked: raft_snapshot::Findings<StdFs>) -> FolderError {
+    fn log_missing(&self, looked: raft_snapshot::Findings<F>) -> FolderError {
         let whole = looked.latest().map(|info| info.meta.last);
         FolderError::LogMissing { path: self.path.clone(), whole, damaged: damaged_files(looked) }
     }
 }
 
-fn damaged_files(looked: raft_snapshot::Findings<StdFs>) -> Vec<raft_snapshot::FileError> {
+fn damaged_files<F: Fs>(looked: raft_snapshot::Findings<F>) -> Vec<raft_snapshot::FileError> {
     looked.into_damaged().into_iter().map(|damaged| damaged.reason).collect()
 }
 
-impl Opened {
+impl<F: Fs> Opened<F> {
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
         self.recovered.hard_state.cluster_id
     }
@@ -255,7 +290,7 @@ impl Opened {
     ///
     /// # Errors
     /// Fails if the operating system cannot create a thread.
-    pub(crate) fn start(self) -> io::Result<Started> {
+    pub(crate) fn start(self) -> io::Result<Started<F>> {
         let (log, snapshots) = (LogThread::spawn(self.log)?, SnapshotThread::spawn(self.snapshots)?);
         let (recovered, log_stats, log_reserve) = (self.recovered, log.stats(), log.reserve());
         Ok(Started { recovered, log_stats, log_reserve, log, snapshots })

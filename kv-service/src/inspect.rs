@@ -10,13 +10,14 @@ mod meta;
 mod snapshot;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use kv_client::format;
 use kv_client::protocol::MemberStatus;
 use raft_core::configuration::Configuration;
+use raft_core::fs::StdFs;
 
-use crate::data_folder::DataFolder;
+use crate::data_folder::{DataFolder, FolderError, stated_formats};
 use crate::service::member_status;
 
 pub use log::{entries, segments};
@@ -33,6 +34,9 @@ pub enum InspectError {
     /// The files of the snapshots cannot be read.
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::FsError),
+    /// The data folder cannot be listed, or has a newer format.
+    #[error(transparent)]
+    Folder(#[from] FolderError),
     /// The output cannot be written.
     #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),
@@ -44,6 +48,12 @@ pub enum InspectError {
 /// The lock file cannot be read, for example because the user has no permission.
 pub fn is_in_use(dir: &Path) -> io::Result<bool> {
     DataFolder::is_in_use(dir)
+}
+
+/// Returns the path of the folder `name` in the data folder `dir`, unless `dir` has a newer format.
+fn readable(dir: &Path, name: &str) -> Result<PathBuf, InspectError> {
+    stated_formats(&StdFs, dir)?;
+    Ok(dir.join(name))
 }
 
 fn members(configuration: &Configuration) -> Vec<MemberStatus> {

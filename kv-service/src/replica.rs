@@ -51,7 +51,7 @@ pub use error::StartError;
 
 use crate::bootstrap::join_cluster;
 use crate::config::Address;
-use crate::data_folder::{DataFolder, Opened, Peers, Started};
+use crate::data_folder::{DataFolder, FORMAT, Opened, Peers, Started};
 use crate::network::Network;
 use crate::room;
 
@@ -167,6 +167,7 @@ impl<M: StateMachine> Replica<M> {
         let channels = node::channels();
         let opened =
             folder.open(&LogOptions::default(), &channels.0, Peers::among(&replicas, address.as_str()))?;
+        folder.add_format(FORMAT)?;
         let local = Local {
             node_id: opened.node_id,
             name,
@@ -176,8 +177,17 @@ impl<M: StateMachine> Replica<M> {
             join: replicas,
         };
         let (connector, local_copy) = (network.connector(), local.clone());
-        let connected =
-            Connected { opened, local: local_copy, connector, listener, channels, raft, snapshots };
+        let transport = raft_net::ExtraOptions::default();
+        let connected = Connected {
+            opened,
+            local: local_copy,
+            connector,
+            listener,
+            transport,
+            channels,
+            raft,
+            snapshots,
+        };
         let Wired { node, task, log_reserve, .. } = connected.start(state_machine)?;
         let mut duties = JoinSet::new();
         duties.spawn(room::keep(dir, node.clone(), log_reserve));
@@ -221,6 +231,7 @@ pub(crate) struct Connected {
     pub(crate) local: Local,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) listener: Box<dyn Listener>,
+    pub(crate) transport: raft_net::ExtraOptions,
     pub(crate) channels: (Sinks, Events),
     pub(crate) raft: raft_core::Options,
     pub(crate) snapshots: SnapshotPolicy,
@@ -244,7 +255,8 @@ impl Connected {
         let Started { recovered, log, log_stats, log_reserve, snapshots } =
             opened.start().map_err(StartError::Threads)?;
         let options = raft_net::Options { jitter_seed: rand::random(), ..raft_net::Options::default() };
-        let transport = NetTransport::start(local, options, connector, listener, sinks.transport);
+        let transport =
+            NetTransport::start_with(local, options, self.transport, connector, listener, sinks.transport);
         let (seed, traffic) = (rand::random(), transport.statistics());
         let parts =
             Parts { id, options: raft, policy, seed, recovered, log, transport, snapshots, state_machine };

@@ -27,6 +27,7 @@
 
 mod access;
 mod cost;
+pub(crate) mod format_0;
 mod hash;
 mod keys;
 mod query;
@@ -53,6 +54,7 @@ pub use access::{Access, Rights, SharedAccess};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub use query::{Found, Page};
+pub(crate) use record::VERSION as SNAPSHOT_FORMAT;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::{Parsed, State};
@@ -272,19 +274,19 @@ impl Store {
         self.checkpoints.clear();
     }
 
-    /// Applies the entry `id`. `parsed` is `None` for the entries that contain no command.
-    fn apply_entry(&mut self, id: EntryId, parsed: Option<&Parsed<'_>>) -> Result<Applied, StoreError> {
+    fn apply_entry(&mut self, id: EntryId, content: &Content<'_>) -> Result<Applied, StoreError> {
         let (applied, index) = (self.state.applied, id.index);
         if index != applied.next() {
             return Err(StoreError::OutOfOrder { applied, found: index });
         }
         let access = self.state.access.revision();
-        let reply = match parsed {
-            Some(parsed) => self
+        let reply = match content {
+            Content::Command(parsed) => self
                 .state
                 .apply_command(id, parsed)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
-            None => self.state.reply(Outcome::Done),
+            Content::Format0(entry) => entry.apply(&mut self.state, id),
+            Content::None => self.state.reply(Outcome::Done),
         };
         self.state.applied = index;
         if self.state.access.revision() != access {
@@ -300,17 +302,27 @@ impl Store {
     }
 }
 
-/// Decodes an entry. Returns `None` for the entries that only Raft uses.
-fn parse<'a>(entry: &EntryRef<'a>) -> Option<Parsed<'a>> {
+/// What an entry contains for the store.
+enum Content<'a> {
+    Command(Parsed<'a>),
+    Format0(Box<format_0::Entry<'a>>),
+    /// Only Raft uses the entry.
+    None,
+}
+
+fn parse<'a>(entry: &EntryRef<'a>) -> Content<'a> {
     match entry.kind {
-        EntryKind::Normal => Some(state::parse(entry.payload)),
-        EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => None,
+        EntryKind::Normal => match format_0::Entry::parse(entry.payload) {
+            None => Content::Command(state::parse(entry.payload)),
+            Some(entry) => Content::Format0(Box::new(entry)),
+        },
+        EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => Content::None,
     }
 }
 
 /// Returns the key of a transaction that starts with a put.
-fn key_of_put<'a>(parsed: &Parsed<'a>) -> Option<&'a [u8]> {
-    let Ok((_, Command::Transaction(transaction))) = parsed else { return None };
+fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
+    let Content::Command(Ok((_, Command::Transaction(transaction)))) = content else { return None };
     if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
 }
 
@@ -322,10 +334,10 @@ impl StateMachine for Store {
         let entries = batch.iter().flat_map(Block::entries).map(|entry| (entry.id, parse(&entry)));
         prefetch::in_groups(entries, |group| -> Result<(), StoreError> {
             if group.len() > 1 {
-                self.state.keys.prefetch(group.iter().filter_map(|(_, parsed)| key_of_put(parsed.as_ref()?)));
+                self.state.keys.prefetch(group.iter().filter_map(|(_, content)| key_of_put(content)));
             }
-            for (id, parsed) in group {
-                replies.push(self.apply_entry(*id, parsed.as_ref())?);
+            for (id, content) in group {
+                replies.push(self.apply_entry(*id, content)?);
             }
             Ok(())
         })?;
@@ -349,7 +361,10 @@ impl StateMachine for Store {
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
         // The old state is released first, so that memory never contains both states.
         *self = Self::sharing(self.shared.clone());
-        self.state = snapshot::read(reader)?;
+        let mut records = snapshot::Records::new(reader);
+        let first = records.next()?;
+        let read = if format_0::is_header(&first) { format_0::read } else { snapshot::read };
+        self.state = read(&first, records)?;
         self.shared.set(&self.state.access);
         Ok(())
     }

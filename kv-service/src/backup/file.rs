@@ -10,7 +10,7 @@ use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
 
 use super::BackupError;
-use crate::store::Store;
+use crate::store::{RestoreError, SNAPSHOT_FORMAT, Store};
 
 /// The state is padded with zeros to a multiple of this length.
 const BLOCK_BYTES: u64 = 512;
@@ -89,7 +89,16 @@ impl Backup {
         if *found != expected {
             return Err(damaged("its contents do not match its SHA-256 hash".to_owned()));
         }
-        restored.map_err(|error| damaged(error.to_string()))?;
+        restored.map_err(|error| match error.downcast_ref() {
+            Some(&RestoreError::Newer { number: 0, version, .. }) if version > SNAPSHOT_FORMAT => {
+                BackupError::Newer {
+                    path: path.to_owned(),
+                    found: version.into(),
+                    newest: SNAPSHOT_FORMAT.into(),
+                }
+            }
+            _ => damaged(error.to_string()),
+        })?;
         Ok(Self { path: path.to_owned(), store })
     }
 
@@ -182,6 +191,18 @@ mod tests {
     #[test]
     fn a_backup_contains_the_state() {
         assert_eq!(read(&saved()).unwrap().store().checkpoint(), Store::new().checkpoint());
+    }
+
+    #[test]
+    fn a_backup_of_a_newer_program_is_not_called_damaged() {
+        let mut bytes = saved();
+        bytes.truncate(bytes.len() - HASH_BYTES as usize);
+        assert_eq!(bytes[1], SNAPSHOT_FORMAT);
+        bytes[1] = 9;
+        bytes.extend(Sha256::digest(&bytes));
+        let error = read(&bytes).unwrap_err();
+        assert!(matches!(error, BackupError::Newer { found: 9, .. }), "{error}");
+        assert!(error.to_string().ends_with("upgrade this program"), "{error}");
     }
 
     #[test]

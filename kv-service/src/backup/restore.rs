@@ -22,7 +22,7 @@ use raft_log::LogOptions;
 
 use super::{Backup, BackupError};
 use crate::CLUSTER_VERSION;
-use crate::data_folder::{DataFolder, LOG, Peers, SNAPSHOTS, mint_cluster_id};
+use crate::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, mint_cluster_id};
 use crate::store::Stats;
 
 /// The folder that contains the new files until they are complete.
@@ -71,15 +71,16 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
     if DataFolder::identify(dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists() {
         return Err(BackupError::NotEmpty { path: dir.clone() });
     }
-    let _lock = DataFolder::lock(dir)?;
+    let folder = DataFolder::lock(dir)?;
     let failed = |doing| move |source| BackupError::Write { doing, path: dir.clone(), source };
     let unfinished = dir.join(UNFINISHED);
     if unfinished.exists() {
         fs::remove_dir_all(&unfinished).map_err(failed("remove the files of an earlier restore"))?;
     }
     let restored = write(backup, node, &unfinished)?;
-    for folder in [SNAPSHOTS, LOG] {
-        fs::rename(unfinished.join(folder), dir.join(folder)).map_err(failed("rename the new files"))?;
+    folder.add_format(FORMAT)?;
+    for name in [SNAPSHOTS, LOG] {
+        fs::rename(unfinished.join(name), dir.join(name)).map_err(failed("rename the new files"))?;
         StdFs.sync_dir(dir).map_err(failed("sync the folder"))?;
     }
     fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary folder"))?;

@@ -32,6 +32,21 @@ pub enum FolderError {
         /// The path of the data folder.
         path: PathBuf,
     },
+    /// A newer program has written to the folder.
+    #[error(
+        "data folder {}: has format {found}, but this program reads only formats up to {newest}; nothing was changed: \
+         upgrade this program",
+        path.display()
+    )]
+    #[non_exhaustive]
+    Newer {
+        /// The path of the data folder.
+        path: PathBuf,
+        /// The format that the folder states.
+        found: u32,
+        /// The newest format that this program reads.
+        newest: u32,
+    },
     /// The snapshots cannot be opened.
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::OpenError),

@@ -15,11 +15,12 @@ use raft_log::{DamagedEntries, Inspection, SegmentContents, TornTail};
 use serde_json::{Value, json};
 
 use super::commands::Words;
-use super::{InspectError, members};
+use super::{InspectError, members, readable};
 use crate::data_folder::LOG;
+use crate::store::format_0;
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
-    Ok(raft_log::inspect(&dir.join(LOG), StdFs)?)
+    Ok(raft_log::inspect(&readable(dir, LOG)?, StdFs)?)
 }
 
 const fn is_intact(log: &Inspection<StdFs>) -> bool {
@@ -180,6 +181,10 @@ impl Contents {
 }
 
 fn command(payload: &[u8], words: Words) -> Result<(Envelope, String), CommandError> {
+    if let Some(format_0::Entry { envelope, command, limit }) = format_0::Entry::parse(payload) {
+        let limit = limit.map_or_else(String::new, |limit| format!(", at most {limit} keys"));
+        return Ok((envelope, words.command(&command) + &limit));
+    }
     let (envelope, command) = Envelope::split(payload)?;
     Ok((envelope, words.command(&Command::parse(command)?)))
 }

@@ -10,7 +10,7 @@ use raft_core::types::{HardState, LogIndex, NodeId};
 use raft_log::MetadataContents;
 use serde_json::json;
 
-use super::{InspectError, is_in_use, member_table, members};
+use super::{InspectError, is_in_use, member_table, members, readable};
 use crate::data_folder::{LOG, SNAPSHOTS};
 
 /// Prints the ids, the term and the vote of the node, and the newest configuration in its log and
@@ -19,7 +19,7 @@ use crate::data_folder::{LOG, SNAPSHOTS};
 /// # Errors
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].
 pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, InspectError> {
-    let metadata = raft_log::inspect_metadata(&dir.join(LOG), StdFs)?;
+    let metadata = raft_log::inspect_metadata(&readable(dir, LOG)?, StdFs)?;
     let newest = newest_configuration(dir)?;
     let configuration = newest.as_ref().map(|(_, configuration)| configuration);
     let slots = damaged_slots(&metadata);

@@ -12,7 +12,7 @@ use raft_core::state_machine::StateMachine;
 use raft_snapshot::{Inspected, Options};
 use serde_json::{Value, json};
 
-use super::{InspectError, member_table, members};
+use super::{InspectError, member_table, members, readable};
 use crate::data_folder::SNAPSHOTS;
 use crate::store::Store;
 
@@ -35,7 +35,7 @@ impl Restored {
 }
 
 fn read(dir: &Path) -> Result<Vec<Inspected>, InspectError> {
-    Ok(raft_snapshot::inspect(&dir.join(SNAPSHOTS), &StdFs, Options::default())?)
+    Ok(raft_snapshot::inspect(&readable(dir, SNAPSHOTS)?, &StdFs, Options::default())?)
 }
 
 /// Prints all completed snapshots, oldest first. In JSON, each snapshot is one line.

@@ -17,7 +17,8 @@
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
 //! All numbers are little-endian. The meaning of a kind or version never changes. Newer programs
-//! can only add kinds and versions.
+//! can only add kinds and versions. The version of the header states the format of the whole snapshot
+//! or backup, so it increases with each new kind or version.
 
 use std::io::{self, Write};
 
@@ -39,7 +40,7 @@ pub(super) const REPLACED: u8 = 9;
 pub(super) const END: u8 = 255;
 
 /// The current version of all kinds of records.
-pub(super) const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 
 /// The length of the head of a record, in bytes. The head consists of the kind, the version and the
 /// length of the body.
@@ -48,7 +49,7 @@ pub(super) const HEAD_BYTES: usize = 6;
 /// A short record, which contains only numbers or a key.
 pub(super) type SmallRecord = SmallVec<[u8; 64]>;
 
-fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
+pub(super) fn head(kind: u8, body_bytes: usize) -> [u8; HEAD_BYTES] {
     let [a, b, c, d] = u32::try_from(body_bytes).expect("a record is far below 4 GiB").to_le_bytes();
     [kind, VERSION, a, b, c, d]
 }

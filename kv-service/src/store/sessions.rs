@@ -103,13 +103,18 @@ impl Sessions {
     /// Opens the session `id`, which is the index of the entry that opens it. Takes constant time,
     /// or O(sessions) if the maximum number of sessions is reached.
     pub(super) fn open(&mut self, id: u64, user: UserId, now: u64) -> Outcome {
-        if self.len() >= MAX_SESSIONS
+        self.evict_at(MAX_SESSIONS);
+        self.insert(id, user, 0, now);
+        Outcome::SessionOpened { session: id }
+    }
+
+    /// Removes the session that was idle for the longest time, if at least `most` sessions are open.
+    pub(super) fn evict_at(&mut self, most: u64) {
+        if self.len() >= most
             && let Some(idlest) = self.idlest()
         {
             self.remove(idlest);
         }
-        self.insert(id, user, 0, now);
-        Outcome::SessionOpened { session: id }
     }
 
     /// Returns the id of the session that was idle for the longest time. Of several such sessions,

@@ -168,10 +168,8 @@ pub enum RestoreError {
     },
 }
 
-/// Reads a state that [`View::write_to`] has written.
-pub(super) fn read(reader: &mut dyn Read) -> Result<State, RestoreError> {
-    let mut records = Records { reader: BufReader::with_capacity(BUFFER_BYTES, reader), number: 0 };
-    let first = records.next()?;
+/// Reads a state that [`View::write_to`] has written: the record `first`, and then `records`.
+pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
     let header = if first.kind == record::HEADER { numbers(&first.body) } else { None };
     let [applied, revision, oldest, cluster_time] = header.ok_or_else(|| first.unfit("the header"))?;
     let keys = Keys::starting_at(oldest);
@@ -285,13 +283,13 @@ impl Restored {
 }
 
 /// Decodes a body that consists of exactly one key with its value.
-fn pair(body: &[u8]) -> Option<KeyValue<'_>> {
+pub(super) fn pair(body: &[u8]) -> Option<KeyValue<'_>> {
     let mut reader = Reader::new(body);
     KeyValue::read(&mut reader).filter(|pair| reader.rest().is_empty() && Version::fits(pair.meta))
 }
 
 /// Decodes a body that consists of exactly `N` numbers.
-fn numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
+pub(super) fn numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
     let mut reader = Reader::new(body);
     let mut numbers = [0; N];
     for number in &mut numbers {
@@ -307,27 +305,36 @@ fn end(body: &[u8]) -> Option<([u64; 5], u128)> {
 }
 
 /// A record with a known kind and version.
-struct Record {
+pub(super) struct Record {
     number: u64,
-    kind: u8,
-    body: Vec<u8>,
+    pub(super) kind: u8,
+    pub(super) body: Vec<u8>,
 }
 
 impl Record {
-    const fn unfit(&self, expected: &'static str) -> RestoreError {
+    /// The record with its head.
+    pub(super) fn to_bytes(&self) -> Vec<u8> {
+        [&record::head(self.kind, self.body.len()), &self.body[..]].concat()
+    }
+
+    pub(super) const fn unfit(&self, expected: &'static str) -> RestoreError {
         RestoreError::Unfit { number: self.number, kind: self.kind, expected }
     }
 }
 
 /// Reads the records of a stream.
-struct Records<'a> {
+pub(super) struct Records<'a> {
     reader: BufReader<&'a mut dyn Read>,
     /// The number of the next record.
     number: u64,
 }
 
-impl Records<'_> {
-    fn next(&mut self) -> Result<Record, RestoreError> {
+impl<'a> Records<'a> {
+    pub(super) fn new(reader: &'a mut dyn Read) -> Self {
+        Self { reader: BufReader::with_capacity(BUFFER_BYTES, reader), number: 0 }
+    }
+
+    pub(super) fn next(&mut self) -> Result<Record, RestoreError> {
         let number = self.number;
         let read = |source| RestoreError::Read { number, source };
         let mut head = [0; record::HEAD_BYTES];
@@ -349,7 +356,7 @@ impl Records<'_> {
         Ok(Record { number, kind, body })
     }
 
-    fn check_no_more(&mut self, index: LogIndex) -> Result<(), RestoreError> {
+    pub(super) fn check_no_more(&mut self, index: LogIndex) -> Result<(), RestoreError> {
         loop {
             match self.reader.fill_buf() {
                 Ok([]) => return Ok(()),

@@ -71,7 +71,12 @@ impl State {
         })
     }
 
-    fn execute(&mut self, EntryId { index, term }: EntryId, user: UserId, command: &Command<'_>) -> Applied {
+    pub(super) fn execute(
+        &mut self,
+        EntryId { index, term }: EntryId,
+        user: UserId,
+        command: &Command<'_>,
+    ) -> Applied {
         let outcome = match command {
             Command::Transaction(transaction) => {
                 let (outcome, results) = transaction::run(&mut self.keys, transaction);

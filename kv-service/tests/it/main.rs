@@ -30,6 +30,7 @@ mod page;
 mod raw;
 mod reads;
 mod real_input;
+mod releases;
 mod rolling;
 mod rude_callers;
 mod sessions;

@@ -1,0 +1,78 @@
+//! Migrates a data folder to the format of this program.
+//!
+//! The migration rewrites no data, because the store reads the entries and the snapshots of format 0.
+//! Snapshots and the compaction of the log replace them over time. See ADR 0019.
+//!
+//! Invariant (origin first): the folder states format 0 durably before it states today's format. After a
+//! crash between the two steps, the next start examines the data again, and finds the same origin.
+
+#[cfg(test)]
+mod tests;
+
+use raft_core::block::{Block, EntryKind};
+use raft_core::fs::Fs;
+
+use crate::data_folder::{DataFolder, FORMAT, FolderError, LOG, SNAPSHOTS};
+use crate::store::format_0;
+
+/// The oldest peer protocol whose programs all read both format 0 and today's format.
+const READS_BOTH_FORMATS: u16 = 2;
+
+/// What the start of a node has found out about the format of its folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Migration {
+    /// Whether the data of the cluster began in format 0.
+    has_format_0: bool,
+    /// Whether the folder states today's format.
+    is_complete: bool,
+}
+
+impl Migration {
+    /// Examines the folder without changing it.
+    pub(super) fn examine<F: Fs>(folder: &DataFolder<F>) -> Result<Self, FolderError> {
+        let stated = folder.formats()?;
+        let is_complete = stated.contains(&FORMAT);
+        let has_format_0 = stated.contains(&0) || !is_complete && contains_format_0(folder);
+        Ok(Self { has_format_0, is_complete })
+    }
+
+    /// Makes the folder state its formats. Call this before the node writes an entry.
+    pub(super) fn complete<F: Fs>(self, folder: &DataFolder<F>) -> Result<(), FolderError> {
+        if self.is_complete {
+            return Ok(());
+        }
+        if self.has_format_0 {
+            folder.add_format(0)?;
+            tracing::warn!(
+                "migrated the data folder from format 0: older programs can no longer use it, and this node works \
+                 only with members that run this version of kvd or a later one"
+            );
+        }
+        folder.add_format(FORMAT)
+    }
+
+    /// The options of the transport. A log with entries of both formats would stop an older program, so
+    /// the node does not talk to such programs.
+    pub(super) fn transport(self) -> raft_net::ExtraOptions {
+        let mut options = raft_net::ExtraOptions::default();
+        if self.has_format_0 {
+            options.oldest_protocol = READS_BOTH_FORMATS;
+        }
+        options
+    }
+}
+
+/// Whether a snapshot or the first command of the log has format 0. Ignores files that cannot be read,
+/// because opening the folder reports them.
+fn contains_format_0<F: Fs>(folder: &DataFolder<F>) -> bool {
+    let (fs, path) = (folder.fs(), folder.path());
+    let snapshots = raft_snapshot::inspect(&path.join(SNAPSHOTS), fs, raft_snapshot::Options::default());
+    let mut states = snapshots.into_iter().flatten().filter_map(|snapshot| snapshot.contents.ok());
+    let first_command = |block: Block| {
+        let entry = block.entries().find(|entry| entry.kind == EntryKind::Normal)?;
+        Some(format_0::Entry::parse(entry.payload).is_some())
+    };
+    states.any(|(_, mut state)| format_0::is_snapshot(&mut state))
+        || raft_log::inspect(&path.join(LOG), fs.clone())
+            .is_ok_and(|log| log.entries().flatten().flatten().find_map(first_command) == Some(true))
+}

@@ -1,0 +1,132 @@
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use raft_core::fs::File;
+use raft_core::node::channels;
+use raft_core::state_machine::StateMachine;
+use raft_core::testing::SimFs;
+use raft_log::LogOptions;
+use tempfile::TempDir;
+
+use super::*;
+use crate::data_folder::Peers;
+use crate::store::{Checkpoint, Store};
+
+const DIR: &str = "/data";
+
+fn unpack(fixture: &str) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = format!("{}/tests/fixtures/{fixture}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+    let mut tar = Command::new("tar");
+    assert!(
+        tar.args(["--strip-components=1", "-xzf", &archive, "-C"])
+            .arg(dir.path())
+            .status()
+            .unwrap()
+            .success()
+    );
+    dir
+}
+
+/// Copies the folder of the fixture's first node to a simulated disk.
+fn disk(fixture: &TempDir) -> SimFs {
+    let disk = SimFs::new(1);
+    for folder in [LOG, SNAPSHOTS] {
+        let to = Path::new(DIR).join(folder);
+        disk.create_dir_all(&to).unwrap();
+        for file in fs::read_dir(fixture.path().join("n1").join(folder)).unwrap().map(Result::unwrap) {
+            let copy = disk.create_new(&to.join(file.file_name())).unwrap();
+            copy.write_all_at(&fs::read(file.path()).unwrap(), 0).unwrap();
+        }
+    }
+    disk.settle();
+    disk
+}
+
+/// Performs the file operations of a node's start.
+fn start(disk: &SimFs) -> Result<Migration, FolderError> {
+    let folder = DataFolder::lock_on(disk.clone(), Path::new(DIR))?;
+    let migration = Migration::examine(&folder)?;
+    folder.open(
+        &LogOptions { segment_bytes: 64 << 10, ..LogOptions::default() },
+        &channels().0,
+        Peers::Unknown,
+    )?;
+    migration.complete(&folder)?;
+    Ok(migration)
+}
+
+/// Applies the log to each snapshot, or to an empty store if there is no snapshot.
+fn stores(disk: &SimFs) -> Vec<Store> {
+    let snapshots =
+        raft_snapshot::inspect(&Path::new(DIR).join(SNAPSHOTS), disk, raft_snapshot::Options::default());
+    let restore = |snapshot: raft_snapshot::Inspected| {
+        let mut store = Store::new();
+        store.restore(&mut snapshot.contents.unwrap().1).unwrap();
+        store
+    };
+    let mut stores: Vec<_> = snapshots.unwrap().into_iter().map(restore).collect();
+    if stores.is_empty() {
+        stores.push(Store::new());
+    }
+    let log = raft_log::inspect(&Path::new(DIR).join(LOG), disk.clone()).unwrap();
+    for block in log.entries().flat_map(Result::unwrap) {
+        for entry in block.entries() {
+            let mut one = raft_core::BlockBuilder::new();
+            one.push(entry.kind, &[entry.payload]);
+            let one = [one.finish(entry.id.index, entry.id.term).unwrap()];
+            for store in
+                stores.iter_mut().filter(|store| store.stats().applied_index.next() == entry.id.index)
+            {
+                store.apply(&one, &mut Vec::new()).unwrap();
+            }
+        }
+    }
+    stores
+}
+
+fn state(disk: &SimFs) -> Checkpoint {
+    stores(disk).last().unwrap().checkpoint()
+}
+
+#[test]
+fn a_migration_that_stops_at_any_file_operation_loses_nothing() {
+    for name in ["cd7c1a0-log", "cd7c1a0-snapshot"] {
+        let fixture = unpack(name);
+        let whole = disk(&fixture);
+        let (expected, first) = (state(&whole), whole.operations());
+        let keys = fs::read_to_string(fixture.path().join("expected.jsonl")).unwrap().lines().count();
+        assert_eq!(stores(&whole)[0].stats().keys, keys as u64);
+        assert_eq!(start(&whole).unwrap(), Migration { has_format_0: true, is_complete: false });
+        assert!(whole.operations() >= first + 4);
+        for operation in first..whole.operations() {
+            let disk = disk(&fixture);
+            disk.crash_during(operation);
+            drop(start(&disk));
+            assert!(disk.crashed().is_some(), "{name}, operation {operation}");
+            let losses = disk.power_losses().into_iter().map(|loss| disk.power_loss(loss));
+            for after in losses.chain([disk.kill()]) {
+                assert!(start(&after).unwrap().has_format_0, "{name}, operation {operation}");
+                assert_eq!(start(&after).unwrap(), Migration { has_format_0: true, is_complete: true });
+                assert_eq!(state(&after), expected, "{name}, operation {operation}");
+            }
+        }
+    }
+}
+
+#[test]
+fn nodes_with_different_snapshots_of_format_0_reach_the_same_state() {
+    let stores = stores(&disk(&unpack("cd7c1a0-snapshot")));
+    assert_eq!(stores.len(), 2);
+    assert_eq!(stores[0].checkpoint(), stores[1].checkpoint());
+}
+
+#[test]
+fn a_folder_of_format_1_still_works_with_older_peers() {
+    for name in ["1b1be66-log", "1b1be66-snapshot"] {
+        let disk = disk(&unpack(name));
+        assert_eq!(start(&disk).unwrap().transport().oldest_protocol, 1);
+        assert_eq!(start(&disk).unwrap(), Migration { has_format_0: false, is_complete: true });
+    }
+}

@@ -1,0 +1,257 @@
+//! Opens the data of earlier releases, and meets programs and data of other versions.
+//!
+//! The archives in `tests/fixtures` were written by the releases in their names. Their members have the fixed
+//! addresses `127.0.61.1` to `127.0.61.3`, so one test opens them, one after the other.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use kv_client::FRAME_LIMITS;
+use kv_client::protocol::{HelloRefusal, PREAMBLE, ServerHello, Welcome, decode_head, encode_head};
+use raft_net::frame::FrameDecoder;
+use raft_net::handshake::ProtocolRange;
+use tempfile::TempDir;
+
+use crate::cluster::{Cluster, PATIENCE, eventually, kvctl, kvd, touch};
+use crate::operator::Said;
+use crate::{folder, raw};
+
+/// The hello of the clients of cd7c1a0: protocol 1 to 1, and no token.
+const OLD_HELLO: [u8; 3] = [1, 1, 0];
+
+fn run(command: &mut Command) -> Said {
+    Said::of(command.output().expect("the program starts"), Duration::ZERO)
+}
+
+fn fixtures() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
+}
+
+/// An unpacked archive, and the nodes that run on it.
+struct Fixture {
+    name: String,
+    dir: TempDir,
+    nodes: Vec<Child>,
+}
+
+impl Fixture {
+    fn unpack(name: &str) -> Self {
+        let dir = tempfile::tempdir().expect("a folder for the test");
+        let mut tar = Command::new("tar");
+        run(tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(name)).arg("-C").arg(dir.path()))
+            .succeeds();
+        Self { name: name.to_owned(), dir, nodes: Vec::new() }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn text(&self, name: &str) -> Option<String> {
+        fs::read_to_string(self.path(name)).ok()
+    }
+
+    fn address(&self, node: usize, port: u16) -> String {
+        format!("{}.{node}:{port}", self.text("net").expect("each fixture has it").trim())
+    }
+
+    fn members(&self) -> usize {
+        if self.path("backup").exists() { 1 } else { 3 }
+    }
+
+    fn kvd(&self, arguments: &[&str], node: usize) -> Command {
+        let mut command = kvd();
+        command.current_dir(self.dir.path()).args(arguments);
+        command.args(["--name", &format!("n{node}"), "--dir", &format!("n{node}")]);
+        command.args(["--client", &self.address(node, 7101), "--peer", &self.address(node, 7201)]);
+        command
+    }
+
+    fn start(&mut self) {
+        let join: Vec<_> = (1..=self.members()).map(|node| self.address(node, 7201)).collect();
+        let flags = self.text("flags").expect("each fixture has it");
+        for node in 1..=self.members() {
+            let mut command = self.kvd(&["run", "--join", &join.join(",")], node);
+            let log = File::create(self.path(&format!("n{node}.log"))).expect("a log file");
+            self.nodes.push(command.args(flags.split_whitespace()).stderr(log).spawn().expect("kvd starts"));
+        }
+    }
+
+    fn kill(&mut self) {
+        for mut node in self.nodes.drain(..) {
+            node.kill().and_then(|()| node.wait()).expect("a child can be killed");
+        }
+    }
+
+    /// Repeats a command of `kvctl` until it succeeds, and returns its output.
+    async fn kvctl(&self, node: usize, arguments: &str) -> String {
+        let mut command = kvctl();
+        command.args(["-e", &self.address(node, 7101), "--endpoints-only"]);
+        if self.path("password").exists() {
+            command.args(["--user", "root", "--password-file"]).arg(self.path("password"));
+        }
+        command.args(arguments.split(' '));
+        let what = format!("kvctl {arguments} at n{node} of {}", self.name);
+        eventually(&what, async || Some(run(&mut command)).filter(|said| said.code == Some(0))).await.out
+    }
+
+    async fn has_its_data(&self) {
+        for node in 1..=self.members() {
+            let keys = self.kvctl(node, "export").await;
+            assert!(Some(keys) == self.text("expected.jsonl"), "{}: the keys of n{node} differ", self.name);
+        }
+        let members = self.kvctl(1, "member list").await;
+        assert!((1..=self.members()).all(|node| members.contains(&self.address(node, 7201))), "{members}");
+        if let Some(expected) = self.text("expected-access.jsonl") {
+            let mut found = String::new();
+            for list in ["user list -o json", "role list -o json", "lease keys a1 -o json"] {
+                found += &self.kvctl(1, list).await;
+            }
+            assert_eq!(found, expected, "{}", self.name);
+        }
+        if let Some(revision) = self.text("old-revision") {
+            let keys = self.kvctl(1, &format!("export --rev {}", revision.trim())).await;
+            assert!(Some(keys) == self.text("expected-old.jsonl"), "{}: the history differs", self.name);
+        }
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        self.kill();
+        if std::thread::panicking() {
+            eprintln!("--- n1 of {}:\n{}", self.name, self.text("n1.log").unwrap_or_default());
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_data_of_each_release_opens_and_accepts_writes() {
+    let files =
+        fs::read_dir(fixtures()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
+    let names: Vec<_> = files.filter(|name| name.ends_with(".tar.gz")).collect();
+    assert!(names.len() >= 5, "{names:?}");
+    for name in names {
+        let mut fixture = Fixture::unpack(&name);
+        if fixture.path("backup").exists() {
+            run(&mut fixture.kvd(&["snapshot", "restore", "backup"], 1)).succeeds();
+        }
+        fixture.start();
+        fixture.has_its_data().await;
+        // After these writes, the log of an old release has entries of both formats.
+        fixture.kvctl(1, "put new value").await;
+        fixture.kvctl(1, "del new").await;
+        fixture.kill();
+        fixture.start();
+        fixture.has_its_data().await;
+
+        let is_format_0 = name.starts_with("cd7c1a0");
+        assert_eq!(
+            (fixture.path("n1/format-0").exists(), fixture.path("n1/format-1").exists()),
+            (is_format_0, true)
+        );
+        let stranger = raft_net::Local {
+            node_id: raft_core::NodeId::new(1).unwrap(),
+            name: "stranger".to_owned(),
+            peer_address: String::new(),
+            client_address: String::new(),
+            cluster_id: None,
+            join: Vec::new(),
+        };
+        let peer = fixture.address(1, 7201);
+        let greeting = raft_net::greet(&raft_net::connector::TcpConnector, &peer, &stranger, PATIENCE).await;
+        let with_old_peer =
+            greeting.unwrap().hello.opening.protocol.common(ProtocolRange { oldest: 1, newest: 1 });
+        assert_eq!(with_old_peer.is_none(), is_format_0, "{name}");
+    }
+}
+
+#[test]
+fn an_inspection_shows_data_of_format_0_and_changes_nothing() {
+    let fixture = Fixture::unpack("cd7c1a0-snapshot.tar.gz");
+    let before = folder::contents(&fixture.path("n1"));
+    let inspect = |arguments: &[&str]| {
+        run(kvd().arg("inspect").args(arguments).arg("--dir").arg(fixture.path("n1"))).succeeds().out
+    };
+    let entries = inspect(&["log", "--entries"]);
+    assert!(entries.contains("count/late") && !entries.contains("unknown"), "{entries}");
+    assert!(inspect(&["snapshot", "--keys"]).contains("key/0001"));
+    assert!(folder::contents(&fixture.path("n1")) == before);
+}
+
+#[tokio::test]
+async fn a_folder_of_a_newer_program_is_refused_and_stays_unchanged() {
+    let mut cluster = Cluster::start(1);
+    cluster.leader().await;
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    touch(&node.dir.join("format-99"));
+    let before = folder::contents(&node.dir);
+    let words = ["has format 99", "upgrade this program"];
+    run(&mut node.command()).fails(1, &words);
+    for command in ["recover --yes", "inspect log", "inspect meta", "inspect snapshot"] {
+        run(kvd().args(command.split(' ')).arg("--dir").arg(&node.dir)).fails(1, &words);
+    }
+    assert!(folder::contents(&node.dir) == before);
+}
+
+/// Reads a preamble and one frame, and returns the head of the frame.
+fn read_hello(stream: &mut TcpStream) -> Vec<u8> {
+    let (mut decoder, mut inbox) = (FrameDecoder::new(FRAME_LIMITS), BytesMut::new());
+    stream.read_exact(&mut [0; PREAMBLE.len()]).expect("a preamble");
+    loop {
+        if let Some(frame) = decoder.decode(&mut inbox).expect("a frame") {
+            return frame.head.to_vec();
+        }
+        let mut byte = [0];
+        stream.read_exact(&mut byte).expect("a whole frame");
+        inbox.extend_from_slice(&byte);
+    }
+}
+
+#[tokio::test]
+async fn a_client_of_another_version_learns_which_side_to_upgrade() {
+    let cluster = Cluster::start(1);
+    cluster.leader().await;
+    // The newer hello supports the protocols 8 to 9, and continues with bytes that this version cannot decode.
+    for (hello, advice) in [(&OLD_HELLO[..], "upgrade the client"), (&[8, 9, 255, 255], "upgrade the node")] {
+        let mut stream = raw::dial(&cluster.nodes[0].client);
+        stream.write_all(&[&PREAMBLE[..], &raw::frame(hello, &[])].concat()).unwrap();
+        let answer = decode_head(&read_hello(&mut stream)).unwrap();
+        let ServerHello::Refused(refusal @ HelloRefusal::Protocol { .. }) = answer else {
+            panic!("{answer:?}")
+        };
+        assert!(refusal.to_string().ends_with(advice), "{refusal}");
+    }
+    for (address, newer, own) in
+        [(&cluster.nodes[0].client, b"\0kv\x09", PREAMBLE), (&cluster.nodes[0].peer, b"RFT\x09", *b"RFT\x01")]
+    {
+        let (mut stream, mut answer) = (raw::dial(address), [0; 4]);
+        stream.write_all(newer).unwrap();
+        stream.read_exact(&mut answer).unwrap();
+        assert_eq!(answer, own);
+    }
+}
+
+#[test]
+fn kvctl_says_that_a_node_of_format_0_needs_an_upgrade() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    // Like a node of cd7c1a0, this server closes the connection unless it can decode the hello.
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            if read_hello(&mut stream) == OLD_HELLO {
+                let welcome = Welcome { protocol: 1, cluster_id: None, node_id: 1, name: "old".to_owned() };
+                let answer = raw::frame(&encode_head(&ServerHello::Welcome(welcome)), &[]);
+                stream.write_all(&[&PREAMBLE[..], &answer].concat()).unwrap();
+            }
+        }
+    });
+    let said = run(kvctl().args(["-e", &address, "--timeout", "2s", "put", "a", "b"]));
+    assert!(said.code != Some(0) && said.err.contains("node old supports 0: upgrade the node"), "{said:?}");
+}
