@@ -41,6 +41,9 @@ use schedule::Schedule;
 use turns::Turns;
 use unreadable::Unreadable;
 
+#[doc(hidden)]
+pub use applier::{StateJob as RestoreJob, StateJobDone as Restored};
+
 /// Determines when a node takes snapshots.
 ///
 /// A snapshot is due when the entries applied since the newest snapshot reach a size limit. The limit is

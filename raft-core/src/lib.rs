@@ -119,6 +119,7 @@ mod marks;
 pub mod marks;
 
 pub mod block;
+mod compat;
 pub mod driver;
 pub mod error;
 #[cfg(feature = "testing")]
@@ -153,3 +154,6 @@ pub use raft::message::{self, Message, ReadProof};
 pub use raft::{PeerStatus, Raft, RoleName, Status};
 pub use time::Time;
 pub use types::{ClusterId, EntryId, HardState, LogIndex, NodeId, Term, WriteId};
+
+#[doc(hidden)]
+pub use compat::recovery;

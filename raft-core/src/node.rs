@@ -37,6 +37,9 @@ use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
 use crate::transport::{Transport, TransportEvent};
 use event_loop::EventLoop;
 
+#[doc(hidden)]
+pub use handle::TransferLeadershipError as HandOverError;
+
 /// The maximum number of waiting network events. If the queue is full, the transport waits.
 const TRANSPORT_QUEUE: usize = 1024;
 /// The maximum number of waiting requests. If the queue is full, the callers wait.

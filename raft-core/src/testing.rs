@@ -46,6 +46,9 @@ pub use sim_fs::SimFs;
 use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::types::EntryId;
 
+#[doc(hidden)]
+pub use {dice as draw, sim_log::SimLog, sim_snapshots::SimSnapshots};
+
 /// Locks a mutex. A panic never leaves the data invalid, so a poisoned lock is still usable.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -386,6 +386,8 @@ where
         term,
         leader: raft.leader_id(),
         transferring_to: raft.transferring_to(),
+        #[expect(deprecated, reason = "old programs read the field")]
+        handing_over_to: raft.transferring_to(),
         cluster_id: raft.hard_state().cluster_id,
         configuration: raft.configuration().cloned(),
         configuration_index: raft.configuration_index(),

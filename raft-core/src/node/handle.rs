@@ -72,6 +72,9 @@ pub struct Observation {
     pub configuration_committed: bool,
     /// On a leader: the node to which it transfers leadership.
     pub transferring_to: Option<NodeId>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `transferring_to`")]
+    pub handing_over_to: Option<NodeId>,
     /// On a leader: whether an entry of its own term is committed.
     pub own_term_committed: bool,
     /// On a leader: whether too few voters have enough disk space for new entries.

@@ -48,6 +48,9 @@ pub struct Status {
     /// Whether the disk hangs: it has completed no write for an election timeout, although one was pending. A
     /// node with such a disk does not campaign. A leader with such a disk transfers leadership.
     pub disk_hangs: bool,
+    #[doc(hidden)]
+    #[deprecated(note = "use `disk_is_full || disk_hangs`")]
+    pub disk_is_stuck: bool,
     /// What this node knows about the other members, if it is the leader. Otherwise empty.
     pub peers: Vec<PeerStatus>,
 }
@@ -137,6 +140,8 @@ impl Raft {
             may_vote: server.damage.floor_above(last).is_some(),
             disk_is_full: server.disk_is_full,
             disk_hangs: server.disk_hangs(),
+            #[expect(deprecated, reason = "old programs read the field")]
+            disk_is_stuck: server.disk_is_full || server.disk_hangs(),
             peers: self.peers(),
         }
     }

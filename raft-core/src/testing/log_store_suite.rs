@@ -19,6 +19,9 @@ use super::suite::{Crash, Passed, SuiteFailure};
 use crate::snapshot::SnapshotMeta;
 use crate::storage::{LogEvent, LogStore, Recovered, StoreError};
 
+#[doc(hidden)]
+pub type LogFailure = SuiteFailure<LogSentence>;
+
 /// Runs the store under test on a storage medium, such as a simulated disk. The suite creates a new harness
 /// with an empty medium for each check.
 pub trait LogHarness {

@@ -13,6 +13,9 @@ mod session;
 use super::suite::{Crash, Passed, SuiteFailure};
 use crate::storage::{SnapshotEvent, SnapshotStore, StoreError};
 
+#[doc(hidden)]
+pub type SnapshotFailure = SuiteFailure<SnapshotSentence>;
+
 /// Runs the store under test on a storage medium, such as a simulated disk. The suite creates a new harness
 /// with an empty medium for each check.
 ///

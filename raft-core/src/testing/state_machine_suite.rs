@@ -13,6 +13,9 @@ use crate::block::{Block, BlockBuilder, EntryKind};
 use crate::state_machine::StateMachine;
 use crate::types::{LogIndex, Term};
 
+#[doc(hidden)]
+pub type MachineFailure = SuiteFailure<MachineSentence>;
+
 const ENTRIES: u64 = 240;
 
 sentences! {

@@ -9,6 +9,9 @@ use crate::membership::configuration::{Configuration, Member, MemberRole};
 use crate::snapshot::SnapshotMeta;
 use crate::types::{EntryId, LogIndex, NodeId};
 
+#[doc(hidden)]
+pub use SurvivingWrites as Leaves;
+
 /// The moment at which a process crashes during a check, and the writes that survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Crash {

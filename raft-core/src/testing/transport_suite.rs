@@ -18,6 +18,9 @@ use crate::transport::{SendError, Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 use crate::{BlockBuilder, EntryKind};
 
+#[doc(hidden)]
+pub type TransportFailure = SuiteFailure<TransportSentence>;
+
 /// A network that the suite tests. A new network has no nodes. The suite creates a new harness for each
 /// check.
 pub trait TransportHarness {

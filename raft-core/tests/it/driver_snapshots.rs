@@ -258,7 +258,7 @@ fn the_log_is_compacted_even_if_each_process_takes_only_one_snapshot() {
 // The following tests check snapshots that a leader sends.
 
 /// Creates a cluster in which node 3 lacks entries that the leader has removed from its log.
-fn cluster_with_an_outdated_node() -> Network<DriverNode> {
+pub(crate) fn cluster_with_an_outdated_node() -> Network<DriverNode> {
     let mut cluster = Network::of_driver_nodes(3);
     cluster.elect(1);
     cluster.isolate(3);

@@ -8,6 +8,7 @@
 
 mod applications;
 mod cache;
+mod compat;
 mod damage;
 mod driver;
 mod driver_failures;
