@@ -99,6 +99,7 @@ mod aligned;
 mod background;
 mod batch;
 mod compaction;
+mod compat;
 mod durable;
 mod error;
 mod folder;
@@ -136,3 +137,6 @@ pub use report::{Opened, RecoveryReport, TornTail};
 pub use reserve::Reserve;
 pub use stats::LogStats;
 pub use thread::LogThread;
+
+#[doc(hidden)]
+pub use raft_core::metrics::Counter;

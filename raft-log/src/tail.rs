@@ -191,6 +191,7 @@ impl<F: Fs> Tail<F> {
             tracing::warn!("{segment}: a sync took {sync:.0?}; writes waited meanwhile; check the disk");
         }
         self.stats.syncs.record(sync);
+        crate::compat::count_sync(&self.stats, sync);
         self.stats.bytes_written.add(self.buffer.len() as u64);
         self.stats.batches.add(self.link.sequence - 1 - self.watermark);
         self.stats.entries.add(self.changes.iter().filter_map(Change::entries).sum());

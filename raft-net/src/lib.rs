@@ -21,6 +21,8 @@
 //! * Snapshots are sent in chunks on a connection of their own. The sender sends only as many chunks as the
 //!   receiver has allowed. A transfer has no total time limit, but it fails if it makes no progress.
 
+#[cfg(feature = "transport")]
+mod compat;
 #[cfg(feature = "connector")]
 pub mod connector;
 pub mod frame;
@@ -35,3 +37,7 @@ pub use transport::{
     BackoffBounds, ConnectionError, ExtraOptions, Greeting, LaneBounds, Local, NetTransport, Options,
     Statistics, codec, greet, handshake,
 };
+
+#[cfg(feature = "transport")]
+#[doc(hidden)]
+pub use compat::Counter;

@@ -98,6 +98,7 @@
 //! # }
 //! ```
 
+mod compat;
 mod error;
 mod flaw;
 mod folder;

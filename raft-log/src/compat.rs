@@ -1,0 +1,16 @@
+//! Updates the counters of the first release, which [`LogStats::syncs`] replaces.
+
+#![expect(deprecated, reason = "old programs read the counters")]
+
+use std::time::Duration;
+
+use crate::stats::LogStats;
+
+/// Counts one sync. Only the writer of the log calls this function.
+pub(crate) fn count_sync(stats: &LogStats, sync: Duration) {
+    let micros = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
+    stats.log_syncs.add(1);
+    stats.total_sync_micros.add(micros);
+    // A counter can only add, and wraps around. Adding the difference therefore sets the value.
+    stats.last_sync_micros.add(micros.wrapping_sub(stats.last_sync_micros.get()));
+}

@@ -1,0 +1,14 @@
+//! The names of the first release, as wrappers over the current code. docs/upgrading.md lists the names
+//! that are not available.
+
+#![expect(non_upper_case_globals, reason = "the constants stand in for variants")]
+
+pub use raft_core::metrics::Counter;
+
+use crate::transport::handshake::Refusal;
+
+impl Refusal {
+    #[doc(hidden)]
+    #[deprecated(note = "use `Refusal::SameNode`")]
+    pub const Oneself: Self = Self::SameNode;
+}
