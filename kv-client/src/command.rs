@@ -48,6 +48,7 @@ mod change;
 mod codec;
 mod envelope;
 mod error;
+pub(crate) mod expect;
 mod fields;
 mod key_value;
 mod outcome;
@@ -73,6 +74,13 @@ pub(crate) use query::check_range;
 pub use query::{MAX_PAGE_BYTES, MAX_PAGE_KEYS, Order, Query, RangeQuery, RevisionBounds, SortBy};
 pub use results::{OperationResult, ResultWriter, ResultsError, TransactionResult};
 pub use transaction::{Comparison, Delete, Operation, Put, Relation, Target, Transaction};
+
+#[doc(hidden)]
+pub use expect::Expect;
+
+#[doc(hidden)]
+#[deprecated(note = "`Client::delete_range` has no such limit")]
+pub const MAX_DELETE_RANGE: u32 = 4096;
 
 /// The maximum length of a key in bytes. The minimum is 1.
 pub const MAX_KEY_BYTES: usize = 4096;

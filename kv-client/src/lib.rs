@@ -34,6 +34,7 @@
 
 mod client;
 pub mod command;
+mod compat;
 mod connection;
 mod error;
 #[cfg(feature = "etcd")]
@@ -59,6 +60,7 @@ mod store;
 mod watch;
 
 pub use client::Client;
+pub use command::expect::Expect;
 pub use command::records::{Page, Record};
 pub use connection::FRAME_LIMITS;
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
@@ -69,5 +71,9 @@ pub use raft_net::connector::{BoxStream, ByteStream, Connector, TcpConnector};
 #[cfg(feature = "tls")]
 pub use raft_net::tls;
 pub use scan::Scan;
-pub use store::{Expect, ReadOptions, Response, Versioned};
+pub use store::{ReadOptions, Response, Versioned};
 pub use watch::{Change, Update, Watch};
+
+#[doc(hidden)]
+#[expect(deprecated, reason = "old programs import the trait from here")]
+pub use compat::KvStore;

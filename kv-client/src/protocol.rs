@@ -30,6 +30,11 @@ pub use status::{
 };
 pub use watch::WatchQuery;
 
+#[doc(hidden)]
+pub use crate::command::{
+    KeyMeta, KeyValue, KeyValues, MAX_PAGE_BYTES, MAX_PAGE_KEYS, PageError, Query, RangeQuery,
+};
+
 /// The magic bytes that each side sends first on a connection. They let a node tell this protocol
 /// from the others on the same port. They also let a client check that it has reached a node.
 pub const PREAMBLE: [u8; PREAMBLE_BYTES] = Preamble::Client.bytes();

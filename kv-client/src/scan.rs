@@ -8,6 +8,7 @@ use crate::client::Client;
 use crate::command::RangeQuery;
 use crate::command::records::{Page, Record};
 use crate::error::Error;
+use crate::store::ReadOptions;
 
 /// Reads the keys of a range in ascending order, one page at a time.
 ///
@@ -17,13 +18,20 @@ use crate::error::Error;
 pub struct Scan {
     client: Client,
     query: RangeQuery,
+    /// The read options, if the pages may show different revisions.
+    unpinned: Option<ReadOptions>,
     more: bool,
     records: vec::IntoIter<Record>,
 }
 
 impl Scan {
-    pub(crate) fn new(client: Client, query: RangeQuery) -> Self {
-        Self { client, query, more: true, records: Vec::new().into_iter() }
+    pub(crate) fn of(client: Client, query: RangeQuery) -> Self {
+        Self { client, query, unpinned: None, more: true, records: Vec::new().into_iter() }
+    }
+
+    /// Creates a scan whose pages each show the newest revision, so that a compaction cannot fail it.
+    pub(crate) fn unpinned(client: Client, query: RangeQuery, options: ReadOptions) -> Self {
+        Self { unpinned: Some(options), ..Self::of(client.with_reads(options), query) }
     }
 
     /// Returns the next key, or `None` after the last one.
@@ -59,7 +67,10 @@ impl Scan {
         }
         let response = self.client.range(self.query.clone()).await?;
         let page = response.value;
-        if self.query.revision == 0 {
+        if let Some(options) = self.unpinned {
+            let options = ReadOptions { min_revision: response.revision, ..options };
+            self.client = self.client.clone().with_reads(options);
+        } else if self.query.revision == 0 {
             self.query.revision = response.revision;
         }
         self.more = page.more;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::command::{Comparison, KeyMeta, Target};
+use crate::command::KeyMeta;
 use crate::protocol::Consistency;
 
 /// The result of a call, with the store revision, Raft term and log index at which the call was served.
@@ -38,28 +38,6 @@ pub struct ReadOptions {
     pub min_revision: u64,
     /// The client reads the state at this revision. The value 0 means the newest revision.
     pub revision: u64,
-}
-
-/// A condition on the current state of a key.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Expect {
-    /// The key can have any state.
-    #[default]
-    Anything,
-    /// The key does not exist.
-    Absent,
-    /// The key has this `mod_revision`.
-    ModRevision(u64),
-}
-
-impl Expect {
-    pub(crate) const fn comparison(self, key: &[u8]) -> Option<Comparison<'_>> {
-        match self {
-            Self::Anything => None,
-            Self::Absent => Some(Comparison::absent(key)),
-            Self::ModRevision(revision) => Some(Comparison::equal(key, Target::ModRevision(revision))),
-        }
-    }
 }
 
 /// A value with the metadata of its key.

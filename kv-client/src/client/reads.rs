@@ -33,7 +33,7 @@ impl Client {
     /// and not to the whole scan.
     #[must_use]
     pub fn scan(&self, query: RangeQuery) -> Scan {
-        Scan::new(self.clone(), self.pinned(query))
+        Scan::of(self.clone(), self.pinned(query))
     }
 
     /// Creates a watch for the changes of a key.

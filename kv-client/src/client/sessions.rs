@@ -77,7 +77,7 @@ impl Sessions {
 impl Client {
     /// Sends a command, and retries until a node has applied it. In a session, the store applies the command
     /// exactly once. Without a session, the client does not repeat a command that may have been applied.
-    pub(super) async fn write(&self, command: &Command<'_>) -> Result<Response<(Outcome, Bytes)>, Error> {
+    pub(crate) async fn write(&self, command: &Command<'_>) -> Result<Response<(Outcome, Bytes)>, Error> {
         let mut trial = self.trial();
         let bytes = encode(command).map_err(|error| trial.fail(Cause::Invalid(error)))?;
         trial.is_read_only =

@@ -10,12 +10,13 @@
 //!   future. A cancelled write is applied at most once.
 
 use super::Client;
+use crate::command::expect::Expect;
 use crate::command::{
     Command, Comparison, Delete, Keys, Operation, OperationResult, Outcome, Put, Query, RangeQuery, Target,
     Transaction, TransactionResult,
 };
 use crate::error::{Cause, Error, Rejection};
-use crate::store::{Expect, Response};
+use crate::store::Response;
 
 impl Client {
     /// Runs a transaction.

@@ -10,6 +10,7 @@ mod bench;
 mod cert;
 mod cli;
 mod clients;
+mod compat;
 mod doctor;
 mod exit;
 mod export;
@@ -37,14 +38,14 @@ mod write;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
 use kv_client::{format, jsonl, manual};
 
 use crate::cli::{Cli, Command, Program};
 use crate::options::Global;
 
 fn main() -> ExitCode {
-    let Cli { mut global, program } = Cli::parse();
+    let Cli { mut global, program } = compat::parse(std::env::args_os().collect());
     let done = global.login.read_password().and_then(|()| match program {
         Program::Command(command) => once(&global, command),
         Program::Shell(args) => shell::shell(global, args),

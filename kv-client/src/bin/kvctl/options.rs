@@ -45,6 +45,10 @@ pub(crate) struct Global {
 
 /// Parses an address. Also accepts the URLs that `etcdctl` uses without TLS.
 fn endpoint(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() {
+        // `compat::parse` removes empty entries from the list.
+        return Ok(String::new());
+    }
     let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
     match port.map(|(_, port)| port.parse::<u16>()) {

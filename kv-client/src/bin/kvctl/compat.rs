@@ -1,0 +1,38 @@
+//! Accepts the command lines of the first release. The help and the completions do not show these forms.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser};
+
+use crate::cli::Cli;
+
+/// Parses the command line. Ends the process if the command line is wrong.
+pub(crate) fn parse(mut words: Vec<OsString>) -> Cli {
+    move_prefix(&mut words);
+    let mut cli = Cli::parse_from(words);
+    // A script that builds the list of endpoints often leaves a comma at its end.
+    cli.global.endpoints.retain(|endpoint| !endpoint.is_empty());
+    if cli.global.endpoints.is_empty() {
+        Cli::command().error(ErrorKind::ValueValidation, "--endpoints is empty (expected HOST:PORT)").exit();
+    }
+    cli
+}
+
+/// Rewrites `get --prefix=KEY` to `get --prefix -- KEY`. The `--` lets the key start with a hyphen.
+fn move_prefix(words: &mut Vec<OsString>) {
+    let mut options = words.iter().take_while(|word| *word != "--").enumerate();
+    let found = options.find_map(|(at, word)| Some((at, word.as_bytes().strip_prefix(b"--prefix=")?)));
+    let Some((at, key)) = found else { return };
+    let before = Cli::command().ignore_errors(true).try_get_matches_from(&words[..at]);
+    if !before.is_ok_and(|matches| matches.subcommand_name() == Some("get")) {
+        return;
+    }
+    let key = OsStr::from_bytes(key).to_owned();
+    words[at] = "--prefix".into();
+    if !words.iter().any(|word| word == "--") {
+        words.push("--".into());
+    }
+    words.push(key);
+}
