@@ -25,6 +25,7 @@ mod advice;
 pub mod backup;
 mod bootstrap;
 pub mod clock;
+mod compat;
 pub mod config;
 pub mod daemon;
 mod data_folder;

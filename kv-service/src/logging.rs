@@ -24,8 +24,14 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
 /// Checks the value of `--log`. Without this check, [`EnvFilter`] would take a misspelt level for a
 /// module name, and log nothing.
 pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
-    for level in filter.split(',').filter(|part| !part.contains('=')) {
+    for level in filter.split(',').filter(|part| !part.contains('=') && !is_target(part)) {
         level.parse::<LevelFilter>().map_err(|error| error.to_string())?;
     }
     EnvFilter::try_new(filter).map(|_| filter.to_owned()).map_err(|error| error.to_string())
+}
+
+/// Whether a part of a filter names a crate of the node, a module or a span. Without a level, such a part
+/// enables all levels.
+fn is_target(part: &str) -> bool {
+    ["raft", "kv"].iter().any(|ours| part.starts_with(ours)) || part.contains("::") || part.contains('[')
 }

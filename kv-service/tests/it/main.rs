@@ -4,6 +4,7 @@ mod backup;
 mod bad_starts;
 mod browser;
 mod cluster;
+mod compat;
 mod configuration;
 mod embedded;
 mod encryption;
