@@ -59,7 +59,17 @@ pub(crate) fn simulate(args: &Args) -> Result<ExitCode> {
 }
 
 pub(crate) fn explore(args: &Args) -> Result<ExitCode> {
-    run("explore", args)
+    run("explore", &without_obsolete(args))
+}
+
+/// Removes `--no-symmetry`. The exploration always merges symmetric states, and finds the same violations.
+fn without_obsolete(args: &Args) -> Args {
+    let mut arguments = args.arguments.clone();
+    arguments.retain(|argument| argument != "--no-symmetry");
+    if arguments != args.arguments {
+        eprintln!("warning: --no-symmetry has no effect; symmetric states count as one");
+    }
+    Args { arguments }
 }
 
 fn run(program: &str, args: &Args) -> Result<ExitCode> {
@@ -72,5 +82,16 @@ fn run(program: &str, args: &Args) -> Result<ExitCode> {
             command::status(copy.program(program, bug).args(rest))
         }
         _ => command::run_example(&["-p", "raft-core", "--features", "testing"], program, &args.arguments),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_exploration_accepts_the_obsolete_switch_for_symmetry() {
+        let args = Args { arguments: ["--nodes", "2", "--no-symmetry"].map(OsString::from).to_vec() };
+        assert_eq!(without_obsolete(&args).arguments, ["--nodes", "2"]);
     }
 }
