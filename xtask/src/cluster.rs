@@ -38,6 +38,11 @@ pub(crate) struct Location {
 }
 
 impl Location {
+    /// The cluster in `dir`.
+    pub(crate) fn at(dir: &Path) -> Self {
+        Self { dir: Some(dir.to_owned()) }
+    }
+
     /// The absolute path of the folder.
     ///
     /// # Errors

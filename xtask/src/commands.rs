@@ -1,5 +1,6 @@
 //! The subcommands. Each file defines the arguments and the function `run`.
 
+pub(crate) mod api;
 pub(crate) mod bench;
 pub(crate) mod bugs;
 pub(crate) mod chaos;
@@ -18,3 +19,4 @@ pub(crate) mod sim;
 pub(crate) mod stop;
 pub(crate) mod test;
 pub(crate) mod tidy;
+pub(crate) mod upgrade;

@@ -22,8 +22,8 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 use crate::commands::{
-    bench, bugs, chaos, cluster_down, cluster_status, cluster_up, cont, env, kill, lint, outages, package,
-    restart, sim, stop, test,
+    api, bench, bugs, chaos, cluster_down, cluster_status, cluster_up, cont, env, kill, lint, outages,
+    package, restart, sim, stop, test,
 };
 
 /// Build, test, measure and run this workspace.
@@ -54,8 +54,10 @@ enum Command {
     Cont(cont::Args),
     /// Run all tests of the workspace, and a part of the simulation.
     Test(test::Args),
-    /// Run rustfmt, clippy, rustdoc, the feature checks and tidy.
+    /// Run rustfmt, clippy, rustdoc, the feature checks, the API check and tidy.
     Lint,
+    /// Check that the public API still contains the API of the last release.
+    Api(api::Args),
     /// Check the repository's rules that no other tool checks.
     Tidy(commands::tidy::Args),
     /// Run the simulator: clusters under random faults, with safety checks at every step.
@@ -86,6 +88,7 @@ fn main() -> ExitCode {
         Command::Cont(args) => cont::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Lint => lint::run(),
+        Command::Api(args) => api::run(&args),
         Command::Tidy(args) => commands::tidy::run(&args),
         Command::Sim(args) => sim::simulate(&args),
         Command::Explore(args) => sim::explore(&args),

@@ -34,6 +34,22 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<Dependency>,
     /// The features and dependencies that each feature enables.
     pub(crate) features: BTreeMap<String, Vec<String>>,
+    targets: Vec<Target>,
+}
+
+/// A library, a program, a test or an example of a crate.
+#[derive(Debug, Deserialize)]
+struct Target {
+    name: String,
+    kind: Vec<String>,
+}
+
+impl Package {
+    /// The name of the crate's library in Rust paths. `None` if the crate has no library.
+    pub(crate) fn library(&self) -> Option<&str> {
+        let library = self.targets.iter().find(|target| target.kind.iter().any(|kind| kind == "lib"));
+        library.map(|target| target.name.as_str())
+    }
 }
 
 /// One declared dependency.

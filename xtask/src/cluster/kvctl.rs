@@ -1,10 +1,12 @@
 //! Runs `kvctl` and reads its output.
 
+use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
+use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 
 use crate::command;
@@ -36,6 +38,9 @@ pub(crate) struct NodeStatus {
     pub(crate) term: Option<u64>,
     pub(crate) commit_index: Option<u64>,
     pub(crate) applied_index: Option<u64>,
+    pub(crate) cluster_version: u32,
+    /// The newest cluster version that the node supports.
+    pub(crate) newest_version: u32,
     pub(crate) log: LogStatus,
 }
 
@@ -98,10 +103,39 @@ impl Kvctl {
     /// # Errors
     /// `kvctl` cannot be started, or fails. The error includes its output.
     pub(crate) fn run(&self, arguments: &[&str]) -> Result<String> {
+        self.run_with_input(arguments, "")
+    }
+
+    /// Runs a subcommand, and compares its output with `expected`.
+    ///
+    /// # Errors
+    /// The same as for [`run`](Self::run), or the output differs.
+    pub(crate) fn expect(&self, arguments: &[&str], expected: &str) -> Result<()> {
+        let found = self.run(arguments)?;
+        ensure!(
+            found.trim_end() == expected,
+            "kvctl {}: found {found:?}, expected {expected:?}",
+            arguments.join(" ")
+        );
+        Ok(())
+    }
+
+    /// Like [`run`](Self::run), with a text as standard input.
+    ///
+    /// # Errors
+    /// The same as for [`run`](Self::run).
+    pub(crate) fn run_with_input(&self, arguments: &[&str], input: &str) -> Result<String> {
         let mut command = self.command();
-        command.args(arguments);
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command::echo(&command);
-        let output = self.output(&mut command)?;
+        let mut child =
+            command.spawn().with_context(|| format!("cannot start {}", self.program.display()))?;
+        let mut stdin = child.stdin.take().expect("standard input is a pipe");
+        let output = thread::scope(|scope| {
+            // The write fails only if kvctl ends early, and then its exit status tells why.
+            scope.spawn(move || stdin.write_all(input.as_bytes()));
+            child.wait_with_output()
+        })?;
         if !output.status.success() {
             bail!("kvctl {}: {}: {}", arguments.join(" "), output.status, output_text(&output));
         }

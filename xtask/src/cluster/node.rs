@@ -29,6 +29,9 @@ pub(crate) struct Node {
     dir: PathBuf,
     pub(crate) data_dir: PathBuf,
     pub(crate) log_file: PathBuf,
+    /// Further arguments of `kvd run`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) flags: Vec<String>,
     /// The process that was started last. `None` after xtask has stopped it.
     pub(crate) process: Option<Process>,
 }
@@ -55,6 +58,7 @@ impl Node {
             log_file: dir.join("kvd.log"),
             name,
             dir,
+            flags: Vec::new(),
             process: None,
         }
     }
@@ -82,6 +86,7 @@ impl Node {
         let mut command = Command::new(kvd);
         command.args(["run", "--name", &self.name, "--dir"]).arg(&self.data_dir);
         command.args(["--client", &self.client_address, "--peer", &self.peer_address, "--join", join]);
+        command.args(&self.flags);
         command::echo(&command);
         let output = log.try_clone().context("cannot share the log file")?;
         command.stdin(Stdio::null()).stdout(output).stderr(log).process_group(0);

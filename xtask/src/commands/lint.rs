@@ -1,10 +1,10 @@
-//! `lint`: runs rustfmt, clippy, rustdoc, a check of each cargo feature on its own, and tidy.
+//! `lint`: runs rustfmt, clippy, rustdoc, a check of each cargo feature on its own, the API check, and tidy.
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 
-use super::tidy;
+use super::{api, tidy};
 use crate::command;
 use crate::workspace::{self, Package};
 
@@ -14,6 +14,10 @@ pub(crate) fn run() -> Result<ExitCode> {
     command::run(&mut command::cargo(clippy))?;
     for package in workspace::metadata(workspace::root())?.packages {
         check_features(&package)?;
+    }
+    // The API check comes first, because cargo removes the HTML pages whenever it runs rustdoc.
+    if api::run(&api::Args::default())? != ExitCode::SUCCESS {
+        return Ok(ExitCode::FAILURE);
     }
     let mut doc = command::cargo(["doc", "--workspace", "--no-deps", "--all-features"]);
     command::run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;

@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 
 use crate::command;
-use crate::commands::{bugs, clients, package, sim};
+use crate::commands::{bugs, clients, package, sim, upgrade};
 use crate::workspace;
 
 #[derive(Debug, clap::Args)]
@@ -20,6 +20,8 @@ pub(crate) struct Args {
     packages: Vec<String>,
     #[command(flatten)]
     clients: clients::ClientArgs,
+    #[command(flatten)]
+    upgrade: upgrade::UpgradeArgs,
     /// Arguments for cargo test, for example: cargo xtask test -- --test it some_name
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -43,6 +45,9 @@ struct Count {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    if args.upgrade.upgrade {
+        return upgrade::run(&args.upgrade);
+    }
     let begin = Instant::now();
     // Build programs and tests together, with cargo's `test` profile. The tests can then start any program,
     // even one whose crate has no tests.
@@ -166,6 +171,7 @@ mod tests {
     fn the_simulation_runs_unless_other_crates_or_particular_tests_are_selected() {
         let args = |packages: &[&str], arguments: &[&str]| Args {
             clients: clients::ClientArgs::default(),
+            upgrade: upgrade::UpgradeArgs::default(),
             packages: packages.iter().map(|&package| package.to_owned()).collect(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
         };

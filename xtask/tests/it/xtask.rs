@@ -12,8 +12,12 @@ pub(crate) struct Outcome {
 
 /// Runs xtask and waits until it ends.
 pub(crate) fn xtask<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Outcome {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_xtask"));
-    let Output { status, stdout, stderr } = command.args(arguments).output().unwrap();
+    outcome(Command::new(env!("CARGO_BIN_EXE_xtask")).args(arguments))
+}
+
+/// Runs a command and waits until it ends.
+pub(crate) fn outcome(command: &mut Command) -> Outcome {
+    let Output { status, stdout, stderr } = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
     Outcome { status: status.code(), stdout: text(stdout), stderr: text(stderr) }
 }

@@ -1,0 +1,83 @@
+//! `api`: checks that the public API of the library crates still contains the API of the last release.
+//!
+//! `rustdoc` reads the crates, `exports` finds the paths of their items, and `facts` describes each item with
+//! the text of `signatures`. `listing` compares these facts with the files in `xtask/api`.
+
+mod exports;
+mod facts;
+mod listing;
+mod rustdoc;
+mod signatures;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+
+use self::listing::Listing;
+use crate::command::shown;
+use crate::workspace;
+
+const ADVICE: &str = "\
+Programs that use the last release may no longer compile.
+* If an item is gone or has changed, restore it, and give the new form a new name. A re-export or a
+  #[deprecated] wrapper in the module `compat` is enough.
+* If a type has a new field or variant, put it into a new type.
+* If a trait has a new item, give the item a default.
+Do not remove lines from xtask/api.";
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Args {
+    /// Add the new items to the listings, at a release. Never removes a line
+    #[arg(long)]
+    record: bool,
+    /// Check the workspace in this folder [default: this workspace]
+    #[arg(long, value_name = "DIR")]
+    root: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    let metadata = workspace::metadata(args.root.as_deref().unwrap_or_else(|| workspace::root()))?;
+    let folder = metadata.workspace_root.join("xtask/api");
+    let libraries = rustdoc::read(&metadata)?;
+    // A crate that has only a listing is gone. A crate without a listing is new.
+    let mut names = listed_crates(&folder)?;
+    names.extend(libraries.iter().map(|library| library.package.name.clone()));
+    let mut breaks = 0;
+    let mut listings = Vec::new();
+    for name in &names {
+        let library = libraries.iter().find(|library| library.package.name == *name);
+        let facts = library.map(|library| facts::of(library, &libraries)).unwrap_or_default();
+        let listing = Listing::load(folder.join(format!("{name}.txt")))?;
+        for what in listing.breaks(&facts) {
+            println!("{name}: {what}");
+            breaks += 1;
+        }
+        listings.push((listing, facts));
+    }
+    if breaks > 0 {
+        eprintln!("\napi: {breaks} breaking changes. {ADVICE}");
+        return Ok(ExitCode::FAILURE);
+    }
+    if args.record {
+        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+        for (listing, facts) in listings {
+            listing.record(&facts)?;
+        }
+    }
+    eprintln!("api: {} crates have everything that {} lists", names.len(), shown(&folder));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The names of the crates that have a listing.
+fn listed_crates(folder: &Path) -> Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    if folder.exists() {
+        for entry in fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
+            names.extend(entry?.file_name().to_string_lossy().strip_suffix(".txt").map(str::to_owned));
+        }
+    }
+    Ok(names)
+}

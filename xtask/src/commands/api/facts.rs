@@ -1,0 +1,242 @@
+//! Describes the public API of a crate as facts. A fact is a path, a space, and something that a user can
+//! rely on.
+//!
+//! An addition that breaks users changes a fact: `exhaustive` names all fields or variants of a type, and
+//! `requires` names the items of a trait that have no default.
+
+use std::collections::BTreeSet;
+
+use rustdoc_types::{
+    Attribute, Crate, Id, Impl, Item, ItemEnum, Struct, StructKind, Trait, Type, Variant, VariantKind,
+};
+
+use super::exports::{self, Export};
+use super::rustdoc::Library;
+use super::signatures::{Signatures, join, list, when};
+use crate::workspace::Package;
+
+/// Traits that the compiler implements, and that stable Rust cannot name.
+const UNSTABLE_TRAITS: [&str; 2] = ["StructuralPartialEq", "TrivialClone"];
+
+/// Returns the facts of a library. `all` contains the crates that it may re-export from.
+pub(super) fn of(library: &Library<'_>, all: &[Library<'_>]) -> BTreeSet<String> {
+    let mut facts = features(library.package);
+    for (path, export) in exports::of(library, all) {
+        match export {
+            Export::Own(docs, item) => {
+                Facts { docs, text: Signatures(docs), all: &mut facts }.item(&path, item)
+            }
+            Export::Foreign(name) => facts.extend([format!("{path} use {name}")]),
+        }
+    }
+    facts
+}
+
+fn features(package: &Package) -> BTreeSet<String> {
+    let names = package.features.keys().filter(|name| *name != "default");
+    let mut facts: BTreeSet<_> = names.map(|name| format!("[{name}] feature")).collect();
+    let mut defaults = vec!["default"];
+    while let Some(feature) = defaults.pop() {
+        for name in package.features.get(feature).into_iter().flatten() {
+            if package.features.contains_key(name) && facts.insert(format!("[{name}] default feature")) {
+                defaults.push(name);
+            }
+        }
+    }
+    facts
+}
+
+/// Collects the facts about items that the crate `docs` defines.
+struct Facts<'a> {
+    docs: &'a Crate,
+    text: Signatures<'a>,
+    all: &'a mut BTreeSet<String>,
+}
+
+impl<'a> Facts<'a> {
+    fn add(&mut self, path: &str, fact: &str) {
+        self.all.insert(format!("{path} {fact}"));
+    }
+
+    fn items(&self, ids: impl IntoIterator<Item = &'a Id>) -> Vec<&'a Item> {
+        ids.into_iter().filter_map(|id| self.docs.index.get(id)).collect()
+    }
+
+    fn members(&mut self, path: &str, members: &[&'a Item]) {
+        for member in members {
+            self.item(&format!("{path}::{}", name(member)), member);
+        }
+    }
+
+    fn item(&mut self, path: &str, item: &'a Item) {
+        let text = self.text;
+        let is_open = item.attrs.contains(&Attribute::NonExhaustive);
+        let fact = match &item.inner {
+            ItemEnum::Module(_) => "mod".to_owned(),
+            ItemEnum::Function(function) => text.function(function),
+            ItemEnum::StructField(type_) => format!("field {}", text.type_(type_)),
+            ItemEnum::Struct(structure) => self.structure(path, structure, is_open),
+            ItemEnum::Variant(variant) => self.variant(path, variant, is_open),
+            ItemEnum::Trait(trait_) => self.trait_(path, trait_),
+            ItemEnum::Enum(enumeration) => {
+                let variants = self.items(&enumeration.variants);
+                self.members(path, &variants);
+                self.impls(path, &enumeration.impls);
+                if !is_open {
+                    self.add(path, &format!("exhaustive {{{}}}", names(&variants)));
+                }
+                format!("enum{}", text.generics(&enumeration.generics))
+            }
+            ItemEnum::Union(union) => {
+                self.members(path, &self.items(&union.fields));
+                self.impls(path, &union.impls);
+                format!("union{}", text.generics(&union.generics))
+            }
+            ItemEnum::TypeAlias(alias) => {
+                format!("type{} = {}", text.generics(&alias.generics), text.type_(&alias.type_))
+            }
+            ItemEnum::AssocType { generics, bounds, .. } => {
+                format!("type{}{}", text.generics(generics), text.bounds(": ", bounds))
+            }
+            ItemEnum::Constant { type_, .. } | ItemEnum::AssocConst { type_, .. } => {
+                format!("const {}", text.type_(type_))
+            }
+            ItemEnum::Static(value) => {
+                format!("static {}{}", when(value.is_mutable, "mut "), text.type_(&value.type_))
+            }
+            other => format!("{:?}", other.item_kind()).to_lowercase(),
+        };
+        self.add(path, &format!("{}{fact}", when(is_open, "non_exhaustive ")));
+    }
+
+    fn structure(&mut self, path: &str, structure: &'a Struct, is_open: bool) -> String {
+        let (fields, all_public) = match &structure.kind {
+            StructKind::Unit => (Vec::new(), true),
+            StructKind::Tuple(ids) => (self.items(ids.iter().flatten()), ids.iter().all(Option::is_some)),
+            StructKind::Plain { fields, has_stripped_fields } => (self.items(fields), !has_stripped_fields),
+        };
+        if all_public && !is_open {
+            let shape = match structure.kind {
+                StructKind::Unit => "unit".to_owned(),
+                StructKind::Tuple(_) => format!("({})", names(&fields)),
+                StructKind::Plain { .. } => format!("{{{}}}", names(&fields)),
+            };
+            self.add(path, &format!("exhaustive {shape}"));
+        }
+        self.members(path, &fields);
+        self.impls(path, &structure.impls);
+        format!("struct{}", self.text.generics(&structure.generics))
+    }
+
+    /// The fields of an exhaustive variant are part of its fact, so a new field changes the fact.
+    fn variant(&mut self, path: &str, variant: &'a Variant, is_open: bool) -> String {
+        let field = |item: &Item| match &item.inner {
+            ItemEnum::StructField(type_) => self.text.type_(type_),
+            _ => String::new(),
+        };
+        let (fields, shape) = match &variant.kind {
+            VariantKind::Plain => (Vec::new(), String::new()),
+            VariantKind::Tuple(ids) => {
+                let fields = self.items(ids.iter().flatten());
+                let shape = format!("({})", join(fields.iter().map(|item| field(item)), ", "));
+                (fields, shape)
+            }
+            VariantKind::Struct { fields, .. } => {
+                let mut fields = self.items(fields);
+                fields.sort_by_key(|item| name(item));
+                let shape = join(fields.iter().map(|item| format!("{}: {}", name(item), field(item))), ", ");
+                (fields, format!(" {{{shape}}}"))
+            }
+        };
+        if is_open {
+            self.members(path, &fields);
+        }
+        let number = list(" = ", variant.discriminant.iter().map(|number| number.value.clone()), "");
+        format!("variant{}{number}", when(!is_open, &shape))
+    }
+
+    fn trait_(&mut self, path: &str, trait_: &'a Trait) -> String {
+        let mut items = self.items(&trait_.items);
+        self.members(path, &items);
+        items.retain(|item| match &item.inner {
+            ItemEnum::Function(function) => !function.has_body,
+            ItemEnum::AssocConst { value, .. } => value.is_none(),
+            _ => true,
+        });
+        self.add(path, &format!("requires {{{}}}", names(&items)));
+        if trait_.is_dyn_compatible {
+            self.add(path, "dyn-compatible");
+        }
+        // The facts of a type of this crate already contain its implementations.
+        for item in self.items(&trait_.implementations) {
+            if let ItemEnum::Impl(block) = &item.inner
+                && block.blanket_impl.is_none()
+                && !self.is_own(&block.for_)
+            {
+                self.trait_impl(path, block);
+            }
+        }
+        let (generics, bounds) =
+            (self.text.generics(&trait_.generics), self.text.bounds(": ", &trait_.bounds));
+        format!("{}trait{generics}{bounds}", when(trait_.is_unsafe, "unsafe "))
+    }
+
+    fn is_own(&self, type_: &Type) -> bool {
+        let Type::ResolvedPath(path) = type_ else { return false };
+        self.docs.paths.get(&path.id).is_some_and(|summary| summary.crate_id == 0)
+    }
+
+    fn impls(&mut self, path: &str, ids: &'a [Id]) {
+        for item in self.items(ids) {
+            let ItemEnum::Impl(block) = &item.inner else { continue };
+            if block.trait_.is_none() {
+                self.inherent_impl(path, block);
+            } else if block.blanket_impl.is_none() && !block.is_negative {
+                self.trait_impl(path, block);
+            }
+        }
+    }
+
+    /// The fact of a method contains the bounds of its block, because they restrict the callers.
+    fn inherent_impl(&mut self, path: &str, block: &'a Impl) {
+        let (generics, type_) = (&block.generics, self.text.type_(&block.for_));
+        let (parameters, conditions) =
+            (self.text.parameters(&generics.params), self.text.conditions(generics));
+        let context = format!(" in impl{parameters} {type_}{conditions}");
+        let mut members = BTreeSet::new();
+        Facts { all: &mut members, ..*self }.members(path, &self.items(&block.items));
+        self.all.extend(members.into_iter().map(|fact| fact + when(type_.contains('<'), &context)));
+    }
+
+    fn trait_impl(&mut self, path: &str, block: &'a Impl) {
+        let text = self.text;
+        let trait_ = block.trait_.as_ref().map(|trait_| text.path(trait_)).unwrap_or_default();
+        let is_minor = block.is_synthetic && trait_ != "Send" && trait_ != "Sync";
+        if is_minor || UNSTABLE_TRAITS.contains(&trait_.as_str()) {
+            return;
+        }
+        let mut types = BTreeSet::new();
+        for item in self.items(&block.items) {
+            if let ItemEnum::AssocType { type_, .. } = &item.inner {
+                types.insert(format!("{}{}", name(item), text.optional("=", type_.as_ref())));
+            }
+        }
+        let types = list("{", types.into_iter(), "}");
+        let (parameters, type_) = (text.parameters(&block.generics.params), text.type_(&block.for_));
+        let is_implied = parameters.is_empty() && path.rsplit("::").next() == Some(&type_);
+        let (target, conditions) = (format!(" for {type_}"), text.conditions(&block.generics));
+        self.add(
+            path,
+            &format!("impl{parameters} {trait_}{types}{}{conditions}", when(!is_implied, &target)),
+        );
+    }
+}
+
+fn name(item: &Item) -> &str {
+    item.name.as_deref().unwrap_or_default()
+}
+
+fn names(items: &[&Item]) -> String {
+    let sorted: BTreeSet<_> = items.iter().map(|item| name(item).to_owned()).collect();
+    join(sorted.into_iter(), ", ")
+}

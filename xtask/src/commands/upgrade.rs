@@ -1,0 +1,128 @@
+//! `test --upgrade`: upgrades a loaded cluster from the last release to this tree, node by node.
+//!
+//! `release` builds the old programs, and `nodes` runs the cluster. `data` fills it, and `writers` write during
+//! the upgrade, also through the `gateway`. `subcommands` tests `kvctl` against nodes of the other version.
+//! All files are in the folder `upgrade` of the target folder. The logs of a failed run stay there.
+
+mod data;
+mod gateway;
+mod nodes;
+mod release;
+mod subcommands;
+mod writers;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use self::data::Data;
+use self::nodes::Nodes;
+use self::writers::Writers;
+use crate::cluster::LOOK_LIMIT;
+use crate::process::POLL;
+use crate::{command, workspace};
+
+/// The client ports of the first node, and of the node that is restored from a backup.
+const BASE_PORT: u16 = 24301;
+const RESTORED_PORT: u16 = 24311;
+/// The time limit of each step that waits for the cluster.
+const LIMIT: Duration = Duration::from_mins(1);
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct UpgradeArgs {
+    /// Test a rolling upgrade from the last release instead. Needs the git history
+    #[arg(long, conflicts_with_all = ["clients", "packages", "arguments"])]
+    pub(crate) upgrade: bool,
+    /// Upgrade to the kvd and kvctl in this folder [default: build this tree]
+    #[arg(long, value_name = "DIR", requires = "upgrade")]
+    bin_dir: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &UpgradeArgs) -> Result<ExitCode> {
+    let dir = workspace::metadata(workspace::root())?.target_directory.join("upgrade");
+    let old = release::build(&dir)?;
+    let new = match &args.bin_dir {
+        Some(bin_dir) => std::path::absolute(bin_dir)?,
+        None => command::build_programs("debug")?,
+    };
+    test(&dir, &old, &new).with_context(|| format!("upgrade (logs in {})", command::shown(&dir)))?;
+    println!("the upgrade from {} passed", release::COMMIT);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// `old` and `new` are folders with `kvd` and `kvctl`.
+fn test(dir: &Path, old: &Path, new: &Path) -> Result<()> {
+    let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT)?;
+    nodes.start(old)?;
+    let data = Data::load(&nodes.kvctl(old))?;
+    let backup = dir.join("old.backup");
+    nodes.kvctl(old).run(&["snapshot", "save", &backup.to_string_lossy()])?;
+    subcommands::check(&nodes.kvctl(new), "new-to-old", dir).context("new kvctl, old nodes")?;
+
+    let writers = Writers::start(old, new, &nodes.addresses());
+    replace_nodes(&mut nodes, &writers, old, new)?;
+    let written = writers.stop()?;
+
+    until("the cluster version is the newest one", || has_newest_version(&nodes, new))?;
+    let pairs = until("all nodes have the same keys", || data::of_all_nodes(new, &nodes.addresses()))?;
+    for writes in written {
+        writes.check(&pairs)?;
+    }
+    data.check_history(&nodes.kvctl(old))?;
+    subcommands::check(&nodes.kvctl(old), "old-to-new", dir).context("old kvctl, new nodes")?;
+    // The status fails if the hashes of the nodes differ.
+    nodes.kvctl(new).run(&["status"])?;
+    data.check(&nodes.kvctl(old)).context("upgraded cluster")?;
+    drop(nodes);
+
+    let mut restored = Nodes::plan(&dir.join("restored"), 1, RESTORED_PORT)?;
+    restored.restore(new, &backup)?;
+    data.check(&restored.kvctl(old)).context("restored backup")
+}
+
+/// Replaces each node while it leads. Each mixed cluster runs with an old leader and with a new one.
+fn replace_nodes(nodes: &mut Nodes, writers: &Writers, old: &Path, new: &Path) -> Result<()> {
+    let write_under = |nodes: &Nodes, leader: usize, version: &str| {
+        let what = format!("all writers succeed at all nodes while the {version} n{} leads", leader + 1);
+        eprintln!("waiting until {what}");
+        until(&what, || {
+            nodes.move_leader(leader)?;
+            writers.succeed_everywhere()?;
+            ensure!(nodes.leads(leader)?, "another node has become the leader");
+            Ok(())
+        })
+    };
+    for position in 0..nodes.addresses().len() {
+        write_under(nodes, position, "old")?;
+        nodes.stop(position)?;
+        // The other nodes compact their logs meanwhile, so the new program needs a snapshot from one of them.
+        data::fill(&nodes.kvctl(old), &format!("without-n{}", position + 1))?;
+        nodes.start(new)?;
+        write_under(nodes, position, "new")?;
+    }
+    Ok(())
+}
+
+fn has_newest_version(nodes: &Nodes, new: &Path) -> Result<()> {
+    let status = nodes.kvctl(new).status(LOOK_LIMIT)?;
+    for address in nodes.addresses() {
+        let node = status.of(&address).filter(|node| node.reachable).context("a node does not answer")?;
+        let (found, newest) = (node.cluster_version, node.newest_version);
+        ensure!(found == newest && found > 0, "{address} has cluster version {found}, expected {newest}");
+    }
+    Ok(())
+}
+
+/// Repeats `attempt` until it succeeds. Returns its last error after [`LIMIT`].
+fn until<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let end = Instant::now() + LIMIT;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < end => thread::sleep(POLL),
+            result => return result.with_context(|| format!("waited {} s until {what}", LIMIT.as_secs())),
+        }
+    }
+}

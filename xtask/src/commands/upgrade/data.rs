@@ -1,0 +1,86 @@
+//! The data that the old cluster gets before the upgrade: keys, history, a lease, users and roles.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::cluster::Kvctl;
+
+/// The id of the lease. `kvctl` takes it in hexadecimal.
+pub(super) const LEASE: u64 = 0xa1;
+const PASSWORD: &str = "password\n";
+/// Commands whose output must stay the same.
+const QUERIES: [&str; 4] = ["get data/ --prefix", "lease keys a1", "user list", "role list"];
+
+/// Keys with their values.
+pub(super) type Pairs = BTreeMap<String, String>;
+
+/// The answers of the old cluster.
+pub(super) struct Data {
+    answers: Vec<String>,
+    /// The revision of the first value of `data/history`.
+    revision: String,
+}
+
+impl Data {
+    pub(super) fn load(kvctl: &Kvctl) -> Result<Self> {
+        fill(kvctl, "data")?;
+        kvctl.run(&["put", "data/history", "first"])?;
+        let first: Value = serde_json::from_str(&kvctl.run(&["get", "data/history", "-o", "json"])?)?;
+        let script = "put data/history second\ndel data/7\nlease grant --id a1 1h\n\
+                      put data/leased yes --lease a1\nrole add reader\nrole allow reader read data/ --prefix\n";
+        kvctl.run_with_input(&["shell"], script)?;
+        kvctl.run_with_input(&["user", "add", "root", "--role", "root", "--timeout", "1m"], PASSWORD)?;
+        kvctl.run_with_input(&["user", "add", "alice", "--role", "reader", "--timeout", "1m"], PASSWORD)?;
+        Ok(Self { answers: answers(kvctl)?, revision: first["mod_revision"].to_string() })
+    }
+
+    /// A restored backup has no readable history, so this check is separate.
+    pub(super) fn check_history(&self, kvctl: &Kvctl) -> Result<()> {
+        kvctl.expect(&["get", "data/history", "--rev", &self.revision], "first")
+    }
+
+    /// Compares the answers with those of the old cluster.
+    ///
+    /// The test does not log in, because an unoptimised node hashes a password too slowly for the time limits.
+    pub(super) fn check(&self, kvctl: &Kvctl) -> Result<()> {
+        for ((query, old), new) in QUERIES.iter().zip(&self.answers).zip(answers(kvctl)?) {
+            ensure!(new == *old, "kvctl {query}: found\n{new}\nexpected\n{old}");
+        }
+        Ok(())
+    }
+}
+
+/// Writes enough entries for several segments and snapshots.
+pub(super) fn fill(kvctl: &Kvctl, prefix: &str) -> Result<()> {
+    let script: String =
+        (0..200).map(|number| format!("append {prefix}/{number} {number:01000}\n")).collect();
+    kvctl.run_with_input(&["shell", "--timeout", "30s"], &script).map(drop)
+}
+
+/// Reads the keys that each node has itself. Fails if the nodes differ.
+pub(super) fn of_all_nodes(bin_dir: &Path, addresses: &[String]) -> Result<Pairs> {
+    #[derive(Deserialize)]
+    struct Pair {
+        key: String,
+        value: String,
+    }
+    let export = |address: &String| {
+        let kvctl = Kvctl::new(bin_dir.join("kvctl"), address.clone());
+        kvctl.run(&["export", "--endpoints-only", "--consistency", "serializable"])
+    };
+    let first = export(&addresses[0])?;
+    for address in &addresses[1..] {
+        ensure!(export(address)? == first, "{address} and {} have different keys", addresses[0]);
+    }
+    let pairs = first.lines().map(|line| serde_json::from_str(line).map(|Pair { key, value }| (key, value)));
+    pairs.collect::<Result<_, _>>().context("output of kvctl export")
+}
+
+fn answers(kvctl: &Kvctl) -> Result<Vec<String>> {
+    let answer = |query: &&str| kvctl.run(&query.split(' ').chain(["-o", "json"]).collect::<Vec<_>>());
+    QUERIES.iter().map(answer).collect()
+}

@@ -1,0 +1,60 @@
+//! Runs the main subcommands of one `kvctl`, and checks their results.
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+
+use super::until;
+use crate::cluster::Kvctl;
+
+/// `key` must not exist yet. Temporary files go to `dir`.
+pub(super) fn check(kvctl: &Kvctl, key: &str, dir: &Path) -> Result<()> {
+    kvctl.run(&["put", key, "one"])?;
+    kvctl.expect(&["get", key], "one")?;
+    kvctl.run(&["txn", "--if", &format!("absent {key}/txn"), "--then", &format!("put {key} two")])?;
+    kvctl.expect(&["get", key], "two")?;
+    watch(kvctl, key, &dir.join("watch.out"))?;
+
+    let lease = kvctl.run(&["lease", "grant", "10m"])?;
+    let lease = lease.trim();
+    kvctl.run(&["put", key, "leased", "--lease", lease])?;
+    kvctl.run(&["lease", "renew", lease])?;
+    kvctl.expect(&["lease", "keys", lease], key)?;
+    kvctl.run(&["lease", "revoke", lease])?;
+    kvctl.run(&["put", key, "again", "--if-absent"])?;
+
+    kvctl.expect(&["lock", &format!("{key}/lock"), "--wait", "30s", "--", "echo", "held"], "held")?;
+    for arguments in [&["status"][..], &["member", "list"]] {
+        let output = kvctl.run(arguments)?;
+        let is_complete = ["n1", "n2", "n3"].iter().all(|name| output.contains(name));
+        ensure!(is_complete, "kvctl {}: expected three nodes, found\n{output}", arguments.join(" "));
+    }
+    let backup = dir.join(format!("{key}.backup"));
+    kvctl.run(&["snapshot", "save", &backup.to_string_lossy()])?;
+    ensure!(fs::metadata(&backup)?.len() > 0, "{} is empty", backup.display());
+    Ok(())
+}
+
+/// A watch must report the earlier changes of the key, and then a new one.
+fn watch(kvctl: &Kvctl, key: &str, output: &Path) -> Result<()> {
+    let current: serde_json::Value = serde_json::from_str(&kvctl.run(&["get", key, "-o", "json"])?)?;
+    let mut command = kvctl.command();
+    command.args(["watch", key, "--rev", &current["create_revision"].to_string()]).stdin(Stdio::null());
+    let mut child = command.stdout(fs::File::create(output)?).spawn().context("cannot start kvctl watch")?;
+    let reports = |values: &[&str]| {
+        let expected: String = values.iter().map(|value| format!("put\t{key}\t{value}\n")).collect();
+        until("the watch reports all changes", || {
+            let found = fs::read_to_string(output)?;
+            ensure!(found == expected, "found {found:?}, expected {expected:?}");
+            Ok(())
+        })
+    };
+    let result = reports(&["one", "two"])
+        .and_then(|()| kvctl.run(&["put", key, "three"]))
+        .and_then(|_| reports(&["one", "two", "three"]));
+    child.kill()?;
+    child.wait()?;
+    result
+}

@@ -1,0 +1,178 @@
+//! Clients that write during the whole upgrade, and remember which writes the cluster has acknowledged.
+//!
+//! Each writer sends to one node after the other. So followers forward most of the writes to the leader.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread::{self, JoinHandle};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::data::{LEASE, Pairs};
+use super::{gateway, until};
+use crate::cluster::Kvctl;
+use crate::process::POLL;
+
+/// The exit codes of `kvctl` for a write that was not applied, and for an unknown outcome.
+const UNAVAILABLE: i32 = 5;
+const UNKNOWN: i32 = 6;
+
+/// The running writers. Dropping them stops their threads.
+pub(super) struct Writers {
+    stopped: Arc<AtomicBool>,
+    writes: Vec<Arc<Mutex<Writes>>>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+enum Client {
+    /// Puts keys and increments a counter with this program.
+    Kvctl(PathBuf),
+    /// Puts keys and renews a lease.
+    Gateway,
+}
+
+/// The results of one writer.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Writes {
+    /// The key of the counter, and the prefix of the other keys.
+    name: &'static str,
+    /// The acknowledged puts. Each value equals its key.
+    keys: Vec<String>,
+    increments: u64,
+    unknown_increments: u64,
+    /// For each node, the number of rounds in which all calls have succeeded.
+    rounds: Vec<u64>,
+    last_error: String,
+    /// An error that a restart or an election does not explain.
+    unexpected: Option<String>,
+}
+
+impl Writers {
+    pub(super) fn start(old: &Path, new: &Path, addresses: &[String]) -> Self {
+        let mut writers = Self { stopped: Arc::default(), writes: Vec::new(), threads: Vec::new() };
+        let kvctl = |bin_dir: &Path| Client::Kvctl(bin_dir.join("kvctl"));
+        for (name, client) in
+            [("old-kvctl", kvctl(old)), ("new-kvctl", kvctl(new)), ("gateway", Client::Gateway)]
+        {
+            let writes = Writes { name, rounds: vec![0; addresses.len()], ..Writes::default() };
+            let writes = Arc::new(Mutex::new(writes));
+            writers.writes.push(Arc::clone(&writes));
+            let (stopped, addresses) = (Arc::clone(&writers.stopped), addresses.to_vec());
+            writers.threads.push(thread::spawn(move || {
+                for round in (0..).take_while(|_| !stopped.load(Ordering::Relaxed)) {
+                    let node = round % addresses.len();
+                    match client.write(&addresses[node], &format!("{name}/{round}"), &writes) {
+                        Ok(()) => lock(&writes).rounds[node] += 1,
+                        Err(error) => lock(&writes).last_error = format!("{}: {error:#}", addresses[node]),
+                    }
+                    thread::sleep(POLL);
+                }
+            }));
+        }
+        writers
+    }
+
+    /// Waits until each writer has begun and completed a round at each node.
+    pub(super) fn succeed_everywhere(&self) -> Result<()> {
+        let before: Vec<_> = self.writes.iter().map(|writes| lock(writes).rounds.clone()).collect();
+        for (writes, before) in self.writes.iter().zip(before) {
+            until("a writer succeeds at all nodes", || {
+                let writes = lock(writes);
+                // The first round may have begun before this call.
+                let is_done = writes.rounds.iter().zip(&before).all(|(now, before)| *now >= before + 2);
+                ensure!(is_done, "last error of {}: {}", writes.name, writes.last_error);
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn stop(self) -> Result<Vec<Writes>> {
+        let all = self.writes.clone();
+        drop(self);
+        let all: Vec<_> = all.iter().map(|writes| lock(writes).clone()).collect();
+        if let Some(error) = all.iter().find_map(|writes| writes.unexpected.as_ref()) {
+            bail!("a writer got an unexpected error: {error}");
+        }
+        Ok(all)
+    }
+}
+
+impl Drop for Writers {
+    fn drop(&mut self) {
+        self.stopped.store(true, Ordering::Relaxed);
+        for thread in self.threads.drain(..) {
+            thread.join().expect("a writer does not panic");
+        }
+    }
+}
+
+impl Client {
+    /// Runs one round at one node.
+    fn write(&self, address: &str, key: &str, writes: &Mutex<Writes>) -> Result<()> {
+        let Self::Kvctl(program) = self else {
+            gateway::put(address, key, key)?;
+            lock(writes).keys.push(key.to_owned());
+            return gateway::keep_alive(address, LEASE);
+        };
+        let run = |arguments: &[&str]| {
+            let mut command = Kvctl::new(program.clone(), address.to_owned()).command();
+            let output = command.arg("--endpoints-only").args(arguments).output()?;
+            let error = format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+            match output.status.code() {
+                Some(0) => return Ok(()),
+                Some(UNAVAILABLE) => {}
+                Some(UNKNOWN) => lock(writes).unknown_increments += u64::from(arguments[0] == "incr"),
+                _ => lock(writes).unexpected = Some(error.clone()),
+            }
+            bail!(error)
+        };
+        run(&["put", key, key])?;
+        lock(writes).keys.push(key.to_owned());
+        let counter = lock(writes).name;
+        run(&["incr", counter])?;
+        lock(writes).increments += 1;
+        Ok(())
+    }
+}
+
+impl Writes {
+    /// Checks that the cluster has every acknowledged put, and has applied each increment once.
+    pub(super) fn check(&self, pairs: &Pairs) -> Result<()> {
+        let Self { name, keys, increments, unknown_increments, .. } = self;
+        if let Some(key) = keys.iter().find(|&key| pairs.get(key) != Some(key)) {
+            bail!("the acknowledged put of {key} is lost: found {:?}", pairs.get(key));
+        }
+        let counter = pairs.get(*name).map_or(Ok(0), |value| value.parse()).context("counter")?;
+        let expected = *increments..=increments + unknown_increments;
+        ensure!(expected.contains(&counter), "the counter {name} is {counter}, expected {expected:?}");
+        eprintln!(
+            "{name}: {} puts and {increments} increments were acknowledged, and none is lost",
+            keys.len()
+        );
+        Ok(())
+    }
+}
+
+fn lock(writes: &Mutex<Writes>) -> MutexGuard<'_, Writes> {
+    writes.lock().expect("a writer does not panic")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_put_and_a_lost_or_repeated_increment_are_noticed() {
+        let keys = vec!["w/0".to_owned()];
+        let writes = Writes { name: "w", keys, increments: 2, unknown_increments: 1, ..Writes::default() };
+        let passes = |value: &str, counter: &str| {
+            let pairs =
+                [("w/0", value), ("w", counter)].map(|(key, value)| (key.to_owned(), value.to_owned()));
+            writes.check(&pairs.into()).is_ok()
+        };
+        assert_eq!(["1", "2", "3", "4"].map(|counter| passes("w/0", counter)), [false, true, true, false]);
+        assert!(!passes("other", "2"));
+    }
+}
