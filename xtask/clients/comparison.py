@@ -1,10 +1,12 @@
 """Sends the same random requests to etcd and to kvd, and compares the responses.
 
 A round starts with an empty store. Its seed determines all of its requests, so that `--seed SEED
---seconds 0` repeats the round.
+--seconds 0` repeats the round. The requests go as JSON to all nodes of kvd, or with `--grpc` over
+gRPC to its followers.
 """
 
 import argparse
+import importlib
 import json
 import random
 import sys
@@ -12,7 +14,7 @@ import time
 
 import nodes
 from etcd_cluster import Etcd
-from etcd_json import Server, Watch, encode, until
+from etcd_json import encode, until
 from random_requests import Requests
 
 # The number of steps in a round. A step is one call or one watch.
@@ -65,9 +67,10 @@ def deletes_in_nested(request):
 class Comparison:
     """Two servers whose stores have the same content and revision."""
 
-    def __init__(self, etcd, kvd, seed):
+    def __init__(self, etcd, kvd, seed, protocol):
+        self.protocol = protocol
         self.random = random.Random(seed)
-        self.etcd, self.nodes = Server(etcd), [Server(node) for node in kvd]
+        self.etcd, self.nodes = protocol.Server(etcd), [protocol.Server(node) for node in kvd]
         self.requests = Requests(self.random)
         self.empty()
 
@@ -115,7 +118,7 @@ class Comparison:
         """Watches keys while they change, and compares the events."""
         request = self.requests.watch()
         addresses = [self.etcd.address, self.random.choice(self.nodes).address]
-        watches = [Watch(address, [{"create_request": request}]) for address in addresses]
+        watches = [self.protocol.Watch(address, [{"create_request": request}]) for address in addresses]
         created = [comparable("watch", watch.next()) for watch in watches]
         self.compare("watch", request, *created)
         for _ in range(self.random.randint(0, 5)):
@@ -136,18 +139,18 @@ class Comparison:
         """Returns all events through the current revision, or the reason why the watch has ended.
 
         Unlike etcd (see docs/etcd.md), kvd returns the events of a revision in the order of their keys,
-        and cannot start a watch at the compacted revision, but only after it.
+        and includes `prev_kv` in the events of the compacted revision.
         """
         events = []
         while not events or int(events[-1]["kv"]["mod_revision"]) < self.requests.revision:
             message = comparable("watch", watch.next())
             if "canceled" in message:
                 message.pop("header", None)
-                if "compact_revision" in message:
-                    oldest = int(message["compact_revision"])
-                    message["compact_revision"] = oldest - (watch.address != self.etcd.address)
                 return [*events, message]
             events += message.get("events", [])
+        for event in events:
+            if int(event["kv"]["mod_revision"]) == self.requests.compacted:
+                event.pop("prev_kv", None)
         return sorted(events, key=lambda event: (int(event["kv"]["mod_revision"]), event["kv"]["key"]))
 
     def progress(self):
@@ -155,7 +158,7 @@ class Comparison:
         requests = [{"create_request": {"key": self.requests.key()}}, {"progress_request": {}}]
         results = []
         for server in (self.etcd, self.random.choice(self.nodes)):
-            watch = Watch(server.address, requests)
+            watch = self.protocol.Watch(server.address, requests)
             messages = [comparable("watch", watch.next()) for _ in requests]
             results.append(sorted(messages, key=json.dumps))
             watch.close()
@@ -174,13 +177,21 @@ class Comparison:
                 self.call(*self.requests.call())
 
 
-def run_rounds(etcd, seed, seconds):
+def followers():
+    """The addresses of the nodes of kvd that do not lead now."""
+    leader = nodes.leader()
+    return [address for index, address in enumerate(nodes.ADDRESSES) if index != leader]
+
+
+def run_rounds(etcd, seed, seconds, grpc):
     """Runs rounds until the time is over. Returns the number of complete rounds and of differences."""
+    # Only gRPC needs libraries that Python does not include.
+    protocol = importlib.import_module("etcd_grpc" if grpc else "etcd_json")
     end = time.monotonic() + seconds
     complete = differences = 0
     while True:
         try:
-            Comparison(etcd, nodes.ADDRESSES, seed).run()
+            Comparison(etcd, followers() if grpc else nodes.ADDRESSES, seed, protocol).run()
             complete += 1
         except Difference as difference:
             print(f"seed {seed}: {difference}", flush=True)
@@ -199,9 +210,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--seconds", type=int, default=30)
+    parser.add_argument("--grpc", action="store_true")
     arguments = parser.parse_args()
     with Etcd(1) as etcd:
-        complete, differences = run_rounds(etcd.addresses[0], arguments.seed, arguments.seconds)
+        complete, differences = run_rounds(etcd.addresses[0], arguments.seed, arguments.seconds, arguments.grpc)
     print(f"{complete} rounds of {STEPS} steps from seed {arguments.seed} on, {differences} differences")
     sys.exit(0 if complete and not differences else 1)
 

@@ -38,6 +38,12 @@ python() {
     "$1/bin/pip" install --quiet --requirement "$here/requirements.txt"
 }
 
+# The comparison over gRPC needs grpcio, and the Protobuf compiler that grpcio-tools contains.
+grpc() {
+    python3 -m venv "$1"
+    "$1/bin/pip" install --quiet --no-compile grpcio-tools==1.86.0
+}
+
 kubernetes() {
     micromamba create --yes --quiet --prefix "$PWD/$1" --channel conda-forge kubernetes-server kubernetes-client
 }
@@ -57,6 +63,7 @@ postgresql() {
 provide etcd-3.4 etcd_3_4
 provide etcd-3.5 etcd_3_5
 provide python python
+provide grpc grpc
 provide postgresql postgresql
 provide kubernetes kubernetes
 provide rust rust

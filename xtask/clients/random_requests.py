@@ -144,9 +144,7 @@ class Requests:
 
     def watch(self):
         def start():
-            revision = min(self.past(), self.revision + 2)
-            # Unlike etcd, kvd cannot start a watch at exactly the compacted revision (docs/etcd.md).
-            return revision + 1 if revision == self.compacted else revision
+            return min(self.past(), self.revision + 2)
 
         request = {
             **self.keys(),

@@ -29,7 +29,7 @@ pub(crate) struct ClientArgs {
     /// Test kvd with real clients of etcd instead, or only with the named ones
     #[arg(long, value_name = "NAME,…", num_args = 0.., require_equals = true, value_delimiter = ',')]
     clients: Option<Vec<String>>,
-    /// Duration of the comparison of kvd with etcd
+    /// Duration of the comparison of kvd with etcd over JSON; the one over gRPC takes half as long
     #[arg(long, default_value_t = 30, requires = "clients")]
     seconds: u64,
     /// First seed of the comparison, to repeat it [default: a random number]
@@ -46,7 +46,7 @@ struct Client {
     needs: &'static [&'static str],
 }
 
-const CLIENTS: [Client; 8] = [
+const CLIENTS: [Client; 9] = [
     Client { name: "etcdctl-3.4", program: "etcdctl.py", needs: &["etcd-3.4", "etcd-3.5"] },
     Client { name: "etcdctl-3.5", program: "etcdctl.py", needs: &["etcd-3.5"] },
     Client { name: "python-etcd3", program: "python_etcd3.py", needs: &["python"] },
@@ -55,6 +55,7 @@ const CLIENTS: [Client; 8] = [
     Client { name: "patroni", program: "patroni.py", needs: &["python", "postgresql"] },
     Client { name: "kubernetes", program: "kubernetes.py", needs: &["kubernetes"] },
     Client { name: "comparison", program: "comparison.py", needs: &["etcd-3.5"] },
+    Client { name: "comparison-grpc", program: "comparison.py", needs: &["etcd-3.5", "grpc"] },
 ];
 
 impl ClientArgs {
@@ -79,11 +80,17 @@ impl ClientArgs {
 
     /// The arguments of the script for the client.
     fn options(&self, client: &Client) -> Vec<String> {
-        if client.name != "comparison" {
-            return Vec::new();
-        }
+        let options = match client.name {
+            "comparison" => vec![format!("--seconds={}", self.seconds)],
+            "comparison-grpc" => vec![format!("--seconds={}", self.grpc_seconds()), "--grpc".to_owned()],
+            _ => return Vec::new(),
+        };
         let seed = self.seed.iter().map(|seed| format!("--seed={seed}"));
-        seed.chain([format!("--seconds={}", self.seconds)]).collect()
+        seed.chain(options).collect()
+    }
+
+    const fn grpc_seconds(&self) -> u64 {
+        self.seconds / 2
     }
 }
 
@@ -113,7 +120,7 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     xtask(&program, &cluster, &["cluster-up", "--base-port", BASE_PORT, "--bin-dir", &bin_dir])?;
     let endpoints = Cluster::load(&cluster)?.context("the cluster has no state file")?.endpoints();
     let workshop = Workshop { dir, xtask: program, cluster, endpoints };
-    let end = Instant::now() + LIMIT + Duration::from_secs(args.seconds);
+    let end = Instant::now() + LIMIT + Duration::from_secs(args.seconds + args.grpc_seconds());
     let (mut failed, mut skipped) = (Vec::new(), Vec::new());
     for client in selected {
         if !workshop.has_installed(client) {
@@ -172,14 +179,15 @@ impl Workshop {
         let own = client.needs.iter().map(|folder| self.dir.join(folder).join("bin"));
         let others = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths(own.chain(env::split_paths(&others))).context("PATH")?;
+        // The generated code in the library etcd3 works only with the slow pure-Python Protobuf runtime.
+        let protobuf = if client.needs.contains(&"python") { "python" } else { "upb" };
         Ok([
             ("PATH", path),
             ("KV_ENDPOINTS", self.endpoints.clone().into()),
             ("KV_CLUSTER", self.cluster.clone().into()),
             ("XTASK", self.xtask.clone().into()),
             ("PYTHONDONTWRITEBYTECODE", "1".into()),
-            // The generated code in the library etcd3 works only with the pure-Python Protobuf runtime.
-            ("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", "python".into()),
+            ("PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION", protobuf.into()),
         ])
     }
 }
