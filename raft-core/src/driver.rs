@@ -30,11 +30,12 @@ use crate::raft::input::{Input, Ticket};
 use crate::raft::message::ReadProof;
 use crate::snapshot::SnapshotMeta;
 use crate::state_machine::StateMachine;
-use crate::storage::{LogEvent, LogStore, Recovered, SnapshotEvent, SnapshotStore, StoreError};
+use crate::storage::{LogEvent, LogStore, Recovered, Sink, SnapshotEvent, SnapshotStore, StoreError};
 use crate::time::Time;
 use crate::transport::{Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId};
 use applier::Applier;
+use performing::Unclaimed;
 use performing::{answer, refused};
 use proposals::Proposals;
 use schedule::Schedule;
@@ -195,6 +196,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     /// Reads that have a read index and wait until the entry at that index is applied, sorted by the index.
     reads: VecDeque<(LogIndex, Ticket)>,
     outcomes: Vec<Outcome<M::Reply>>,
+    unclaimed: Option<Unclaimed<M::Reply>>,
     effects: Vec<Effect>,
     batch_bytes: usize,
     max_entry_bytes: usize,
@@ -265,6 +267,7 @@ where
             tickets: Vec::new(),
             reads: VecDeque::new(),
             outcomes: Vec::new(),
+            unclaimed: None,
             effects: Vec::new(),
             batch_bytes,
             max_entry_bytes,
@@ -301,7 +304,13 @@ where
             Event::StateJobDone(done) => match self.applier.finished(done) {
                 Ok(None) => {}
                 Ok(Some((entry, mut replies))) => {
-                    answer(&mut self.proposals, &mut self.outcomes, &entry, &mut replies);
+                    answer(
+                        &mut self.proposals,
+                        &mut self.outcomes,
+                        self.unclaimed.as_ref(),
+                        &entry,
+                        &mut replies,
+                    );
                     self.raft.step(now, Input::Applied(self.applier.applied().index));
                 }
                 Err(halt) => drop(self.halt.get_or_insert(halt)),
@@ -464,6 +473,11 @@ where
     /// Appends all outcomes since the last call to `outcomes`, in the order in which they occurred.
     pub fn drain_outcomes(&mut self, outcomes: &mut Vec<Outcome<M::Reply>>) {
         outcomes.append(&mut self.outcomes);
+    }
+
+    /// Passes the reply to each applied entry that is no proposal of this node to `sink`, instead of dropping it.
+    pub fn report_unclaimed(&mut self, sink: Sink<Applied<M::Reply>>) {
+        self.unclaimed = Some(Unclaimed(sink));
     }
 
     /// Returns a job for a background thread, if there is one. The caller runs this job, and passes the

@@ -30,7 +30,7 @@ pub use handle::{Command, Consistency, NodeHandle, NodeStatus, Observation, Tran
 pub use metrics::Metrics;
 pub use submitted::Submitted;
 
-use crate::driver::{Driver, Parts};
+use crate::driver::{Applied, Driver, Parts};
 use crate::error::{Halt, StartError};
 use crate::state_machine::StateMachine;
 use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
@@ -105,8 +105,45 @@ where
     S: SnapshotStore + Send + 'static,
     M: StateMachine,
 {
-    let clock = Clock::new();
-    let driver = Driver::new(clock.now(), parts)?;
-    let (event_loop, handle) = EventLoop::new(driver, clock, mpsc::channel(REQUEST_QUEUE), events);
+    start_with(parts, ExtraParts::default(), events)
+}
+
+/// Further parts of a node. Unlike [`Parts`], this type can get new fields: start with the default, and set the
+/// fields that you need.
+#[non_exhaustive]
+pub struct ExtraParts<M: StateMachine> {
+    /// The clock of the node.
+    pub clock: Clock,
+    /// Gets the reply to each applied entry for which no caller of this node waits. The node calls it before
+    /// [`NodeHandle::wait_applied`] returns for the entry. It must be fast, because the node's task waits for it.
+    pub unclaimed: Option<Sink<Applied<M::Reply>>>,
+}
+
+impl<M: StateMachine> Default for ExtraParts<M> {
+    fn default() -> Self {
+        Self { clock: Clock::new(), unclaimed: None }
+    }
+}
+
+/// Like [`start`], with further parts.
+///
+/// # Errors
+/// The errors of [`start`].
+///
+/// # Panics
+/// Panics if the caller is not in a tokio runtime.
+pub fn start_with<L, T, S, M>(
+    parts: Parts<L, T, S, M>,
+    extra: ExtraParts<M>,
+    events: Events,
+) -> Result<(NodeHandle<M>, NodeTask), StartError>
+where
+    L: LogStore + Send + 'static,
+    T: Transport + Send + 'static,
+    S: SnapshotStore + Send + 'static,
+    M: StateMachine,
+{
+    let driver = Driver::new(extra.clock.now(), parts)?;
+    let (event_loop, handle) = EventLoop::new(driver, extra, mpsc::channel(REQUEST_QUEUE), events);
     Ok((handle, tokio::spawn(event_loop.run())))
 }

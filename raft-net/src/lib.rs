@@ -18,6 +18,7 @@
 //!   connection breaks, the node reconnects after a random pause, and resolves the peer's name again.
 //! * Before delivering a message, the receiver checks the structure of its entries, and the checksums of
 //!   payloads and snapshot chunks.
+//! * An application can open its own byte streams to other nodes, over the same port (`open_stream`).
 //! * Snapshots are sent in chunks on a connection of their own. The sender sends only as many chunks as the
 //!   receiver has allowed. A transfer has no total time limit, but it fails if it makes no progress.
 
@@ -35,7 +36,7 @@ mod transport;
 #[cfg(feature = "transport")]
 pub use transport::{
     BackoffBounds, ConnectionError, ExtraOptions, Greeting, LaneBounds, Local, NetTransport, Options,
-    Statistics, codec, greet, handshake,
+    PeerStream, Statistics, codec, greet, handshake, open_stream,
 };
 
 #[cfg(feature = "transport")]

@@ -13,7 +13,7 @@ use crate::raft::input::{Input, Ticket};
 use crate::raft::message::Message;
 use crate::snapshot::{SnapshotInfo, SnapshotOffer};
 use crate::state_machine::StateMachine;
-use crate::storage::{LogEvent, LogStore, SnapshotEvent, SnapshotStore};
+use crate::storage::{LogEvent, LogStore, Sink, SnapshotEvent, SnapshotStore};
 use crate::time::Time;
 use crate::transport::{Transport, TransportEvent};
 use crate::types::{EntryId, LogIndex, NodeId, Term};
@@ -238,7 +238,8 @@ where
         let covered = self.raft.snapshot().last.index;
         applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
         applier.schedule.log_has_written(self.log.written_bytes(), self.raft.last_entry().index);
-        let applied = applier.run(|blocks, replies| answer(proposals, outcomes, blocks, replies));
+        let unclaimed = self.unclaimed.as_ref();
+        let applied = applier.run(|blocks, replies| answer(proposals, outcomes, unclaimed, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
         if let Some((at, view)) = self.applier.freeze_if_due() {
             self.turns.wait(now, self.raft.id(), (self.raft.snapshot_meta(at), view));
@@ -315,6 +316,15 @@ where
     }
 }
 
+/// Gets the replies that belong to no proposal of this node.
+pub(super) struct Unclaimed<R>(pub(super) Sink<Applied<R>>);
+
+impl<R> std::fmt::Debug for Unclaimed<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Unclaimed")
+    }
+}
+
 pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R> {
     Outcome::Proposal { ticket, result: Err(error) }
 }
@@ -323,19 +333,26 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
 pub(super) fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
+    unclaimed: Option<&Unclaimed<R>>,
     blocks: &[Block],
     replies: &mut Vec<R>,
 ) {
-    if proposals.is_empty() {
+    if proposals.is_empty() && unclaimed.is_none() {
         return replies.clear();
     }
     for (entry, reply) in blocks.iter().flat_map(Block::entries).zip(replies.drain(..)) {
-        decide(proposals, outcomes, entry.id, reply);
+        decide(proposals, outcomes, unclaimed, entry.id, reply);
     }
 }
 
 /// Answers the proposal of the applied entry `id` with `reply`. Fails the proposals that `id` has superseded.
-fn decide<R>(proposals: &mut super::Proposals, outcomes: &mut Vec<Outcome<R>>, id: EntryId, reply: R) {
+fn decide<R>(
+    proposals: &mut super::Proposals,
+    outcomes: &mut Vec<Outcome<R>>,
+    unclaimed: Option<&Unclaimed<R>>,
+    id: EntryId,
+    reply: R,
+) {
     let mut reply = Some(reply);
     while let Some(decision) = proposals.decided_by(id) {
         match decision {
@@ -348,5 +365,8 @@ fn decide<R>(proposals: &mut super::Proposals, outcomes: &mut Vec<Outcome<R>>, i
                 outcomes.push(refused(ticket, ProposeError::NotApplied { id }))
             }
         }
+    }
+    if let Some((Unclaimed(sink), reply)) = unclaimed.zip(reply) {
+        sink(Applied { id, reply });
     }
 }

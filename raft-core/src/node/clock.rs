@@ -3,24 +3,38 @@
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
 
 use crate::time::Time;
 
 /// The clock `CLOCK_BOOTTIME`. This clock keeps running while the machine is suspended, so a lease expires on
 /// time even across a suspension.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Clock(());
+pub struct Clock {
+    /// If set, the clock counts the time of the tokio runtime since this instant instead.
+    runtime_since: Option<Instant>,
+}
 
 impl Clock {
     /// Creates the clock.
     #[must_use]
     pub const fn new() -> Self {
-        Self(())
+        Self { runtime_since: None }
+    }
+
+    /// Creates a clock that follows the time of the tokio runtime, which a simulation can pause and advance. Do
+    /// not use it with real time and leases, because it stands still while the machine is suspended.
+    #[must_use]
+    pub fn of_runtime() -> Self {
+        Self { runtime_since: Some(Instant::now()) }
     }
 
     /// Returns the current time.
     #[must_use]
     pub fn now(self) -> Time {
+        if let Some(since) = self.runtime_since {
+            return Time::ZERO + since.elapsed();
+        }
         let now = clock_gettime(ClockId::Boottime);
         let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
         let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);

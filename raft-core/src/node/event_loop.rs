@@ -14,7 +14,7 @@ use super::handle::{
     Consistency, NodeHandle, NodeStatus, Observation, ProposalDone, ReadDone, Request, answer, refuse,
 };
 use super::metrics::{Metrics, Positions, Stopwatch};
-use super::{Clock, Events};
+use super::{Clock, Events, ExtraParts};
 use crate::driver::{Driver, Event, Outcome, StateJob, StateJobDone};
 use crate::error::{Halt, ProposeError, ReadError, TransferError};
 use crate::raft::RoleName;
@@ -66,8 +66,8 @@ where
     M: StateMachine,
 {
     pub(super) fn new(
-        driver: Driver<L, T, S, M>,
-        clock: Clock,
+        mut driver: Driver<L, T, S, M>,
+        ExtraParts { clock, unclaimed }: ExtraParts<M>,
         (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
     ) -> (Self, NodeHandle<M>) {
@@ -76,6 +76,9 @@ where
         // At most one background job uses the state machine at a time, so this channel needs only one slot.
         let (restored_sender, restored) = mpsc::channel(1);
         let metrics = Arc::<Metrics>::default();
+        if let Some(sink) = unclaimed {
+            driver.report_unclaimed(sink);
+        }
         let event_loop = Self {
             driver,
             clock,
@@ -94,7 +97,7 @@ where
             stopwatch: Stopwatch::default(),
             metrics: Arc::clone(&metrics),
         };
-        (event_loop, NodeHandle::new(sender, observations, applies, metrics))
+        (event_loop, NodeHandle::new(sender, observations, applies, metrics, clock))
     }
 
     pub(super) async fn run(mut self) -> Result<(), Halt> {

@@ -144,6 +144,7 @@ pub struct NodeHandle<M: StateMachine> {
     observed: watch::Receiver<Observation>,
     applied: watch::Receiver<LogIndex>,
     metrics: Arc<Metrics>,
+    clock: Clock,
 }
 
 impl<M: StateMachine> Clone for NodeHandle<M> {
@@ -153,6 +154,7 @@ impl<M: StateMachine> Clone for NodeHandle<M> {
             observed: self.observed.clone(),
             applied: self.applied.clone(),
             metrics: Arc::clone(&self.metrics),
+            clock: self.clock,
         }
     }
 }
@@ -169,8 +171,9 @@ impl<M: StateMachine> NodeHandle<M> {
         observed: watch::Receiver<Observation>,
         applied: watch::Receiver<LogIndex>,
         metrics: Arc<Metrics>,
+        clock: Clock,
     ) -> Self {
-        Self { requests, observed, applied, metrics }
+        Self { requests, observed, applied, metrics, clock }
     }
 
     /// Creates a cluster with this configuration, which must contain this node as a voter. Call this method
@@ -280,7 +283,7 @@ impl<M: StateMachine> NodeHandle<M> {
         command: Command,
         done: impl FnOnce(Result<Applied<M::Reply>, ProposeError>) + Send + 'static,
     ) -> Submitted {
-        self.send(Request::Propose(Clock::new().now(), command, Box::new(done)))
+        self.send(Request::Propose(self.clock.now(), command, Box::new(done)))
     }
 
     fn send(&self, request: Request<M>) -> Submitted {

@@ -41,6 +41,13 @@ impl FramedStream {
         }
     }
 
+    /// Returns the byte stream after a handshake. Fails if the peer has already sent further bytes.
+    pub(crate) fn into_stream(self) -> Result<BoxStream, ConnectionError> {
+        let early =
+            ConnectionError::Unexpected { found: "byte", expected: "none before the end of the handshake" };
+        self.inbox.is_empty().then_some(self.stream).ok_or(early)
+    }
+
     /// Replaces the frame limits. A connection starts with low limits. Call this to raise them once the
     /// handshake has identified the peer.
     pub(crate) fn set_limits(&mut self, limits: FrameLimits) {

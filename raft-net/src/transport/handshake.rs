@@ -7,7 +7,7 @@
 //! ```
 //! The layout of the opening is the same in every protocol version. Its numbers are little-endian. So if two
 //! nodes have no common version, the error can still name both nodes. The layout of the body depends on the
-//! protocol version.
+//! protocol version. A greeting with the byte 1 after its body asks for a stream of the application.
 //!
 //! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
 //! which contains the receiver's own hello or a [`Refusal`]. The module `rules` decides whether the receiver
@@ -30,10 +30,12 @@ use serde::{Deserialize, Serialize};
 use crate::frame::{FrameLimits, TooLong, WriteBuffer};
 use crate::transport::codec::CodecError;
 
-/// The versions of the peer protocol that this program supports. Version 2 has the same messages as
-/// version 1. A node requires it to keep out the programs that support only version 1, see
-/// [`ExtraOptions::oldest_protocol`](crate::ExtraOptions::oldest_protocol).
+/// The versions of the peer protocol that this program supports. Version 2 adds the streams of
+/// [`open_stream`](crate::open_stream).
 pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 2 };
+
+/// The first version of the peer protocol with streams of the application.
+pub(crate) const HAS_STREAMS: u16 = 2;
 
 /// The id of the only Raft group. The handshake already contains a group id, so that a later version can
 /// support several groups without changing the handshake format.

@@ -25,6 +25,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Answered, answer};
 use crate::transport::handshake::{Hello, Lane, Refused};
+use crate::transport::peer_stream::PeerStream;
 use crate::transport::pending_handshakes::{PendingHandshake, PendingHandshakes};
 use crate::transport::shared::{IncomingConnection, Shared};
 use crate::transport::snapshot_transfer::receive_snapshot;
@@ -61,13 +62,21 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
 
 async fn serve(shared: Arc<Shared>, stream: BoxStream, remote: String, mut handshake: PendingHandshake) {
     let own = shared.opening();
-    let answering = answer(stream, own, shared.options.timeouts(), |caller| shared.admit(caller));
+    let answering =
+        answer(stream, own, shared.options.timeouts(), |caller, purpose| shared.admit(caller, purpose));
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };
     let answered = handshake.run(answering).await.unwrap_or(Err(too_many));
     drop(handshake);
     let Answered { stream, caller, admitted: connection, objection } = match answered {
         Ok(answered) => answered,
         Err(error) => return log_refusal(&shared, &remote, &error),
+    };
+    let Some(connection) = connection else {
+        if let (Some(streams), Ok(stream)) = (&shared.extra.streams, stream.into_stream()) {
+            // If the application does not take the stream, dropping it closes the connection.
+            drop(streams.try_send(PeerStream { peer: caller, stream }));
+        }
+        return;
     };
     if let Some(objection) = objection {
         log_objection(&shared, &remote, &objection);

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use tokio::sync::mpsc;
+
 use crate::frame::FrameLimits;
 use crate::transport::backoff::BackoffBounds;
 use crate::transport::handshake::PROTOCOL;
 use crate::transport::handshake::exchange::Timeouts;
 use crate::transport::lane_queue::LaneBounds;
+use crate::transport::peer_stream::PeerStream;
 
 /// Limits and timeouts of a [`NetTransport`](crate::NetTransport).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,10 +73,13 @@ impl Options {
 pub struct ExtraOptions {
     /// The oldest version of the peer protocol that the node accepts, at most [`PROTOCOL`]`.newest`.
     pub oldest_protocol: u16,
+    /// Gets the streams that other nodes open with [`open_stream`](crate::open_stream). The transport closes a
+    /// stream if this is `None`, or if the channel is full.
+    pub streams: Option<mpsc::Sender<PeerStream>>,
 }
 
 impl Default for ExtraOptions {
     fn default() -> Self {
-        Self { oldest_protocol: PROTOCOL.oldest }
+        Self { oldest_protocol: PROTOCOL.oldest, streams: None }
     }
 }

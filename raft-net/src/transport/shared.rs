@@ -19,7 +19,7 @@ use crate::connector::Connector;
 use crate::transport::cancellation::{CancelOnDrop, CancelToken, cancellation};
 use crate::transport::directory::Directory;
 use crate::transport::error::ConnectionError;
-use crate::transport::handshake::exchange::Welcome;
+use crate::transport::handshake::exchange::{Purpose, Welcome};
 use crate::transport::handshake::{Hello, Lane, Local, Opening, Refusal};
 use crate::transport::lane_queue::Rejected;
 use crate::transport::link::Link;
@@ -35,7 +35,7 @@ const MAX_GREETINGS: usize = 64;
 /// State that all tasks of a transport share.
 pub(crate) struct Shared {
     pub options: Options,
-    extra: ExtraOptions,
+    pub extra: ExtraOptions,
     pub connector: Arc<dyn Connector>,
     pub statistics: Arc<Statistics>,
     pub runtime: Handle,
@@ -150,9 +150,22 @@ impl Shared {
 
     /// Decides whether to accept an incoming connection. An accepted connection replaces the older one from
     /// the same node for the same lane.
-    pub(crate) fn admit(self: &Arc<Self>, caller: &Hello) -> Result<Welcome<IncomingConnection>, Refusal> {
+    ///
+    /// A stream of the application gets no `IncomingConnection`, because the transport does not keep it.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        caller: &Hello,
+        purpose: Purpose,
+    ) -> Result<Welcome<Option<IncomingConnection>>, Refusal> {
         let (id, lane) = (caller.opening.node.id, caller.body.lane);
         let mut state = self.state();
+        if purpose == Purpose::Stream {
+            return Ok(Welcome {
+                admitted: None,
+                hello: state.directory.local().hello(lane, Some(id)).body,
+                objection: None,
+            });
+        }
         let receiver = state.directory.receiver();
         let objection = match lane {
             Lane::Greeting => receiver.objection(caller),
@@ -177,7 +190,7 @@ impl Shared {
         }
         let hello = state.directory.local().hello(lane, Some(id)).body;
         let admitted = IncomingConnection { shared: Arc::clone(self), key, number, greeted, cancel };
-        Ok(Welcome { admitted, hello, objection })
+        Ok(Welcome { admitted: Some(admitted), hello, objection })
     }
 
     fn leave(self: &Arc<Self>, key: (NodeId, Lane), number: u64) {

@@ -5,7 +5,9 @@ use std::time::Duration;
 use raft_core::types::NodeId;
 use tokio::time::timeout;
 
-use super::{Answer, AnswerBody, HELLO_LIMITS, Hello, HelloBody, Opening, Refusal, Refused, decode_body};
+use super::{
+    Answer, AnswerBody, HELLO_LIMITS, Hello, HelloBody, Opening, Refusal, Refused, decode_body, encode,
+};
 use crate::connector::{BoxStream, Connector};
 use crate::preamble::Preamble;
 use crate::transport::error::ConnectionError;
@@ -30,8 +32,31 @@ pub(crate) struct Timeouts {
     pub stall: Duration,
 }
 
+/// What a caller wants to send after the handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The traffic of the hello's lane.
+    Lane,
+    /// Bytes of the application. Version 1 of the protocol takes such a hello for a plain greeting.
+    Stream,
+}
+
+/// The bytes after the body of a hello with [`Purpose::Stream`].
+const STREAM: [u8; 1] = [1];
+
 /// Connects to `address` and sends `hello`.
 pub(crate) async fn dial(
+    connector: &dyn Connector,
+    address: &str,
+    hello: &Hello,
+    timeouts: Timeouts,
+) -> Result<Dialed, ConnectionError> {
+    dial_for(Purpose::Lane, connector, address, hello, timeouts).await
+}
+
+/// Like [`dial`], for any purpose.
+pub(crate) async fn dial_for(
+    purpose: Purpose,
     connector: &dyn Connector,
     address: &str,
     hello: &Hello,
@@ -41,16 +66,23 @@ pub(crate) async fn dial(
         let stream = connector.connect(address).await;
         let stream =
             stream.map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })?;
-        introduce(FramedStream::new(stream, HELLO_LIMITS, timeouts.stall), hello).await
+        introduce(FramedStream::new(stream, HELLO_LIMITS, timeouts.stall), hello, purpose).await
     };
     timeout(timeouts.handshake, dialing)
         .await
         .unwrap_or(Err(ConnectionError::HandshakeTimeout(timeouts.handshake)))
 }
 
-async fn introduce(mut stream: FramedStream, hello: &Hello) -> Result<Dialed, ConnectionError> {
+async fn introduce(
+    mut stream: FramedStream,
+    hello: &Hello,
+    purpose: Purpose,
+) -> Result<Dialed, ConnectionError> {
     stream.push_preamble(Preamble::Peer);
-    stream.push(|_, out| hello.encode(out))?;
+    stream.push(|_, out| match purpose {
+        Purpose::Lane => hello.encode(out),
+        Purpose::Stream => encode(&hello.opening, &(&hello.body, STREAM), out),
+    })?;
     stream.flush().await?;
     stream.read_preamble(Preamble::Peer).await?;
     let frame = stream.next_frame().await?;
@@ -102,7 +134,7 @@ pub(crate) async fn answer<T>(
     stream: BoxStream,
     own: Opening,
     timeouts: Timeouts,
-    judge: impl FnOnce(&Hello) -> Result<Welcome<T>, Refusal>,
+    judge: impl FnOnce(&Hello, Purpose) -> Result<Welcome<T>, Refusal>,
 ) -> Result<Answered<T>, ConnectionError> {
     let stream = FramedStream::new(stream, HELLO_LIMITS, timeouts.stall);
     timeout(timeouts.handshake, receive(stream, own, judge))
@@ -113,7 +145,7 @@ pub(crate) async fn answer<T>(
 async fn receive<T>(
     mut stream: FramedStream,
     own: Opening,
-    judge: impl FnOnce(&Hello) -> Result<Welcome<T>, Refusal>,
+    judge: impl FnOnce(&Hello, Purpose) -> Result<Welcome<T>, Refusal>,
 ) -> Result<Answered<T>, ConnectionError> {
     if let Err(error) = stream.read_preamble(Preamble::Peer).await {
         if matches!(&error, ConnectionError::Preamble(other) if other.is_other_version()) {
@@ -131,7 +163,9 @@ async fn receive<T>(
         Err(refusal) => Err(refusal),
         Ok(()) => {
             let caller = Hello { body: decode_body(body)?, opening };
-            judge(&caller).map(|welcome| (caller, welcome))
+            let is_stream = matches!(decode_body::<(HelloBody, [u8; 1])>(body), Ok((_, STREAM)));
+            judge(&caller, if is_stream { Purpose::Stream } else { Purpose::Lane })
+                .map(|welcome| (caller, welcome))
         }
     };
     let body = match &judged {
