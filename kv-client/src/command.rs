@@ -108,8 +108,8 @@ pub const MAX_DEPTH: usize = 8;
 /// length fit into one command.
 pub const MAX_COMMAND_BYTES: usize = 2 * MAX_VALUE_BYTES + 4 * MAX_KEY_BYTES;
 
-/// The maximum length of the results of one transaction in bytes. The store drops longer results,
-/// see [`Outcome::Ran`].
+/// The maximum length of the results of one transaction in bytes. The store refuses a write with
+/// longer results, see [`Outcome::CopiesTooMuch`] and [`Outcome::Ran`].
 pub const MAX_RESULT_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// The maximum number of requests that a session can have in flight. The store keeps at most this

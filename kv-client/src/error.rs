@@ -144,9 +144,11 @@ pub enum Rejection {
         /// The maximum length of a value, in bytes.
         most: u64,
     },
-    /// The transaction would copy too many bytes of existing values. Divide the transaction into
+    /// The transaction would copy or return too many bytes of existing values. Divide the transaction into
     /// several smaller ones.
-    #[error("the transaction would copy {bytes} bytes of existing values (at most {most}): divide it")]
+    #[error(
+        "the transaction would copy or return {bytes} bytes of existing values (at most {most}): divide it"
+    )]
     CopiesTooMuch {
         /// The number of bytes that the transaction would copy.
         bytes: u64,

@@ -67,7 +67,7 @@ async fn renew(client: Client, id: u64, ends: watch::Sender<Countdown>) {
     loop {
         let current = *ends.borrow();
         // The renewal starts at a random time, so that leases granted together are not renewed together.
-        let left = rand::random_range(current.ttl * 2 / 3..=current.ttl * 3 / 4);
+        let left = crate::jitter::within(current.ttl * 2 / 3..=current.ttl * 3 / 4);
         current.reaches(left).await;
         let renewed = tokio::select! {
             biased;

@@ -43,6 +43,7 @@ pub mod etcd;
 pub mod format;
 #[cfg(feature = "grpc")]
 pub mod grpc;
+mod jitter;
 #[cfg(feature = "format")]
 pub mod jsonl;
 pub mod layout;
@@ -64,6 +65,8 @@ pub use command::expect::Expect;
 pub use command::records::{Page, Record};
 pub use connection::FRAME_LIMITS;
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
+#[cfg(feature = "testing")]
+pub use jitter::disable_jitter;
 pub use lease::Lease;
 pub use lock::Lock;
 pub use options::Options;

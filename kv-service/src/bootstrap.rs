@@ -27,6 +27,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep};
 
+use crate::CLUSTER_VERSION;
 use decision::{Contact, Decision, Introduction, Reason, decide};
 
 /// The timeout for connecting to a node in the `--join` list and receiving its `Introduction`.
@@ -164,6 +165,7 @@ fn introduction(local: &Local) -> Introduction {
     join.sort();
     Introduction {
         id: local.node_id,
+        newest_version: CLUSTER_VERSION,
         name: local.name.clone(),
         peer_address: local.peer_address.clone(),
         client_address: local.client_address.clone(),
@@ -175,6 +177,8 @@ fn introduction(local: &Local) -> Introduction {
 fn said(hello: &Hello) -> Introduction {
     Introduction {
         id: hello.opening.node.id,
+        // Cluster version 2 came with peer protocol 2. A member reports later versions itself, see `upgrade`.
+        newest_version: hello.opening.protocol.newest.min(2).into(),
         name: hello.opening.node.name.clone(),
         peer_address: hello.body.peer_address.clone(),
         client_address: hello.body.client_address.clone(),

@@ -104,6 +104,11 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
+    /// Creates a cluster clock that measures time with `clock`.
+    pub(crate) fn on(clock: Clock) -> Self {
+        Self { clock, ..Self::default() }
+    }
+
     /// The cluster time for an entry that is proposed now in `term`, in microseconds.
     #[must_use]
     pub fn micros(&self, term: Term) -> u64 {

@@ -12,6 +12,7 @@ mod error;
 mod migration;
 mod notify;
 mod peers;
+mod recovery;
 mod signals;
 
 use std::convert::Infallible;
@@ -21,7 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::RoleName;
-use raft_core::node::{self, NodeHandle, NodeTask};
+use raft_core::fs::{Fs, StdFs};
+use raft_core::node::{self, NodeHandle, NodeTask, Sinks};
 use raft_core::types::{ClusterId, NodeId};
 use raft_log::Reserve;
 use raft_net::Local;
@@ -29,6 +31,7 @@ use raft_net::connector::{Connector, Listener};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 pub use crate::data_folder::FolderError;
@@ -36,12 +39,13 @@ pub use crate::replica::StartError;
 pub use error::RunError;
 
 use crate::bootstrap::{Note, join_cluster};
-use crate::clock;
+use crate::calls;
+use crate::clock::{self, ClusterClock};
 use crate::config::{Address, Config};
 use crate::data_folder::{DataFolder, Opened, Peers};
 use crate::etcd::OPEN_BYTES;
 use crate::network::Network;
-use crate::replica::{Connected, Wired};
+use crate::replica::{Connected, Host, Os, Wired};
 use crate::retention;
 use crate::room;
 use crate::server::{Front, Server};
@@ -71,7 +75,7 @@ pub fn run(config: Config) -> Result<(), RunError> {
         raise_file_limit();
         let network = Network::new(config.encryption.as_ref()).map_err(StartError::Tls)?;
         let ports = Ports::bind(&config, network).await?;
-        let daemon = Daemon::start(config, ports).await?;
+        let daemon = Daemon::start(&Os, config, ports).await?;
         let (supervisor, node) = (Supervisor::from_environment(), daemon.node.clone());
         let stop = async {
             let signal = signals.next().await;
@@ -138,19 +142,22 @@ impl Ports {
 }
 
 /// A running node.
-pub(crate) struct Daemon {
-    node: NodeHandle<Store>,
+pub(crate) struct Daemon<F: Fs = StdFs> {
+    pub(crate) node: NodeHandle<Store>,
     task: NodeTask,
     server: Server,
     clients: Box<dyn Listener>,
     stopping: watch::Sender<bool>,
-    duties: Duties,
+    duties: Duties<F>,
+    /// Serves the calls of other nodes until the node has stopped.
+    _peers: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
-    _folder: DataFolder,
+    _folder: DataFolder<F>,
 }
 
 /// The data for the background tasks of the node, which [`attend`] runs.
-struct Duties {
+struct Duties<F> {
+    fs: F,
     local: Local,
     connector: Arc<dyn Connector>,
     note: Note,
@@ -162,46 +169,69 @@ struct Duties {
     service: Arc<Service>,
 }
 
-impl Daemon {
-    pub(crate) async fn start(config: Config, ports: Ports) -> Result<Self, StartError> {
-        let folder = DataFolder::lock(&config.dir)?;
-        let connector = ports.network.connector();
-        let mut ancestors = folder.ancestors()?;
-        if let Some((node_id, cluster_id)) = DataFolder::identify(&config.dir)? {
-            let local = local(&config, node_id, cluster_id);
-            peers::refuse_other_cluster(&config.dir, &local, &ancestors, &connector).await?;
-        }
-        let (migration, channels) = (Migration::examine(&folder)?, node::channels());
-        let peers = Peers::among(&config.join, config.peer_address.as_str());
-        let opened = folder.open(&config.log, &channels.0, peers)?;
-        refuse_other_member(&config, &opened)?;
-        migration.complete(&folder)?;
-        // `ancestors` must list only the node's former clusters. `kvd recover` adds a cluster to the list
-        // before the node leaves that cluster, so an interrupted recovery can leave the current one listed.
-        ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
+/// Opens the contents of the data folder, unless they belong to another cluster or member. Returns them with the
+/// options of the transport, and with the former clusters of the node.
+async fn open<F: Fs>(
+    config: &Config,
+    folder: &DataFolder<F>,
+    connector: &Arc<dyn Connector>,
+    sinks: &Sinks,
+) -> Result<(Opened<F>, raft_net::ExtraOptions, Vec<ClusterId>), StartError> {
+    let mut ancestors = folder.ancestors()?;
+    if let Some((node_id, cluster_id)) = DataFolder::identify(folder.fs(), &config.dir)? {
+        let local = local(config, node_id, cluster_id);
+        peers::refuse_other_cluster(&config.dir, &local, &ancestors, connector).await?;
+    }
+    let migration = Migration::examine(folder)?;
+    let peers = Peers::among(&config.join, config.peer_address.as_str());
+    let mut opened = folder.open(&config.log, sinks, peers)?;
+    refuse_other_member(config, &opened)?;
+    migration.complete(folder)?;
+    if !folder.recoveries()?.is_empty() {
+        drop(opened);
+        recovery::complete(folder, &config.log)?;
+        opened = folder.open(&config.log, sinks, peers)?;
+    }
+    // `ancestors` must list only the node's former clusters. `kvd recover` adds a cluster to the list
+    // before the node leaves that cluster, so an interrupted recovery can leave the current one listed.
+    ancestors.retain(|ancestor| Some(*ancestor) != opened.cluster_id());
+    Ok((opened, migration.transport(), ancestors))
+}
+
+impl<F: Fs> Daemon<F> {
+    pub(crate) async fn start(
+        host: &impl Host<Fs = F>,
+        config: Config,
+        ports: Ports,
+    ) -> Result<Self, StartError> {
+        let (folder, connector, channels) =
+            (host.lock(&config.dir)?, ports.network.connector(), node::channels());
+        let (opened, transport, ancestors) = open(&config, &folder, &connector, &channels.0).await?;
         let local = local(&config, opened.node_id, opened.cluster_id());
         announce(&config, &opened, &local);
         let (election_timeout, shared_settings) = (config.raft.election_timeout, config.shared_settings());
-        let (raft, snapshots, listener) = (config.raft, config.snapshots, ports.peer);
-        let (local_copy, connector_copy, shared) = (local.clone(), Arc::clone(&connector), Shared::default());
+        let shared = Shared { clock: ClusterClock::on(host.clock()), ..Shared::default() };
         let connected = Connected {
             opened,
-            local: local_copy,
-            connector: connector_copy,
-            listener,
-            transport: migration.transport(),
+            local: local.clone(),
+            connector: Arc::clone(&connector),
+            listener: ports.peer,
+            transport,
             channels,
-            raft,
-            snapshots,
+            raft: config.raft,
+            snapshots: config.snapshots,
         };
-        let Wired { node, task, log_stats, log_reserve, traffic } =
-            connected.start(Store::sharing(shared.access.clone()))?;
+        let store = Store::sharing(shared.access.clone()).with_backlog(shared.watches.backlog());
+        let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
+            connected.start(host, store, None)?;
 
         let (stopping, stop) = watch::channel(false);
         let (note, noted) = watch::channel(None);
         let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
             local: local.clone(),
+            forwarder,
+            seed: host.seed(),
             connector: Arc::clone(&connector),
             log: log_stats,
             traffic,
@@ -216,18 +246,28 @@ impl Daemon {
             stopping: stop.clone(),
             tls: ports.network.tls(),
         }));
-        let (dir, limits) = (config.dir, config.limits);
-        let server_service = Arc::clone(&service);
-        let duties =
-            Duties { local, connector, note, election_timeout, dir, limits, log_reserve, shared, service };
         let server = Server::new(Front {
-            service: server_service,
+            service: Arc::clone(&service),
             budget: Budget::new(config.request_memory),
             open: Budget::new(OPEN_BYTES),
             max_clients: config.max_clients,
             stopping: stop,
         });
-        Ok(Self { node, task, server, clients: ports.client, stopping, duties, _folder: folder })
+        let _peers = JoinSet::from_iter([calls::serve(streams, Arc::clone(&service))]);
+        let (fs, dir, limits) = (folder.fs().clone(), config.dir, config.limits);
+        let duties = Duties {
+            fs,
+            local,
+            connector,
+            note,
+            election_timeout,
+            dir,
+            limits,
+            log_reserve,
+            shared,
+            service,
+        };
+        Ok(Self { node, task, server, clients: ports.client, stopping, duties, _peers, _folder: folder })
     }
 
     /// Runs the node until `stop` completes, and then stops it. Returns an error if the node fails.
@@ -263,28 +303,29 @@ impl Daemon {
 
 /// Runs the background tasks of the node, for example those that join a cluster, end leases, and
 /// check the disk.
-fn attend(node: NodeHandle<Store>, duties: Duties) -> impl Future<Output = Infallible> {
-    let Duties { local, connector, note, election_timeout, dir, limits, log_reserve, shared, service } =
+fn attend(node: NodeHandle<Store>, duties: Duties<impl Fs>) -> impl Future<Output = Infallible> {
+    let Duties { fs, local, connector, note, election_timeout, dir, limits, log_reserve, shared, service } =
         duties;
-    let Shared { clock, quota, leases, watches, access } = shared;
+    let Shared { clock, quota, leases, watches, health, .. } = shared;
     let upgrade = upgrade::report(Arc::clone(&service), local.node_id, CLUSTER_VERSION);
     let belong = {
-        let node = node.clone();
+        let (node, service) = (node.clone(), Arc::clone(&service));
         async move {
             if local.cluster_id.is_none() {
-                join_cluster(local.clone(), Arc::clone(&connector), node.clone(), &note).await;
+                join_cluster(local, connector, node.clone(), &note).await;
             }
-            standing::keep(node, local, connector, access, note, election_timeout).await;
+            standing::keep(node, service, note, election_timeout).await;
         }
     };
     async move {
         let retention = retention::keep(limits, quota, clock.clone(), node.clone());
-        let watching = watches.keep(node.clone(), 2 * election_timeout);
+        let health = health.run(node.clone(), watches.clone(), election_timeout);
+        let watching = watches.keep(node.clone());
         let leases = leases.keep(node.clone(), clock.clone());
         let clock = clock::keep(clock, node.clone(), election_timeout);
-        let room = room::keep(dir, node, log_reserve);
+        let room = room::keep(fs, dir, node, log_reserve);
         let (comparing, saving) = (service.keep_comparing(), service.keep_access_saved());
-        tokio::join!(belong, upgrade, clock, retention, watching, leases, room, comparing, saving);
+        tokio::join!(belong, upgrade, clock, retention, health, watching, leases, room, comparing, saving);
         pending().await
     }
 }
@@ -320,7 +361,7 @@ fn local(config: &Config, node_id: NodeId, cluster_id: Option<ClusterId>) -> Loc
 
 /// Fails if the cluster needs a newer program, or if the stored configuration lists this node's id under a
 /// different name than `config.name`. A different name means that the data folder belongs to another member.
-fn refuse_other_member(config: &Config, opened: &Opened) -> Result<(), StartError> {
+fn refuse_other_member(config: &Config, opened: &Opened<impl Fs>) -> Result<(), StartError> {
     let Some(configuration) = opened.configuration() else { return Ok(()) };
     let (found, needed) = (CLUSTER_VERSION, configuration.cluster_version());
     if needed > found {
@@ -350,7 +391,7 @@ fn refuse_other_member(config: &Config, opened: &Opened) -> Result<(), StartErro
     Ok(())
 }
 
-fn announce(config: &Config, opened: &Opened, local: &Local) {
+fn announce(config: &Config, opened: &Opened<impl Fs>, local: &Local) {
     opened.findings.trace();
     let state = opened.recovered.hard_state;
     let cluster_id =

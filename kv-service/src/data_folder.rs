@@ -6,6 +6,7 @@
 //!       snap/   snapshots (raft-snapshot)
 //!       format-N     an empty file that states the format of the data
 //!       ancestor-…   an empty file for each earlier cluster of the node, from kvd recover
+//!       recovered-…  an empty file from kvd recover, until the next start of the node
 //! ```
 //! The program locks the folder first. The program then reads the snapshots, opens the log (which must
 //! continue from the newest valid snapshot), and opens the snapshots for writing. A folder without a log and
@@ -33,6 +34,7 @@ use std::io::ErrorKind::{InvalidInput, PermissionDenied};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
@@ -40,10 +42,10 @@ use raft_core::configuration::Configuration;
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::Sinks;
 use raft_core::snapshot::{SnapshotMeta, SnapshotView};
-use raft_core::storage::{LogStore, Recovered, SnapshotStore, Write};
+use raft_core::storage::{LogEvent, LogStore, Recovered, SnapshotEvent, SnapshotStore, StoreError, Write};
 use raft_core::types::{ClusterId, EntryId, NodeId};
-use raft_log::{LogOptions, LogStats, LogThread, RecoveryReport, Reserve, SegmentedLog};
-use raft_snapshot::{SnapshotFiles, SnapshotThread};
+use raft_log::{LogOptions, RecoveryReport, SegmentedLog};
+use raft_snapshot::SnapshotFiles;
 use rand::TryRng;
 use rand::rngs::SysRng;
 
@@ -99,15 +101,6 @@ pub(crate) struct Opened<F: Fs = StdFs> {
     snapshots: SnapshotFiles<F>,
 }
 
-/// The log and the snapshot store, after their threads have started.
-pub(crate) struct Started<F: Fs> {
-    pub(crate) recovered: Recovered,
-    pub(crate) log: LogThread,
-    pub(crate) log_stats: Arc<LogStats>,
-    pub(crate) log_reserve: Reserve,
-    pub(crate) snapshots: SnapshotThread<F>,
-}
-
 /// The problems in the folder that were found and repaired. The node logs these problems.
 pub(crate) struct Findings {
     log: RecoveryReport,
@@ -144,9 +137,12 @@ impl DataFolder {
 
     /// Returns the node and the cluster to which the folder at `path` belongs. Returns `None` if
     /// the folder is new or does not exist. Requires no lock and changes nothing.
-    pub(crate) fn identify(path: &Path) -> Result<Option<(NodeId, Option<ClusterId>)>, FolderError> {
-        stated_formats(&StdFs, path)?;
-        let found = raft_log::identify(&path.join(LOG), StdFs)?;
+    pub(crate) fn identify(
+        fs: &impl Fs,
+        path: &Path,
+    ) -> Result<Option<(NodeId, Option<ClusterId>)>, FolderError> {
+        stated_formats(fs, path)?;
+        let found = raft_log::identify(&path.join(LOG), fs.clone())?;
         Ok(found.map(|(node_id, hard_state)| (node_id, hard_state.cluster_id)))
     }
 }
@@ -286,14 +282,9 @@ impl<F: Fs> Opened<F> {
         while self.snapshots.step() {}
     }
 
-    /// Starts the threads of the log and of the snapshot store.
-    ///
-    /// # Errors
-    /// Fails if the operating system cannot create a thread.
-    pub(crate) fn start(self) -> io::Result<Started<F>> {
-        let (log, snapshots) = (LogThread::spawn(self.log)?, SnapshotThread::spawn(self.snapshots)?);
-        let (recovered, log_stats, log_reserve) = (self.recovered, log.stats(), log.reserve());
-        Ok(Started { recovered, log_stats, log_reserve, log, snapshots })
+    /// Returns the parts with which a node starts.
+    pub(crate) fn into_stores(self) -> (Recovered, SegmentedLog<F>, SnapshotFiles<F>) {
+        (self.recovered, self.log, self.snapshots)
     }
 }
 
@@ -357,6 +348,29 @@ fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
         }
     }
     Ok(())
+}
+
+/// Creates the callbacks (sinks) for a program that changes a folder without running its node. The returned
+/// receiver gets the errors of the log and of the snapshot store.
+pub(crate) fn error_sinks() -> (Sinks, Receiver<StoreError>) {
+    let (log_errors, errors) = channel();
+    let snapshot_errors = log_errors.clone();
+    let (transport, _receiver) = tokio::sync::mpsc::channel(1);
+    let sinks = Sinks {
+        // A send fails only after the caller has dropped the receiver, so the result is ignored.
+        log: Arc::new(move |event| {
+            if let LogEvent::Failed(reason) = event {
+                drop(log_errors.send(reason));
+            }
+        }),
+        snapshots: Arc::new(move |event| {
+            if let SnapshotEvent::Failed { reason, .. } = event {
+                drop(snapshot_errors.send(reason));
+            }
+        }),
+        transport,
+    };
+    (sinks, errors)
 }
 
 fn mint_node_id() -> Result<NodeId, FolderError> {

@@ -30,6 +30,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::config::{Address, Config};
 use crate::daemon::{self, Daemon, Ports, RunError, StartError};
 use crate::network::Network;
+use crate::replica::Os;
 
 /// The name of a node that [`Node::alone`] starts.
 const ALONE: &str = "embedded";
@@ -90,7 +91,7 @@ impl Node {
                     bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
                 let client = Box::new(Entrance { port: client, arriving: Some(arriving) });
                 let peer = Box::new(Entrance { port: peer, arriving: None });
-                Daemon::start(config, Ports { client, peer, network }).await
+                Daemon::start(&Os, config, Ports { client, peer, network }).await
             };
             match started_daemon.await {
                 Err(error) => drop(started.send(Err(error))),

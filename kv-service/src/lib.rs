@@ -5,6 +5,7 @@
 //! * `server`: the port for clients, and the native protocol, as [`kv_client::protocol`] defines it.
 //! * `etcd`: the etcd v3 API, as [`kv_client::etcd`] defines it.
 //! * `bootstrap`: makes a new node a member of a cluster.
+//! * `calls`: sends requests to other nodes, and forwards requests to the leader.
 //! * [`clock`]: calculates the cluster time.
 //! * [`config`]: the settings of a node, and the command line of `kvd`.
 //! * `data_folder`: opens the files of a node.
@@ -24,6 +25,7 @@
 mod advice;
 pub mod backup;
 mod bootstrap;
+mod calls;
 pub mod clock;
 mod compat;
 pub mod config;
@@ -47,7 +49,12 @@ mod simulated;
 mod standing;
 pub mod store;
 mod upgrade;
+#[cfg(all(test, tokio_unstable))]
+mod whole_node;
 
 /// The newest cluster version that this program supports. The cluster version determines which
 /// commands the log may contain. A cluster runs at the newest version that all its members support.
-pub const CLUSTER_VERSION: u32 = 1;
+///
+/// In version 2, a compaction keeps the changes of its own revision, and a write returns all of its
+/// results or changes nothing.
+pub const CLUSTER_VERSION: u32 = 2;

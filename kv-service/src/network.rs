@@ -31,7 +31,12 @@ impl Network {
 
     /// Uses TCP without encryption.
     pub(crate) fn plain() -> Self {
-        Self { connector: Arc::new(PeerConnector), encryption: None }
+        Self::over(Arc::new(PeerConnector))
+    }
+
+    /// Opens connections with `connector`, without encryption.
+    pub(crate) const fn over(connector: Arc<dyn Connector>) -> Self {
+        Self { connector, encryption: None }
     }
 
     /// Returns the connector that dials the peer port or the client port of a node.
@@ -39,7 +44,7 @@ impl Network {
         Arc::clone(&self.connector)
     }
 
-    /// Listens on the client port, to which other nodes also connect.
+    /// Listens on the client port.
     pub(crate) async fn listen_for_clients(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
         self.protect(TcpListener::bind(address.as_str()).await?, |clients| clients)
     }

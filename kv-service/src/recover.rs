@@ -6,26 +6,27 @@
 //! confirmed the recovery. After the confirmation, one durable write makes the node the only member of a new
 //! cluster. If a crash interrupts this write, the operator can repeat the recovery. A partly recovered node
 //! cannot take over the old cluster, because the other nodes do not vote for it.
+//!
+//! At its next start, the node moves its revisions and log indexes past those of the lost cluster.
 
 mod others;
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::Receiver;
 
 use raft_core::configuration::{Member, MemberRole};
+use raft_core::fs::StdFs;
 use raft_core::lone_survivor::{Recovery, RecoveryError, Report, recover_alone};
-use raft_core::node::Sinks;
-use raft_core::storage::{LogEvent, StoreError};
+use raft_core::storage::StoreError;
 use raft_core::types::LogIndex;
 use raft_log::LogOptions;
 use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
 use crate::config::Encryption;
-use crate::data_folder::{DataFolder, FolderError, Opened, Peers, mint_cluster_id};
+use crate::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, mint_cluster_id};
 use crate::network::Network;
 
 pub use others::Alive;
@@ -75,7 +76,7 @@ pub struct Survivor {
     path: PathBuf,
     folder: DataFolder,
     opened: Opened,
-    events: Receiver<LogEvent>,
+    errors: Receiver<StoreError>,
     recovery: Recovery,
 }
 
@@ -89,17 +90,17 @@ impl Survivor {
         let path = dir.to_owned();
         // This check comes before the lock, so that the program creates no lock file in a folder
         // that contains no node.
-        if DataFolder::identify(dir)?.is_none() {
+        if DataFolder::identify(&StdFs, dir)?.is_none() {
             return Err(RecoverError::NoNode { path });
         }
         let folder = DataFolder::lock(dir)?;
-        let (sinks, events) = sinks();
+        let (sinks, errors) = error_sinks();
         let opened = folder.open(&LogOptions::default(), &sinks, Peers::Unknown)?;
         let new_cluster = mint_cluster_id()?;
         let recovery =
             recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), new_cluster)
                 .map_err(|source| RecoverError::Unfit { path: path.clone(), source })?;
-        Ok(Self { path, folder, opened, events, recovery })
+        Ok(Self { path, folder, opened, errors, recovery })
     }
 
     /// Returns the report about the consequences of the recovery.
@@ -134,17 +135,13 @@ impl Survivor {
     /// [`RecoverError::Write`] or [`RecoverError::Folder`] if a write fails. The operator can then
     /// run the command again.
     pub fn go_on(self) -> Result<Report, RecoverError> {
-        let Self { path, folder, opened, events, recovery: Recovery { write, report } } = self;
+        let Self { path, folder, opened, errors, recovery: Recovery { write, report } } = self;
         if let Some(old_cluster) = report.old_cluster {
             folder.add_ancestor(old_cluster)?;
         }
+        folder.add_recovery(report.new_cluster)?;
         opened.write(write);
-        for event in events.try_iter() {
-            if let LogEvent::Failed(reason) = event {
-                return Err(RecoverError::Write { path, reason });
-            }
-        }
-        Ok(report)
+        errors.try_iter().next().map_or(Ok(report), |reason| Err(RecoverError::Write { path, reason }))
     }
 }
 
@@ -153,19 +150,6 @@ impl fmt::Debug for Survivor {
         let Self { path, recovery, .. } = self;
         f.debug_struct("Survivor").field("path", path).field("recovery", recovery).finish_non_exhaustive()
     }
-}
-
-/// Creates the event callbacks (sinks) that opening a data folder requires. Only the log sends events.
-fn sinks() -> (Sinks, Receiver<LogEvent>) {
-    let (sender, events) = channel();
-    let (transport, _receiver) = tokio::sync::mpsc::channel(1);
-    let sinks = Sinks {
-        // A send fails only after the recovery has dropped the receiver, so the result is ignored.
-        log: Arc::new(move |event| drop(sender.send(event))),
-        snapshots: Arc::new(drop),
-        transport,
-    };
-    (sinks, events)
 }
 
 /// The report for the operator before the recovery.
@@ -198,6 +182,7 @@ impl fmt::Display for Prospect<'_> {
              * Acknowledged writes that only the dropped members have are lost. Their number is unknown.\n\
              * The {} entries that are not known to be committed become final. Some of them may never have been committed, and \
              their clients may have been told that they were not applied.\n\
+             * The revision jumps forward, the history is removed, and users must log in again. Watches are cancelled.\n\
              * The dropped members can never return with their current data folders.\n\n\
              If a majority of the members can still be started, do that instead. If another member survives, run this command \
              there too without confirming it, and continue with the member that has the later last entry (compare terms first).\n\

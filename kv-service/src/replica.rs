@@ -25,33 +25,43 @@
 //! let replicas = ["10.0.0.1:7200", "10.0.0.2:7200", "10.0.0.3:7200"];
 //! let options = Options::new("/var/lib/counter", "10.0.0.1:7200".parse()?, replicas);
 //! let replica = Replica::start(options, Counter::default()).await?;
-//! let sum = replica.execute(&5).await?;
+//! let sum = replica.forward(&5).await?;
 //! # Ok(())
 //! # }
 //! ```
 
 mod application;
 mod error;
+mod host;
+mod proposals;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raft_core::driver::{Parts, SnapshotPolicy};
+use bytes::Bytes;
+use raft_core::driver::{Applied, Parts, SnapshotPolicy};
 use raft_core::error::{Halt, ProposeError, ReadError};
-use raft_core::node::{self, Consistency, Events, NodeHandle, NodeTask, Sinks};
+use raft_core::fs::{Fs, StdFs};
+use raft_core::node::{self, Consistency, Events, ExtraParts, NodeHandle, NodeTask, Sinks};
 use raft_core::state_machine::StateMachine;
+use raft_core::storage::Sink;
 use raft_log::{LogOptions, LogStats, Reserve};
 use raft_net::connector::{Connector, Listener};
-use raft_net::{Local, NetTransport, Statistics};
-use tokio::sync::watch;
+use raft_net::{Local, NetTransport, PeerStream, Statistics};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 pub use application::{Application, Simple};
 pub use error::StartError;
+pub(crate) use host::{Host, Os};
+
+use crate::calls::forward::Forwarder;
+use crate::calls::{self, Calls};
+use proposals::Replies;
 
 use crate::bootstrap::join_cluster;
 use crate::config::Address;
-use crate::data_folder::{DataFolder, FORMAT, Opened, Peers, Started};
+use crate::data_folder::{DataFolder, FORMAT, Opened, Peers};
 use crate::network::Network;
 use crate::room;
 
@@ -99,7 +109,9 @@ impl Options {
 pub struct Replica<M: StateMachine> {
     node: NodeHandle<M>,
     task: NodeTask,
-    /// The tasks that join the cluster and check the disk. They end when this field is dropped.
+    forwarder: Forwarder,
+    replies: Arc<Replies<M::Reply>>,
+    /// The tasks that join the cluster, check the disk and serve other replicas. They end when this field is dropped.
     _duties: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     _folder: DataFolder,
@@ -116,7 +128,7 @@ impl<A: Application> Replica<Simple<A>> {
     }
 
     /// Replicates and applies a command, and returns its reply. Only the leader can execute
-    /// commands.
+    /// commands. [`forward`](Self::forward) works on every replica.
     ///
     /// # Errors
     /// [`ProposeError::NotLeader`] contains the id of the leader, if this replica knows the leader.
@@ -126,9 +138,19 @@ impl<A: Application> Replica<Simple<A>> {
     /// # Panics
     /// If postcard does not support the command, see [`Application`]. The command is then not proposed.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
-        let bytes =
-            application::encode(command).expect("postcard must be able to encode and decode the command");
-        let applied = self.node.propose(bytes::Bytes::from(bytes)).await?;
+        let applied = self.node.propose(application::encode_command(command)).await?;
+        Ok(applied.reply.expect("each command has a reply"))
+    }
+
+    /// Like [`execute`](Self::execute), but on any replica. See [`propose`](Self::propose).
+    ///
+    /// # Errors
+    /// The errors of [`propose`](Self::propose).
+    ///
+    /// # Panics
+    /// If postcard does not support the command, see [`Application`]. The command is then not proposed.
+    pub async fn forward(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
+        let applied = self.propose(application::encode_command(command)).await?;
         Ok(applied.reply.expect("each command has a reply"))
     }
 
@@ -188,14 +210,28 @@ impl<M: StateMachine> Replica<M> {
             raft,
             snapshots,
         };
-        let Wired { node, task, log_reserve, .. } = connected.start(state_machine)?;
+        let replies = Arc::new(Replies::new());
+        let kept = Arc::clone(&replies);
+        let Wired { node, task, log_reserve, forwarder, streams, .. } =
+            connected.start(&Os, state_machine, Some(Arc::new(move |applied| kept.offer(applied))))?;
         let mut duties = JoinSet::new();
-        duties.spawn(room::keep(dir, node.clone(), log_reserve));
+        duties.spawn(room::keep(StdFs, dir, node.clone(), log_reserve));
+        duties.spawn(calls::serve(streams, Arc::new(node.clone())));
         if local.cluster_id.is_none() {
             let (node, (note, _)) = (node.clone(), watch::channel(None));
             duties.spawn(async move { join_cluster(local, network.connector(), node, &note).await });
         }
-        Ok(Self { node, task, _duties: duties, _folder: folder })
+        Ok(Self { node, task, forwarder, replies, _duties: duties, _folder: folder })
+    }
+
+    /// Replicates an encoded command, and returns its reply when this replica has applied it. A follower
+    /// forwards the command to the leader, and waits for at most ten seconds.
+    ///
+    /// # Errors
+    /// [`ProposeError::NotLeader`] if no leader has accepted the command in time. [`ProposeError::Unknown`] if
+    /// the command may be applied, but its reply is lost.
+    pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied<M::Reply>, ProposeError> {
+        proposals::propose(&self.node, &self.forwarder, &self.replies, command.into()).await
     }
 
     /// Returns the handle of the node, which offers more operations than this type.
@@ -226,8 +262,8 @@ impl<M: StateMachine> Drop for Replica<M> {
 }
 
 /// The parts of a node before its threads and tasks start.
-pub(crate) struct Connected {
-    pub(crate) opened: Opened,
+pub(crate) struct Connected<F: Fs> {
+    pub(crate) opened: Opened<F>,
     pub(crate) local: Local,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) listener: Box<dyn Listener>,
@@ -244,23 +280,42 @@ pub(crate) struct Wired<M: StateMachine> {
     pub(crate) log_stats: Arc<LogStats>,
     pub(crate) log_reserve: Reserve,
     pub(crate) traffic: Arc<Statistics>,
+    pub(crate) forwarder: Forwarder,
+    /// The streams on which other nodes call this one, see [`calls::serve`].
+    pub(crate) streams: mpsc::Receiver<PeerStream>,
 }
 
-impl Connected {
-    /// Starts the threads of the log and of the snapshot store, then the transport and the node's task.
-    pub(crate) fn start<M: StateMachine>(self, state_machine: M) -> Result<Wired<M>, StartError> {
-        let Self { opened, local, connector, listener, raft, snapshots: policy, .. } = self;
-        let (sinks, events) = self.channels;
-        let id = opened.node_id;
-        let Started { recovered, log, log_stats, log_reserve, snapshots } =
-            opened.start().map_err(StartError::Threads)?;
-        let options = raft_net::Options { jitter_seed: rand::random(), ..raft_net::Options::default() };
+/// The maximum number of accepted streams that wait for [`calls::serve`].
+const WAITING_STREAMS: usize = 64;
+
+impl<F: Fs> Connected<F> {
+    /// Starts the log and the snapshot store, then the transport and the node's task. See [`ExtraParts`] for
+    /// `unclaimed`.
+    pub(crate) fn start<M: StateMachine>(
+        self,
+        host: &impl Host<Fs = F>,
+        state_machine: M,
+        unclaimed: Option<Sink<Applied<M::Reply>>>,
+    ) -> Result<Wired<M>, StartError> {
+        let Self { opened, local, connector, listener, mut transport, channels, raft, snapshots: policy } =
+            self;
+        let ((sinks, events), id, election_timeout) = (channels, opened.node_id, raft.election_timeout);
+        let (recovered, log, snapshots) = opened.into_stores();
+        let (log_stats, log_reserve) = (log.stats(), log.reserve());
+        let (log, snapshots) = host.run(log, snapshots).map_err(StartError::Threads)?;
+        let (calls, inbox) = (Calls::new(local.clone(), Arc::clone(&connector)), sinks.transport.clone());
+        let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
+        transport.streams = Some(accepted);
+        let options = raft_net::Options { jitter_seed: host.seed(), ..raft_net::Options::default() };
         let transport =
-            NetTransport::start_with(local, options, self.transport, connector, listener, sinks.transport);
-        let (seed, traffic) = (rand::random(), transport.statistics());
+            NetTransport::start_with(local, options, transport, connector, listener, sinks.transport);
+        let (seed, traffic) = (host.seed(), transport.statistics());
         let parts =
             Parts { id, options: raft, policy, seed, recovered, log, transport, snapshots, state_machine };
-        let (node, task) = node::start(parts, events)?;
-        Ok(Wired { node, task, log_stats, log_reserve, traffic })
+        let mut extra = ExtraParts::default();
+        (extra.clock, extra.unclaimed) = (host.clock(), unclaimed);
+        let (node, task) = node::start_with(parts, extra, events)?;
+        let forwarder = Forwarder { id, calls, observed: node.observe(), inbox, election_timeout };
+        Ok(Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams })
     }
 }

@@ -48,7 +48,7 @@ const CHECK_SESSIONS_EVERY: Duration = Duration::from_secs(60);
 /// The limits of the store.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The maximum age of the history.
+    /// The maximum age of the history. [`Duration::MAX`] means no limit.
     pub history_age: Duration,
     /// The maximum size of the history in bytes.
     pub history_bytes: u64,

@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raft_core::fs::{Fs, StdFs};
+use raft_core::fs::Fs;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
 use raft_log::Reserve;
@@ -39,24 +39,26 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
 /// when the node has stopped.
-pub(crate) async fn keep<M: StateMachine>(dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
+pub(crate) async fn keep<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut room = Room::default();
     let mut pace = Pace::new(Instant::now());
     while let Some(status) = node.status().await {
         let was_low = room.is_low();
         let mut fits = false;
-        match measure(dir.clone()).await {
+        match measure(fs.clone(), dir.clone()).await {
             Ok(Space { free, reusable }) => {
+                // A file system without a size limit has the largest possible free space.
+                let available = free.saturating_add(reusable);
                 log.set(match status.raft.has_lost_snapshot() {
                     true => RESERVE_FOR_REPLACEMENT,
                     false => status.next_snapshot_bytes.saturating_sub(reusable),
                 });
                 let sizes = Sizes { newest: status.snapshot_bytes, needed: status.next_snapshot_bytes };
-                if room.is_tight_at_halfway(free + reusable, sizes) {
+                if room.is_tight_at_halfway(available, sizes) {
                     node.trigger_snapshot().await;
                 }
-                room.measured(free + reusable, sizes);
-                fits = free + reusable >= sizes.needed;
+                room.measured(available, sizes);
+                fits = available >= sizes.needed;
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
@@ -164,14 +166,14 @@ struct Space {
 }
 
 /// Measures the disk space on another thread, because a slow disk must not delay heartbeats.
-async fn measure(dir: PathBuf) -> io::Result<Space> {
+async fn measure(fs: impl Fs, dir: PathBuf) -> io::Result<Space> {
     let measure = move || {
         // A snapshot file can grow or disappear during the measurement. So the free space is read
         // before and after `reusable_bytes`, and the larger value is used. The file's bytes are
         // then counted at least once: as free or as reusable.
-        let before = StdFs.available(&dir)?;
-        let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &StdFs);
-        Ok(Space { free: before.max(StdFs.available(&dir)?), reusable })
+        let before = fs.available(&dir)?;
+        let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &fs);
+        Ok(Space { free: before.max(fs.available(&dir)?), reusable })
     };
     spawn_blocking(measure).await?
 }
@@ -306,7 +308,7 @@ mod tests {
             std::fs::write(snapshots.join(format!("{index:016x}-{:016x}.{kind}", 1)), vec![0; bytes])
                 .unwrap();
         }
-        assert_eq!(super::measure(dir.path().to_owned()).await.unwrap().reusable, 301);
+        assert_eq!(super::measure(raft_core::fs::StdFs, dir.path().to_owned()).await.unwrap().reusable, 301);
     }
 
     /// A received file has its full length from the start.
@@ -318,7 +320,7 @@ mod tests {
         let path = snapshots.join(format!("{:016x}-{:016x}-{:064x}.part", 3, 1, 0));
         std::fs::write(&path, vec![7; 1 << 20]).unwrap();
         std::fs::File::options().write(true).open(path).unwrap().set_len(64 << 20).unwrap();
-        let reusable = super::measure(dir.path().to_owned()).await.unwrap().reusable;
+        let reusable = super::measure(raft_core::fs::StdFs, dir.path().to_owned()).await.unwrap().reusable;
         assert!((1..8 << 20).contains(&reusable), "{reusable}");
     }
 

@@ -14,10 +14,12 @@ mod call;
 mod changes;
 mod comparison;
 mod forward;
+mod health;
 mod leases;
 mod login;
-mod newcomer;
+mod peers;
 mod reads;
+mod renewals;
 mod reply;
 mod request;
 mod status;
@@ -31,14 +33,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::Client;
-use kv_client::command::{Envelope, SessionTag, UserId};
-use kv_client::protocol::{Answer, Body, Consistency, Credentials, Leader, Member, Reason, Refusal};
+use kv_client::command::{Envelope, SessionTag};
+use kv_client::protocol::{Answer, Body, Consistency, Leader, Member, Reason, Refusal};
 use raft_core::RoleName;
-use raft_core::configuration::Configuration;
 use raft_core::driver::Applied;
 use raft_core::error::{ProposeError, ReadError};
 use raft_core::node::{self, NodeHandle, Observation, Submitted};
+use raft_core::rng::Rng;
 use raft_core::types::{ClusterId, LogIndex, NodeId};
 use raft_log::LogStats;
 use raft_net::connector::Connector;
@@ -50,21 +51,27 @@ use tokio::time::Instant;
 
 use admin::Wish;
 pub(crate) use budget::{Budget, Share};
+use forward::OldLeader;
+pub(crate) use health::{Condition, Health};
+pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
-pub(crate) use login::{own_credentials, token, user_of};
+use login::own_credentials;
+pub(crate) use login::{token, user_of};
 use reads::{Read, Subject};
+pub(crate) use renewals::{RENEWED_AT_ONCE, Renewed};
 pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
 use request::Effect;
 pub(crate) use request::{Caller, Request, Terms};
 pub(crate) use status::member_status;
 pub(crate) use unsent::Unsent;
-pub(crate) use watches::Watches;
+pub(crate) use watches::{Inbox, Registration, Watches};
 
+use crate::calls::forward::Forwarder;
 use crate::clock::ClusterClock;
 use crate::leases::LeaseTimes;
 use crate::metrics::{Kind, Requests};
 use crate::retention::Quota;
-use crate::store::{self, SharedAccess, Store};
+use crate::store::{self, SharedAccess, Store, VERSION_2, encode_envelope};
 
 /// The longest time limit that a client can set for a request. If the node's default time limit is
 /// longer, the default is the maximum instead.
@@ -85,6 +92,9 @@ const COPIES_AT_ONCE: usize = 128;
 /// The maximum number of watches that search the history in one iteration of the node's loop.
 const SEARCHES_AT_ONCE: usize = 16;
 
+/// See [`Service::long_responses`].
+const LONG_RESPONSE_BYTES: usize = 64 << 20;
+
 /// Executes the requests of all clients of a node.
 pub(crate) struct Service {
     parts: Parts,
@@ -92,7 +102,9 @@ pub(crate) struct Service {
     started: Instant,
     seen: Seen,
     requests: Arc<Requests>,
-    leader: Mutex<Option<Others>>,
+    old_leader: OldLeader,
+    /// The source of random waiting times.
+    rng: Mutex<Rng>,
     logins: Logins,
     /// Whether members have different data after the same log entry.
     has_diverged: AtomicBool,
@@ -102,22 +114,18 @@ pub(crate) struct Service {
     searches: Semaphore,
     /// Limits the number of backups that the node sends at the same time.
     pub(crate) downloads: Arc<Semaphore>,
-}
-
-/// The client that forwards requests to the leader.
-struct Others {
-    client: Client,
-    /// The configuration from which `client` got the addresses of the members.
-    members: Arc<Configuration>,
-    /// The credentials with which the client logs in.
-    credentials: Option<Credentials>,
+    /// The memory for long JSON responses of watches that the node sends in one piece, in bytes.
+    pub(crate) long_responses: Semaphore,
 }
 
 /// The parts of a node that a [`Service`] uses.
 pub(crate) struct Parts {
     pub(crate) node: NodeHandle<Store>,
     pub(crate) local: Local,
-    /// Connects to the other nodes.
+    pub(crate) forwarder: Forwarder,
+    /// The seed of random waiting times.
+    pub(crate) seed: u64,
+    /// Connects to the client ports of nodes with an old program.
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
@@ -148,6 +156,7 @@ pub(crate) struct Shared {
     pub(crate) quota: Quota,
     pub(crate) leases: LeaseTimes,
     pub(crate) watches: Watches,
+    pub(crate) health: Health,
     pub(crate) access: SharedAccess,
 }
 
@@ -163,16 +172,18 @@ impl Service {
     pub(crate) fn new(parts: Parts) -> Self {
         Self {
             observed: parts.node.observe(),
+            rng: Mutex::new(Rng::new(parts.seed)),
             parts,
             started: Instant::now(),
             seen: Seen::default(),
             requests: Arc::default(),
-            leader: Mutex::default(),
+            old_leader: OldLeader::default(),
             logins: Logins::default(),
             has_diverged: AtomicBool::new(false),
             long_reads: Arc::new(Semaphore::new(LONG_READS_AT_ONCE)),
             copies: Arc::new(Semaphore::new(COPIES_AT_ONCE)),
             searches: Semaphore::new(SEARCHES_AT_ONCE),
+            long_responses: Semaphore::new(LONG_RESPONSE_BYTES),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_AT_ONCE)),
         }
     }
@@ -180,6 +191,10 @@ impl Service {
     /// The name and the addresses of this node.
     pub(crate) const fn local(&self) -> &Local {
         &self.parts.local
+    }
+
+    pub(crate) const fn health(&self) -> &Health {
+        &self.parts.shared.health
     }
 
     /// Whether the nodes use TLS.
@@ -208,6 +223,11 @@ impl Service {
     /// The service sends the answer through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let reply = reply.measured(&self.requests, Kind::of(&request.body), request.terms.began);
+        self.execute(request, reply)
+    }
+
+    /// Like [`perform`](Self::perform), without measuring the request.
+    fn execute(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let user = request.terms.caller.user;
         if let Err(refusal) = self.check(&request) {
             reply.send(self.refused(refusal));
@@ -223,16 +243,16 @@ impl Service {
                 return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));
             }
             Body::Write { tag } if effect == Effect::Copies => {
-                return self.write_copy(tag, user, command, share, reply);
+                return self.write_copy(tag, caller, command, share, reply);
             }
-            Body::Write { tag } => return self.write(tag, user, command, share, reply),
+            Body::Write { tag } => return self.write(tag, caller, command, share, reply),
             Body::Read { consistency, min_revision, query } => {
                 let read = Read::new(Subject::Query(query), user, deadline, share, reply);
                 let waits = !caller.needs_revision_now;
                 return self.read(read.with(consistency, min_revision).waiting(waits));
             }
             Body::Watch(query) => self.watch(query, user, deadline, share, reply),
-            Body::RenewLease { lease } => self.renew_lease(lease, user, reply),
+            Body::RenewLease { lease } => self.renew_lease(lease, user, deadline, reply),
             Body::Lease { lease, after } => self.show_lease(lease, after, user, reply),
             Body::Leases { after } => self.list_leases(after, user, reply),
             Body::Hash { revision } => {
@@ -259,10 +279,7 @@ impl Service {
 
     /// Refuses a request that this node must neither perform nor forward.
     fn check(&self, request: &Request) -> Result<(), Refusal> {
-        let observation = self.observed.borrow();
-        let Observation { role, state_is_lost, .. } = *observation;
-        let version = observation.configuration.as_ref().map(|configuration| configuration.cluster_version());
-        drop(observation);
+        let Observation { role, state_is_lost, .. } = *self.observed.borrow();
         if state_is_lost && !matches!(request.body, Body::Status) {
             return Err(self.read_refusal(ReadError::StateLost));
         }
@@ -273,10 +290,14 @@ impl Service {
         }
         // Refuses a request that needs a newer cluster version, see `crate::upgrade`. A node
         // without a cluster has no version. It needs no check, because it cannot propose commands.
-        match (request.needed_version, version) {
+        match (request.needed_version, self.cluster_version()) {
             (needed, Some(found)) if needed > found => Err(Refusal::NotSupportedYet { needed, found }),
             _ => Ok(()),
         }
+    }
+
+    fn cluster_version(&self) -> Option<u32> {
+        self.observed.borrow().configuration.as_ref().map(|configuration| configuration.cluster_version())
     }
 
     /// Whether this node waits for the replacement of a lost snapshot. The node then knows neither the keys
@@ -295,13 +316,13 @@ impl Service {
     fn write_copy(
         self: &Arc<Self>,
         tag: Option<SessionTag>,
-        user: UserId,
+        caller: Caller,
         body: Bytes,
         share: Share,
         reply: Reply,
     ) -> Submitted {
         if let Ok(permit) = Arc::clone(&self.copies).try_acquire_owned() {
-            return self.write(tag, user, body, (share, permit), reply);
+            return self.write(tag, caller, body, (share, permit), reply);
         }
         let service = Arc::clone(self);
         tokio::spawn(async move {
@@ -309,7 +330,7 @@ impl Service {
             if service.lacks_room() {
                 reply.send(service.refused(Refusal::NoRoom));
             } else if reply.demand() != Demand::Over {
-                service.write(tag, user, body, (share, permit), reply).await;
+                service.write(tag, caller, body, (share, permit), reply).await;
             }
         });
         Submitted::done()
@@ -319,13 +340,15 @@ impl Service {
     fn write(
         self: &Arc<Self>,
         tag: Option<SessionTag>,
-        user: UserId,
+        caller: Caller,
         body: Bytes,
         share: impl Send + 'static,
         reply: Reply,
     ) -> Submitted {
-        let envelope = Envelope { tag, user, cluster_time_micros: self.cluster_time() };
-        let command = node::Command { head: SmallVec::from_slice(&envelope.to_bytes()), body };
+        let envelope = Envelope { tag, user: caller.user, cluster_time_micros: self.cluster_time() };
+        let is_whole = caller.wants_whole_results && self.cluster_version() >= Some(VERSION_2);
+        let command =
+            node::Command { head: SmallVec::from_slice(&encode_envelope(&envelope, is_whole)), body };
         let service = Arc::clone(self);
         let done = move |result: Result<_, _>| {
             reply.send(service.written(result));

@@ -119,8 +119,8 @@ fn hash(applied: &Applied) -> u64 {
 }
 
 /// Returns the seeds of the clusters from `KV_SEEDS`, whose value is `COUNT` or `FIRST..END`.
-fn seeds() -> Range<u64> {
-    let text = std::env::var("KV_SEEDS").unwrap_or_else(|_| "500".to_owned());
+pub(crate) fn seeds(default_count: u64) -> Range<u64> {
+    let text = std::env::var("KV_SEEDS").unwrap_or_else(|_| default_count.to_string());
     let (first, end) = text.split_once("..").unwrap_or(("0", &text));
     let number = |text: &str| text.parse().expect("KV_SEEDS is COUNT or FIRST..END");
     number(first)..number(end)
@@ -138,7 +138,7 @@ fn run(seed: u64) -> u64 {
 
 #[test]
 fn transactions_watches_leases_and_locks_are_exact_in_simulated_clusters_under_all_faults() {
-    let seeds = seeds();
+    let seeds = seeds(500);
     let (next, refused) = (AtomicU64::new(seeds.start), AtomicU64::new(0));
     let work = || {
         while let seed = next.fetch_add(1, Ordering::Relaxed)

@@ -19,28 +19,23 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_client::Client;
-use kv_client::protocol::{Credentials, NodeStatus};
+use kv_client::protocol::NodeStatus;
 use raft_core::RoleName;
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::node::{NodeHandle, Observation};
-use raft_net::Local;
-use raft_net::connector::Connector;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::advice::LEFT_BEHIND;
 use crate::bootstrap::Note;
-use crate::service::own_credentials;
-use crate::store::{SharedAccess, Store};
+use crate::service::Service;
+use crate::store::Store;
 
 /// The number of election timeouts without a leader after which the node requests the status of the
 /// other members.
 const PATIENCE: u32 = 3;
 /// The minimum time between two requests for the status of the other members.
 const INQUIRY_PAUSE: Duration = Duration::from_secs(3);
-/// The time limit for each member's answer.
-const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why this node is not a member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,21 +70,11 @@ const ADVICE: &str = "It does not vote or answer reads. Stop it, or add it again
 /// result to the status of the node. Returns when the node has stopped.
 pub(crate) async fn keep(
     node: NodeHandle<Store>,
-    local: Local,
-    connector: Arc<dyn Connector>,
-    access: SharedAccess,
+    service: Arc<Service>,
     note: Note,
     election_timeout: Duration,
 ) {
-    let mut watcher = Watcher {
-        node,
-        local,
-        connector,
-        access,
-        election_timeout,
-        called_at: Instant::now(),
-        asked_at: None,
-    };
+    let mut watcher = Watcher { node, service, election_timeout, called_at: Instant::now(), asked_at: None };
     let mut observed = watcher.node.observe();
     let mut ticks = interval(election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -108,6 +93,7 @@ pub(crate) async fn keep(
                 None => tracing::info!("this node is a member of its cluster again"),
             }
             note.send_replace(found.as_ref().map(ToString::to_string));
+            watcher.service.health().update(|condition| condition.is_removed = found.is_some());
             standing = found;
         }
         tokio::select! {
@@ -119,9 +105,7 @@ pub(crate) async fn keep(
 
 struct Watcher {
     node: NodeHandle<Store>,
-    local: Local,
-    connector: Arc<dyn Connector>,
-    access: SharedAccess,
+    service: Arc<Service>,
     election_timeout: Duration,
     /// The last time at which a leader contacted this node, or the start of this task.
     called_at: Instant,
@@ -151,7 +135,7 @@ impl Watcher {
     async fn look(&mut self, observation: &Observation, so_far: Option<Outside>) -> Option<Outside> {
         let is_in_touch = self.is_in_touch(observation).await;
         let configuration = observation.configuration.as_deref();
-        let listed = configuration.filter(|all| all.member(self.local.node_id).is_some());
+        let listed = configuration.filter(|all| all.member(self.service.local().node_id).is_some());
         match (is_in_touch, listed, &so_far) {
             (true, _, None) | (true, Some(_), Some(Outside::Unlisted)) => None,
             // A leader is in contact, but the configuration does not list this node. Either the node is still
@@ -177,13 +161,13 @@ impl Watcher {
     }
 
     /// Requests the status of the other members of `configuration`, to find out whether this node
-    /// is a member. Each request uses a new client, because the members may belong to different
-    /// clusters.
+    /// is a member. The members may belong to different clusters.
     async fn ask(&self, configuration: &Configuration, observation: &Observation) -> Option<Word> {
-        let others = configuration.members().iter().filter(|member| member.id != self.local.node_id);
-        let credentials = own_credentials(&self.access);
+        let others =
+            configuration.members().iter().filter(|member| member.id != self.service.local().node_id);
         let ask = |member: &Member| {
-            ask(Arc::clone(&self.connector), credentials.clone(), member.client_address.clone())
+            let (service, member) = (Arc::clone(&self.service), member.clone());
+            async move { service.status_of(&member.peer_address, &member.client_address).await }
         };
         let mut asking: JoinSet<_> = others.map(ask).collect();
         let mut word = None;
@@ -199,7 +183,8 @@ impl Watcher {
     /// Checks whether the status of another node lists this node as a member. Returns `None` if the
     /// status is inconclusive.
     fn judge(&self, told: &NodeStatus, observation: &Observation) -> Option<Word> {
-        let (own, cluster_id) = (self.local.node_id.to_string(), observation.cluster_id?.to_string());
+        let (own, cluster_id) =
+            (self.service.local().node_id.to_string(), observation.cluster_id?.to_string());
         let by = || format!("node {} ({})", told.name, told.node_id);
         let theirs = told.cluster_id.clone()?;
         if told.ancestors.contains(&cluster_id) {
@@ -209,18 +194,6 @@ impl Watcher {
         let lists_it = told.members.iter().any(|member| member.node_id == own);
         knows.then(|| if lists_it { Word::Member } else { Word::Outside(Outside::Told { by: by() }) })
     }
-}
-
-/// Requests the status of the node at `address`. Returns `None` if the node does not answer in
-/// time.
-pub(crate) async fn ask(
-    connector: Arc<dyn Connector>,
-    credentials: Option<Credentials>,
-    address: String,
-) -> Option<NodeStatus> {
-    let options = kv_client::Options { credentials, ..kv_client::Options::default() };
-    let client = Client::with_connector([&address], options, connector).ok()?;
-    client.with_deadline(INQUIRY_TIMEOUT).status(&address).await.ok()
 }
 
 /// Logs the members of the cluster.

@@ -26,7 +26,9 @@
 //! diverge.
 
 mod access;
+mod backlog;
 mod cost;
+mod entry;
 pub(crate) mod format_0;
 mod hash;
 mod keys;
@@ -42,22 +44,27 @@ mod watching;
 
 use std::collections::VecDeque;
 use std::io;
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Envelope, KeyValue, Operation, Outcome, Transaction};
+use kv_client::command::{Command, CommandError, KeyValue, Operation, Outcome, Transaction};
 use raft_core::block::{Block, EntryKind, EntryRef};
+use raft_core::configuration::Configuration;
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::{ApplyError, LONG_COST, StateMachine};
 use raft_core::types::{EntryId, LogIndex};
 
 pub use access::{Access, Rights, SharedAccess};
+pub(crate) use backlog::Backlog;
+pub(crate) use entry::{Entry, VERSION_2, encode_envelope};
 pub use keys::{Lease, LeaseList};
 use keys::{Version, prefetch};
 pub use query::{Found, Page};
-pub(crate) use record::VERSION as SNAPSHOT_FORMAT;
+pub(crate) use record::SNAPSHOT_FORMAT;
 pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::{Parsed, State};
+use transaction::LongResults;
 pub use watching::{Changed, Position};
 
 /// The number of log entries between two saved state hashes. The store saves its state hash at each
@@ -67,6 +74,9 @@ pub const CHECKPOINT_INTERVAL: u64 = 256;
 /// The maximum number of saved state hashes. When the store saves another hash, it removes the
 /// oldest hash.
 pub const CHECKPOINTS_KEPT: usize = 64;
+
+/// A new cluster advances the revision and the log index of its data by at least this number.
+const LEAST_SKIPPED: u64 = 1_000_000_000;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,6 +159,7 @@ pub struct Store {
     /// The store publishes its users and roles here, so that the service can check permissions
     /// without reading the store.
     shared: SharedAccess,
+    backlog: Backlog,
 }
 
 impl Store {
@@ -162,6 +173,11 @@ impl Store {
     #[must_use]
     pub fn sharing(shared: SharedAccess) -> Self {
         Self { shared, ..Self::default() }
+    }
+
+    /// Makes the store keep compacted changes in `backlog`.
+    pub(crate) fn with_backlog(self, backlog: Backlog) -> Self {
+        Self { backlog, ..self }
     }
 
     /// The users and roles.
@@ -178,9 +194,13 @@ impl Store {
 
     /// Returns the lowest revision to which the history can be compacted so that at most
     /// `history_bytes` bytes remain. Takes O(log n) for a history of n revisions.
+    ///
+    /// From cluster version 2 on, a compaction keeps the changes of its own revision. If even the newest
+    /// changes are too large, the result is the next revision, to which only the leader can compact.
     #[must_use]
     pub fn oldest_revision_within(&self, history_bytes: u64) -> u64 {
         self.state.keys.oldest_revision_within(history_bytes)
+            + u64::from(self.state.cluster_version >= VERSION_2)
     }
 
     /// The current state hash, in constant time.
@@ -251,7 +271,8 @@ impl Store {
     #[must_use]
     pub fn read(&self, transaction: &Transaction<'_>) -> Applied {
         debug_assert!(transaction.is_read_only(), "a change needs a log entry");
-        let (outcome, results) = transaction::run(&mut self.state.keys.clone(), transaction);
+        let (outcome, results) =
+            transaction::run(&mut self.state.keys.clone(), transaction, LongResults::Dropped);
         Applied { outcome, results: results.into(), revision: self.state.keys.revision() }
     }
 
@@ -265,12 +286,20 @@ impl Store {
         }
     }
 
-    /// Prepares the store for a new cluster. The revision and the applied index both advance by
-    /// `count`. The whole history is removed, and the users must log in again.
-    pub(crate) fn skip(&mut self, count: u64) {
+    /// Prepares the store for a new cluster with this cluster version. The lost cluster may have used revisions
+    /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
+    /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
+    /// log in again.
+    pub(crate) fn start_new_cluster(&mut self, cluster_version: u32) {
+        // With a fixed distance, two clusters from the same data would use the same numbers. So the new
+        // revision is also at least the Unix time in microseconds. No cluster creates revisions that fast, so
+        // a later cluster starts after all revisions of an earlier one.
+        let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
+        let count = LEAST_SKIPPED.max(now.saturating_sub(self.state.keys.revision()));
         self.replace_secret();
+        self.state.cluster_version = cluster_version;
         self.state.applied = LogIndex(self.state.applied.0 + count);
-        self.state.keys.skip_to(self.state.keys.revision() + count);
+        self.state.skip_to(self.state.keys.revision() + count);
         self.checkpoints.clear();
     }
 
@@ -280,14 +309,22 @@ impl Store {
             return Err(StoreError::OutOfOrder { applied, found: index });
         }
         let access = self.state.access.revision();
+        let before = compacts(content).then(|| self.state.keys.clone());
         let reply = match content {
             Content::Command(parsed) => self
                 .state
                 .apply_command(id, parsed)
                 .map_err(|source| StoreError::NewerCommand { index, source })?,
             Content::Format0(entry) => entry.apply(&mut self.state, id),
+            Content::ClusterVersion(version) => {
+                self.state.cluster_version = self.state.cluster_version.max(*version);
+                self.state.reply(Outcome::Done)
+            }
             Content::None => self.state.reply(Outcome::Done),
         };
+        if let Some(before) = before {
+            self.backlog.compacted(before, &self.state.keys);
+        }
         self.state.applied = index;
         if self.state.access.revision() != access {
             self.shared.set(&self.state.access);
@@ -306,6 +343,8 @@ impl Store {
 enum Content<'a> {
     Command(Parsed<'a>),
     Format0(Box<format_0::Entry<'a>>),
+    /// The version in a configuration.
+    ClusterVersion(u32),
     /// Only Raft uses the entry.
     None,
 }
@@ -313,16 +352,28 @@ enum Content<'a> {
 fn parse<'a>(entry: &EntryRef<'a>) -> Content<'a> {
     match entry.kind {
         EntryKind::Normal => match format_0::Entry::parse(entry.payload) {
-            None => Content::Command(state::parse(entry.payload)),
+            None => Content::Command(Entry::parse(entry.payload)),
             Some(entry) => Content::Format0(Box::new(entry)),
         },
-        EntryKind::NoOp | EntryKind::Configuration | EntryKind::SnapshotRequest => Content::None,
+        EntryKind::Configuration => Configuration::decode(entry.payload)
+            .map_or(Content::None, |members| Content::ClusterVersion(members.cluster_version())),
+        EntryKind::NoOp | EntryKind::SnapshotRequest => Content::None,
     }
+}
+
+/// Whether the entry can remove history.
+const fn compacts(content: &Content<'_>) -> bool {
+    matches!(
+        content,
+        Content::Command(Ok(Entry { command: Command::Compact { .. } | Command::SkipRevisions { .. }, .. }))
+    )
 }
 
 /// Returns the key of a transaction that starts with a put.
 fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
-    let Content::Command(Ok((_, Command::Transaction(transaction)))) = content else { return None };
+    let Content::Command(Ok(Entry { command: Command::Transaction(transaction), .. })) = content else {
+        return None;
+    };
     if let Operation::Put(put) = transaction.then.first()? { Some(put.key) } else { None }
 }
 
@@ -346,8 +397,8 @@ impl StateMachine for Store {
     }
 
     fn cost(&self, entry: &EntryRef<'_>) -> u64 {
-        match Envelope::split(entry.payload) {
-            Ok((_, command)) if Command::may_take_long(command) => {
+        match entry::split(entry.payload) {
+            Ok((_, _, command)) if Command::may_take_long(command) => {
                 Command::parse(command).map_or(1, |command| cost::of_command(&self.state, &command))
             }
             _ => 1,
@@ -360,7 +411,7 @@ impl StateMachine for Store {
 
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
         // The old state is released first, so that memory never contains both states.
-        *self = Self::sharing(self.shared.clone());
+        *self = Self::sharing(self.shared.clone()).with_backlog(self.backlog.clone());
         let mut records = snapshot::Records::new(reader);
         let first = records.next()?;
         let read = if format_0::is_header(&first) { format_0::read } else { snapshot::read };

@@ -67,7 +67,7 @@ impl Search {
             return Err(begins_at);
         }
         let nominal = SHORTEST_PAUSE.saturating_mul(1 << self.rounds.min(8)).min(LONGEST_PAUSE);
-        self.begins_at = Some(now + rand::random_range(nominal / 2..=nominal));
+        self.begins_at = Some(now + crate::jitter::within(nominal / 2..=nominal));
         self.rounds += 1;
         self.first += usize::from(self.rounds > 1);
         round.asked = Some(Vec::new());

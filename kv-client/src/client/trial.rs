@@ -89,7 +89,7 @@ impl Trial {
     pub(super) async fn pause(&mut self) {
         let nominal = SHORTEST_PAUSE.saturating_mul(1 << self.pauses.min(8)).min(LONGEST_PAUSE);
         self.pauses += 1;
-        let pause = rand::random_range(nominal / 2..=nominal);
+        let pause = crate::jitter::within(nominal / 2..=nominal);
         sleep_until(self.limit.ends_at.min(Instant::now() + pause)).await;
     }
 

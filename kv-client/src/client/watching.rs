@@ -165,7 +165,7 @@ async fn ask(client: Client, known: Weak<Cluster>, mut turn: usize, query: Watch
                 client.cluster.add_nodes_of(&known);
             }
             // The pause is random, so that many watches do not send requests at the same time.
-            sleep(rand::random_range(PAUSE / 2..=PAUSE)).await;
+            sleep(crate::jitter::within(PAUSE / 2..=PAUSE)).await;
         }
     }
 }

@@ -5,7 +5,8 @@
 //! | cluster time u64 (µs)
 //! ```
 //! All numbers are little-endian. `distance` is `sequence` minus the tag's `lowest_unacknowledged`. Without a
-//! session, `session`, `sequence` and `distance` are 0. No flags are defined yet.
+//! session, `session`, `sequence` and `distance` are 0. This type has no flags. The server adds one
+//! from cluster version 2 on.
 
 use serde::{Deserialize, Serialize};
 

@@ -29,9 +29,9 @@ pub enum Outcome {
     Ran {
         /// Whether all comparisons held.
         succeeded: bool,
-        /// Whether the results are missing, because they were longer than
-        /// [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES). The reply to a retry also lacks the results if they
-        /// were too long for the session's reply cache.
+        /// Whether the results are missing. The reply to a retry lacks the results if they were too long for the
+        /// session's reply cache. A transaction that only reads, and any transaction in cluster version 1, also
+        /// lacks results that are longer than [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES).
         dropped: bool,
     },
     /// Code 2: a session was opened.
@@ -97,7 +97,8 @@ pub enum Outcome {
         lease: u64,
     },
     /// Code 15: the transaction would copy more than [`MAX_COPIED_BYTES`](super::MAX_COPIED_BYTES)
-    /// of existing values. The store has not changed.
+    /// of existing values, or its results would be longer than
+    /// [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES). The store has not changed.
     CopiesTooMuch {
         /// The number of bytes that the transaction would copy.
         bytes: u64,

@@ -140,20 +140,38 @@ fn read_many(reader: &mut Reader<'_>, bytes: &Bytes) -> Option<Vec<Record>> {
 }
 
 /// Encodes the results of a transaction while the store runs it.
-#[derive(Clone, Debug, Default)]
-pub struct ResultWriter(Vec<u8>);
+#[derive(Clone, Debug)]
+pub struct ResultWriter(Vec<u8>, usize);
+
+impl Default for ResultWriter {
+    fn default() -> Self {
+        Self::with_limit(MAX_RESULT_BYTES)
+    }
+}
 
 impl ResultWriter {
+    /// Creates a writer that adds no more values once the results are longer than `limit` bytes.
+    #[must_use]
+    pub const fn with_limit(limit: usize) -> Self {
+        Self(Vec::new(), limit)
+    }
+
+    /// The maximum length of the results in bytes. The default is [`MAX_RESULT_BYTES`].
+    #[must_use]
+    pub const fn limit(&self) -> usize {
+        self.1
+    }
+
     /// Returns the encoded results.
     #[must_use]
     pub fn into_bytes(self) -> Vec<u8> {
         self.0
     }
 
-    /// Whether the results are longer than [`MAX_RESULT_BYTES`]. The store drops such results.
+    /// Whether the results are longer than the [limit](Self::limit). The store never returns such results.
     #[must_use]
     pub const fn is_too_long(&self) -> bool {
-        self.0.len() > MAX_RESULT_BYTES
+        self.0.len() > self.limit()
     }
 
     /// Writes a numeric result: a value's length after an append, the value after an increment, or

@@ -197,7 +197,7 @@ mod tests {
     fn a_backup_of_a_newer_program_is_not_called_damaged() {
         let mut bytes = saved();
         bytes.truncate(bytes.len() - HASH_BYTES as usize);
-        assert_eq!(bytes[1], SNAPSHOT_FORMAT);
+        assert_eq!(bytes[1], 1);
         bytes[1] = 9;
         bytes.extend(Sha256::digest(&bytes));
         let error = read(&bytes).unwrap_err();

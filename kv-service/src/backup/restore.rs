@@ -8,31 +8,22 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
-use std::time::UNIX_EPOCH;
 
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::fs::{Fs, StdFs};
-use raft_core::node::Sinks;
 use raft_core::snapshot::SnapshotMeta;
 use raft_core::state_machine::StateMachine;
-use raft_core::storage::{LogEvent, SnapshotEvent, StoreError, Write};
+use raft_core::storage::Write;
 use raft_core::types::{ClusterId, EntryId, HardState, LogIndex, Term, WriteId};
 use raft_log::LogOptions;
 
 use super::{Backup, BackupError};
 use crate::CLUSTER_VERSION;
-use crate::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, mint_cluster_id};
+use crate::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
 use crate::store::Stats;
 
 /// The folder that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
-
-/// A restore advances the backup's revision and log index by at least this number. The lost cluster
-/// may have used revisions and log indexes after those in the backup. The new cluster must not use
-/// these numbers again. Otherwise, a watch would miss changes, and two clients could get the same
-/// session id, which is a log index.
-const SKIPPED: u64 = 1_000_000_000;
 
 /// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
@@ -68,7 +59,8 @@ pub struct Restored {
 /// [`BackupError`]: the node was not created. Remove any files that this call has left before you retry.
 pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> {
     let dir = &node.dir;
-    if DataFolder::identify(dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists() {
+    if DataFolder::identify(&StdFs, dir)?.is_some() || dir.join(SNAPSHOTS).exists() || dir.join(LOG).exists()
+    {
         return Err(BackupError::NotEmpty { path: dir.clone() });
     }
     let folder = DataFolder::lock(dir)?;
@@ -90,14 +82,10 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
 /// Writes the term, the id of the new cluster, and the snapshot.
 fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupError> {
     let Backup { mut store, .. } = backup;
-    // With a fixed skip, two restores of the same backup would use the same revisions and log
-    // indexes. So the new revision is also at least the Unix time in microseconds. No cluster
-    // creates revisions that fast, so a later restore starts after all revisions of an earlier one.
-    let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
-    store.skip(SKIPPED.max(now.saturating_sub(store.stats().revision)));
+    store.start_new_cluster(CLUSTER_VERSION);
     let stats = store.stats();
     let folder = DataFolder::lock(dir)?;
-    let (sinks, errors) = sinks();
+    let (sinks, errors) = error_sinks();
     let check = || match errors.try_iter().next() {
         Some(reason) => Err(BackupError::Store { path: dir.to_owned(), reason }),
         None => Ok(()),
@@ -126,29 +114,6 @@ fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupE
     open()?;
     check()?;
     Ok(Restored { member, cluster, stats })
-}
-
-/// Creates the callbacks (sinks) for the events of the log and of the snapshot store. The returned receiver
-/// gets the errors of both.
-fn sinks() -> (Sinks, Receiver<StoreError>) {
-    let (log_errors, errors) = channel();
-    let snapshot_errors = log_errors.clone();
-    let (transport, _receiver) = tokio::sync::mpsc::channel(1);
-    let sinks = Sinks {
-        // A send fails only after the restore has dropped the receiver, so the result is ignored.
-        log: Arc::new(move |event| {
-            if let LogEvent::Failed(reason) = event {
-                drop(log_errors.send(reason));
-            }
-        }),
-        snapshots: Arc::new(move |event| {
-            if let SnapshotEvent::Failed { reason, .. } = event {
-                drop(snapshot_errors.send(reason));
-            }
-        }),
-        transport,
-    };
-    (sinks, errors)
 }
 
 impl fmt::Display for Restored {

@@ -18,13 +18,14 @@ use std::fmt;
 use raft_core::configuration::{Configuration, ConfigurationError, Member, MemberRole};
 use raft_core::types::{ClusterId, NodeId};
 
-use crate::CLUSTER_VERSION;
 use crate::advice::{PUT_BACK, REPLACE};
 
 /// The description of itself that a node sends to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Introduction {
     pub(crate) id: NodeId,
+    /// The newest cluster version that the node is known to support.
+    pub(crate) newest_version: u32,
     pub(crate) name: String,
     pub(crate) peer_address: String,
     pub(crate) client_address: String,
@@ -141,7 +142,7 @@ impl Introduction {
         Member {
             id: self.id,
             role: MemberRole::Voter,
-            newest_version: CLUSTER_VERSION,
+            newest_version: self.newest_version,
             name: self.name.clone(),
             peer_address: self.peer_address.clone(),
             client_address: self.client_address.clone(),
@@ -159,8 +160,10 @@ pub(crate) fn decide(own: &Introduction, contacts: &BTreeMap<String, Contact>) -
 }
 
 fn found(own: &Introduction, contacts: &BTreeMap<String, Contact>) -> Decision {
-    let members = met(contacts).map(|(_, peer, _)| peer).chain([own]).map(Introduction::member).collect();
-    match Configuration::new(CLUSTER_VERSION, members) {
+    let members: Vec<_> =
+        met(contacts).map(|(_, peer, _)| peer).chain([own]).map(Introduction::member).collect();
+    let version = members.iter().map(|member| member.newest_version).fold(own.newest_version, u32::min);
+    match Configuration::new(version, members) {
         Ok(configuration) => Decision::Found(configuration),
         Err(source) => Decision::Wait(Reason::Members { source }),
     }
@@ -250,12 +253,14 @@ fn founder(own: &Introduction) -> &String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::CLUSTER_VERSION;
 
     const LIST: [&str; 3] = ["a:1", "b:1", "c:1"];
 
     fn node(number: u64) -> Introduction {
         let at = usize::try_from(number - 1).unwrap();
         Introduction {
+            newest_version: CLUSTER_VERSION,
             id: NodeId::new(number).unwrap(),
             name: format!("n{number}"),
             peer_address: LIST[at].to_owned(),
@@ -297,6 +302,15 @@ mod tests {
         assert_eq!(members, ["client-1:1", "client-2:1", "client-3:1"]);
         assert!(configuration.members().iter().all(|member| member.role == MemberRole::Voter));
         assert_eq!(configuration.cluster_version(), CLUSTER_VERSION);
+    }
+
+    #[test]
+    fn a_new_cluster_has_the_version_of_its_oldest_program() {
+        let old = Introduction { newest_version: 1, ..node(3) };
+        let Decision::Found(configuration) = decision(1, [met(node(2)), met(old)]) else {
+            panic!("no cluster is created");
+        };
+        assert_eq!(configuration.cluster_version(), 1);
     }
 
     #[test]

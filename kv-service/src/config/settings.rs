@@ -14,6 +14,9 @@ use super::{Address, ByteSize};
 /// The default data folder for a user without a home folder. Service accounts usually have no home folder.
 const SERVICE_FOLDER: &str = "/var/lib/kvd";
 
+/// The value of a time that has no limit.
+const UNLIMITED: &str = "unlimited";
+
 /// The settings of a node.
 #[derive(Clone, Debug, Args)]
 pub struct Settings {
@@ -76,9 +79,8 @@ pub struct Settings {
     /// in use. An additional quarter of this size is reserved for short requests.
     #[arg(long, env = "KV_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB")]
     pub request_memory: ByteSize,
-    /// Maximum age of the history. Reads of older revisions fail.
-    #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = "1h",
-          value_parser = humantime::parse_duration)]
+    /// Maximum age of the history, or unlimited. Reads of older revisions fail.
+    #[arg(long, env = "KV_HISTORY_AGE", value_name = "TIME", default_value = UNLIMITED, value_parser = age)]
     pub history_age: Duration,
     /// Maximum size of the history. If the history is larger, the node removes the oldest part.
     #[arg(long, env = "KV_HISTORY_SIZE", value_name = "SIZE", default_value = "256MiB")]
@@ -167,6 +169,10 @@ impl Default for Settings {
         let defaults = definitions.try_get_matches_from(["kvd"]).expect("each setting is optional");
         Self::from_arg_matches(&defaults).expect("the defaults are valid")
     }
+}
+
+fn age(text: &str) -> Result<Duration, humantime::DurationError> {
+    if text == UNLIMITED { Ok(Duration::MAX) } else { humantime::parse_duration(text) }
 }
 
 /// Returns the default data folder, as the XDG Base Directory Specification defines it. Relative paths in the

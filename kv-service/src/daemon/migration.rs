@@ -32,7 +32,7 @@ impl Migration {
     pub(super) fn examine<F: Fs>(folder: &DataFolder<F>) -> Result<Self, FolderError> {
         let stated = folder.formats()?;
         let is_complete = stated.contains(&FORMAT);
-        let has_format_0 = stated.contains(&0) || !is_complete && contains_format_0(folder);
+        let has_format_0 = stated.contains(&0) || stated.is_empty() && contains_format_0(folder);
         Ok(Self { has_format_0, is_complete })
     }
 

@@ -12,7 +12,7 @@ use raft_core::fs::Fs;
 use super::{DataFolder, FolderError, failed};
 
 /// The format that this program writes. The program reads all formats up to this one.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 2;
 
 const PREFIX: &str = "format-";
 

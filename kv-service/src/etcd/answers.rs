@@ -124,6 +124,10 @@ impl Answers {
         self.0.unsent.clone()
     }
 
+    pub(super) fn encoding(&self) -> Encoding {
+        self.0.encoding
+    }
+
     /// Adds a message to the stream.
     pub(super) fn send<M: Message + Serialize>(&self, message: &M) {
         self.add(|State { bytes: out, has_lines, .. }| match self.0.encoding {

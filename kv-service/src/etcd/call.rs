@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::status::{Code, Status};
 use super::{Api, errors};
-use crate::service::{Answered, Caller, Request, Share, Terms};
+use crate::service::{Answered, Caller, Condition, Request, Share, Terms};
 
 /// A call of an etcd client, with its time limit and the memory reserved for its request.
 pub(super) struct Call {
@@ -20,6 +20,8 @@ pub(super) struct Call {
     pub(super) deadline: Instant,
     /// The reserved memory of the client's request.
     pub(super) share: Share,
+    /// Whether the call must fail if the node has no leader.
+    pub(super) needs_leader: bool,
 }
 
 /// An answer of the service, with the header for the response to the client.
@@ -38,6 +40,7 @@ impl Call {
             api: Arc::clone(api),
             deadline: Instant::now() + api.service.time_limit(0),
             share: Share::none(),
+            needs_leader: false,
         }
     }
 
@@ -127,7 +130,7 @@ impl Call {
         command: Bytes,
     ) -> Result<impl Future<Output = Answered> + use<>, Status> {
         let share = mem::replace(&mut self.share, Share::none());
-        let caller = Caller { user, forwards: true, needs_revision_now: true };
+        let caller = Caller { user, forwards: true, needs_revision_now: true, wants_whole_results: true };
         let terms = Terms { began: Instant::now(), deadline: self.deadline, caller, share };
         let request = Request::new(body, command, terms).map_err(|error| errors::command(&error))?;
         Ok(self.api.service.call(request, &self.api.unsent))
@@ -147,7 +150,36 @@ impl Served<TransactionResult> {
     }
 }
 
+/// When a call that stays open must end, besides on a node that stops or was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Needs {
+    /// The client has asked for a node with a leader.
+    pub(super) leader: bool,
+    /// The call reports changes. If it needs a leader, it also ends on a node that cannot apply entries.
+    pub(super) changes: bool,
+}
+
 impl Api {
+    /// Runs `call` until it ends, or until the node cannot serve it. The error makes the client use another node.
+    pub(super) async fn while_serving<T>(
+        &self,
+        needs: Needs,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let is_unfit = |now: &Condition| {
+            now.is_removed || needs.leader && (now.has_lost_leader || needs.changes && now.is_stuck)
+        };
+        let mut stopping = self.stopping.clone();
+        tokio::select! {
+            biased;
+            condition = self.service.health().until(is_unfit) => {
+                Err(if condition.is_removed { errors::removed() } else { errors::no_leader() })
+            }
+            () = async { drop(stopping.wait_for(|stops| *stops).await) } => Err(errors::stopped()),
+            result = call => result,
+        }
+    }
+
     /// Creates a response header with this revision and this term.
     pub(super) fn header(&self, revision: u64, term: u64) -> ResponseHeader {
         // Cluster ids of etcd have only 64 bits, so the client receives the lower half of our 128-bit id.

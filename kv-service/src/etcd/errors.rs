@@ -38,6 +38,16 @@ pub(super) fn stopped() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
 
+/// The error for a call that ends because the node is no longer a member.
+pub(super) fn removed() -> Status {
+    refused(&Refusal::NotApplied(Reason::NoMember))
+}
+
+/// Whether a call that has failed with `status` can succeed at this node a little later.
+pub(super) fn is_temporary(status: &Status) -> bool {
+    status.code == Code::Unavailable || status.text == too_many_requests().text
+}
+
 /// The error for a request whose key is empty.
 pub(super) fn no_key() -> Status {
     invalid(NO_KEY)
@@ -144,6 +154,12 @@ pub(super) fn outcome(outcome: Outcome) -> Status {
         Outcome::Compacted { .. } => Status::new(Code::OutOfRange, COMPACTED),
         Outcome::FutureRevision { .. } => Status::new(Code::OutOfRange, FUTURE),
         Outcome::ValueTooLong { .. } => invalid(TOO_LARGE),
+        Outcome::CopiesTooMuch { bytes, most } => Status::new(
+            Code::ResourceExhausted,
+            format!(
+                "the request would copy or return {bytes} bytes or more (expected at most {most}); nothing was changed: divide it"
+            ),
+        ),
         other => Status::new(Code::Internal, format!("the store answered {other:?}")),
     }
 }

@@ -13,8 +13,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
-use super::answers::{Answers, Encoding, Outgoing, Stream};
-use super::call::Call;
+use super::answers::{Answers, Encoding, Outgoing, Stream, in_task};
+use super::call::{Call, Needs};
 use super::requests::{Check, Requests};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
@@ -26,7 +26,7 @@ pub(super) struct Exchange {
     pub(super) encoding: Encoding,
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
-    pub(super) needs_leader: bool,
+    needs_leader: bool,
     /// A check of the encoded request. If it returns true, the node refuses the request without decoding it.
     pub(super) is_refused: Check,
     deadline: Instant,
@@ -76,13 +76,14 @@ impl Exchange {
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);
         let (request, share) = requests.refusing(self.is_refused).only().await?;
-        Ok((Call { api: self.api, deadline: self.deadline, share }, request))
+        Ok((Call { api: self.api, deadline: self.deadline, share, needs_leader: self.needs_leader }, request))
     }
 
     /// Answers a call with a stream of answers. The handler produces the answers while the
-    /// connection sends the response.
+    /// connection sends the response. See [`Needs`] for `changes`.
     pub(super) fn stream<Q, F>(
         self,
+        changes: bool,
         handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
     ) -> Response<Outgoing>
     where
@@ -90,8 +91,11 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let unsent = self.api.unsent.clone();
-        self.encoding.stream(unsent, |answers| handler(self.api, requests, answers))
+        let (unsent, needs) = (self.api.unsent.clone(), Needs { leader: self.needs_leader, changes });
+        self.encoding.stream(unsent, |answers| {
+            let handler = handler(Arc::clone(&self.api), requests, answers);
+            async move { self.api.while_serving(needs, handler).await }
+        })
     }
 
     /// Like [`stream`](Self::stream), but tracks the bytes that the client has not read in
@@ -105,8 +109,12 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let unsent = self.api.unsent_changes.part();
-        let mut response = self.encoding.stream(unsent, |answers| handler(self.api, requests, answers));
+        let (unsent, needs) =
+            (self.api.unsent_changes.part(), Needs { leader: self.needs_leader, changes: true });
+        let mut response = self.encoding.stream(unsent, |answers| {
+            let handler = handler(Arc::clone(&self.api), requests, answers);
+            in_task(async move { self.api.while_serving(needs, handler).await })
+        });
         // Delays the headers until the first answer is ready. JSON clients such as etcd3gw assume
         // that the watch exists as soon as the headers arrive.
         if let (Encoding::Json, Outgoing::Stream(stream)) = (self.encoding, response.body_mut()) {

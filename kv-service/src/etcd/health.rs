@@ -41,6 +41,9 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             None => text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n"),
         },
         "/snapshot" => snapshot::file(&api).await,
+        "/livez" if api.service.health().now().is_removed => {
+            text(StatusCode::SERVICE_UNAVAILABLE, "the node is no longer a member of its cluster\n")
+        }
         // The response itself shows that the process runs.
         "/livez" => text(StatusCode::OK, "ok\n"),
         "/readyz" => match read(&api).await {

@@ -1,9 +1,11 @@
 //! Calls for leases. In the API of etcd, lease ids are signed numbers, and times are in seconds.
 
+use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, Outcome};
+use kv_client::command::{AccessError, Command, Outcome};
 use kv_client::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -11,18 +13,23 @@ use kv_client::etcd::etcdserverpb::{
 };
 use kv_client::layout::Reader;
 use kv_client::protocol::{self, Answer, Body, decode_head};
+use tokio::time::Instant;
 
 use super::answers::Answers;
 use super::call::{Call, Served, unexpected};
 use super::requests::Requests;
 use super::status::{Code, Status};
 use super::{Api, errors};
+use crate::service::{AFTER_ALL_KEYS, RENEWED_AT_ONCE, Renewed, Share};
 
 /// The minimum time to live of a lease, in seconds. The node replaces a shorter time by this value.
 const SHORTEST: i64 = 1;
 
 /// The approximate maximum length of all keys in a response together, in bytes.
 const MOST_KEY_BYTES: usize = 32 << 20;
+
+/// The maximum number of renewals that a stream reads ahead.
+const MOST_WAITING: usize = 8 * RENEWED_AT_ONCE;
 
 /// The time to live that a response contains for a lease that does not exist.
 const NO_TIME: i64 = -1;
@@ -56,26 +63,57 @@ pub(super) async fn revoke(
     }
 }
 
-/// Renews a lease for each request of the stream, until the client ends the stream.
+/// Renews a lease for each request of the stream, until the client ends the stream. The requests that arrive
+/// during one batch form the next batch, and the answers keep the order of the requests.
 pub(super) async fn keep_alive(
     api: Arc<Api>,
     mut requests: Requests<LeaseKeepAliveRequest>,
     answers: Answers,
 ) -> Result<(), Status> {
-    let mut stopping = api.stopping.clone();
+    let (mut waiting, mut end, mut has_renewed) = (VecDeque::new(), None, false);
     loop {
-        let next = tokio::select! {
-            next = requests.next() => next?,
-            _ = stopping.changed() => return Err(errors::stopped()),
+        if waiting.is_empty() {
+            match end {
+                Some(result) => return result,
+                None => take(requests.next().await, &mut waiting, &mut end),
+            }
+            continue;
+        }
+        let leases: Vec<_> = waiting.drain(..waiting.len().min(RENEWED_AT_ONCE)).collect();
+        let mut renewing =
+            pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.time_limit(0)));
+        let renewed = loop {
+            tokio::select! {
+                biased;
+                renewed = &mut renewing => break renewed.map_err(|refusal| errors::refused(&refusal))?,
+                next = requests.next(), if end.is_none() && waiting.len() < MOST_WAITING => take(next, &mut waiting, &mut end),
+            }
         };
-        let Some((LeaseKeepAliveRequest { id }, _share)) = next else { return Ok(()) };
-        let served = Call::within(&api).ask(Body::RenewLease { lease: id.cast_unsigned() }).await?;
-        let ttl = match served.answer {
-            Answer::LeaseRenewed { ttl_ms } => seconds(ttl_ms).max(SHORTEST),
-            Answer::Applied(Outcome::LeaseUnknown { .. }) => 0,
-            _ => return Err(unexpected()),
-        };
-        answers.send(&LeaseKeepAliveResponse { header: Some(served.header), id, ttl });
+        let header = Some(api.header(renewed.revision, renewed.term));
+        has_renewed |= renewed.results.iter().any(|result| matches!(result, Renewed::Done { .. }));
+        for (lease, result) in leases.iter().zip(renewed.results) {
+            let ttl = match result {
+                Renewed::Done { ttl_ms } => seconds(ttl_ms).max(SHORTEST),
+                // An error would end the stream, and the other leases on it could expire. With the time 0, the client
+                // stops renewing only this lease.
+                Renewed::Denied(AccessError::Denied) if has_renewed => 0,
+                Renewed::Denied(error) => return Err(errors::access(error)),
+                Renewed::Unknown => 0,
+            };
+            answers.send(&LeaseKeepAliveResponse { header, id: lease.cast_signed(), ttl });
+        }
+    }
+}
+
+/// Adds the lease of the next request to `waiting`, or sets `end` to the result of the stream.
+fn take(
+    next: Result<Option<(LeaseKeepAliveRequest, Share)>, Status>,
+    waiting: &mut VecDeque<u64>,
+    end: &mut Option<Result<(), Status>>,
+) {
+    match next {
+        Ok(Some((request, _share))) => waiting.push_back(request.id.cast_unsigned()),
+        over => *end = Some(over.map(drop)),
     }
 }
 
@@ -84,7 +122,7 @@ pub(super) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
     let mut response = LeaseTimeToLiveResponse { id: request.id, ttl: NO_TIME, ..Default::default() };
-    let (mut after, mut bytes) = (Vec::new(), 0);
+    let (mut after, mut bytes) = (if request.keys { Vec::new() } else { AFTER_ALL_KEYS.to_vec() }, 0);
     loop {
         let body = Body::Lease { lease: request.id.cast_unsigned(), after };
         let Served { answer, data, header } = call.ask(body).await?;

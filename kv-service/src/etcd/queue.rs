@@ -4,23 +4,30 @@
 //! The keys have the same format as the keys of etcd's client library. So a lock is exclusive even if some
 //! clients use these calls and others use that library.
 
+mod candidate;
+
+use std::convert::Infallible;
+use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kv_client::Record;
 use kv_client::command::{
-    Command, Comparison, Operation, OperationResult, Order, Outcome, Put, Query, RangeQuery, RevisionBounds,
-    SortBy, Target, Transaction, prefix_end,
+    Comparison, Operation, OperationResult, Order, Put, Query, RangeQuery, SortBy, Target, Transaction,
+    prefix_end,
 };
 use kv_client::etcd::etcdserverpb::ResponseHeader;
-use kv_client::etcd::mvccpb::{Event, event::EventType};
+use kv_client::etcd::mvccpb::{Event, KeyValue, event::EventType};
 use kv_client::etcd::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
 use kv_client::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use kv_client::protocol::{Answer, Body, WatchQuery};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+
+use candidate::win;
 
 use super::answers::Answers;
 use super::call::{Call, Served, unexpected};
@@ -29,27 +36,15 @@ use super::status::{Code, Status};
 use super::watch::events;
 use super::{Api, errors, kv};
 
-/// The time to live of a lease that the node creates for a candidate without a lease, in
-/// milliseconds.
-const TTL_MS: u64 = 60_000;
+/// The pause before the node repeats a step that has failed, for example during an election.
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// The approximate memory of a stream that observes an election, in bytes.
 const OBSERVER_BYTES: u32 = 16 << 10;
 
-/// A candidate for a lock or an election. If a `Candidate` is dropped before it has won, the node
-/// deletes the key of the candidate.
-struct Candidate {
-    api: Arc<Api>,
-    key: Vec<u8>,
-    /// The revision at which the key was created.
-    created: u64,
-    lease: u64,
-    has_won: bool,
-}
-
 pub(super) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
-    let (candidate, served) = win(call, &request.name, request.lease, &[]).await?;
-    Ok(LockResponse { header: Some(served.header), key: candidate.key.clone().into() })
+    let (header, LeaderKey { key, .. }) = win(call, request.name, request.lease, Bytes::new()).await?;
+    Ok(LockResponse { header: Some(header), key })
 }
 
 pub(super) async fn unlock(mut call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
@@ -58,14 +53,8 @@ pub(super) async fn unlock(mut call: Call, request: UnlockRequest) -> Result<Unl
 }
 
 pub(super) async fn campaign(call: Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
-    let (candidate, served) = win(call, &request.name, request.lease, &request.value).await?;
-    let leader = LeaderKey {
-        name: request.name,
-        key: candidate.key.clone().into(),
-        rev: candidate.created.cast_signed(),
-        lease: candidate.lease.cast_signed(),
-    };
-    Ok(CampaignResponse { header: Some(served.header), leader: Some(leader) })
+    let (header, leader) = win(call, request.name, request.lease, request.value).await?;
+    Ok(CampaignResponse { header: Some(header), leader: Some(leader) })
 }
 
 pub(super) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
@@ -108,111 +97,55 @@ pub(super) async fn observe(
     };
     drop(requests);
     let _memory = api.open.try_take(OBSERVER_BYTES).ok_or_else(errors::too_many_requests)?;
+    let mut sent = 0;
     loop {
-        let Served { answer, header, .. } = first(&mut Call::within(&api), &name).await?;
+        let Err(status) = follow(&api, &name, &answers, &mut sent).await;
+        if !is_repeatable(&status) {
+            return Err(status);
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Sends the current leader of an election and its changes, until a step fails. `sent` is the revision of the last
+/// value that the client has got.
+async fn follow(
+    api: &Arc<Api>,
+    name: &[u8],
+    answers: &Answers,
+    sent: &mut i64,
+) -> Result<Infallible, Status> {
+    let mut send = |header, pair: KeyValue| {
+        if mem::replace(sent, pair.mod_revision) != pair.mod_revision {
+            answers.send(&LeaderResponse { header: Some(header), kv: Some(pair) });
+        }
+    };
+    loop {
+        let Served { answer, header, .. } = first(&mut Call::within(api), name).await?;
         let since = header.revision.cast_unsigned() + 1;
         let Some(record) = answer else {
-            let start = prefix(&name);
+            let start = prefix(name);
             let query =
                 WatchQuery { end: prefix_end(&start), start, skip_deletes: true, ..WatchQuery::default() };
-            next_changes(&api, &mut WatchQuery { revision: since, ..query }).await?;
+            next_changes(api, &mut WatchQuery { revision: since, ..query }).await?;
             continue;
         };
         let mut query = WatchQuery { revision: since, ..WatchQuery::key(&record.key) };
-        answers.send(&LeaderResponse { header: Some(header), kv: Some(kv::pair(record)) });
+        send(header, kv::pair(record));
         'reign: loop {
-            for event in next_changes(&api, &mut query).await? {
-                if event.r#type() == EventType::Delete {
-                    break 'reign;
-                }
+            for event in next_changes(api, &mut query).await? {
+                let (EventType::Put, Some(pair)) = (event.r#type(), event.kv) else { break 'reign };
                 answers.room().await;
-                let revision = event.kv.as_ref().map_or(header.revision, |pair| pair.mod_revision);
-                let header = Some(ResponseHeader { revision, ..header });
-                answers.send(&LeaderResponse { header, kv: event.kv });
+                send(ResponseHeader { revision: pair.mod_revision, ..header }, pair);
             }
         }
     }
 }
 
-/// Creates a candidate, and waits until there is no older candidate.
-async fn win(
-    mut call: Call,
-    name: &Bytes,
-    lease: i64,
-    value: &[u8],
-) -> Result<(Candidate, Served<()>), Status> {
-    let mut candidate = join(&mut call, name, lease.cast_unsigned(), value).await?;
-    let start = prefix(name);
-    let older = RangeQuery {
-        end: prefix_end(&start),
-        start,
-        limit: 1,
-        order: Order { by: SortBy::CreateRevision, descending: true },
-        keys_only: true,
-        bounds: RevisionBounds { most_create: candidate.created - 1, ..RevisionBounds::default() },
-        ..RangeQuery::default()
-    };
-    while let Served { answer: Some(before), header, .. } =
-        read(&mut Call::within(&call.api), older.clone()).await?
-    {
-        let revision = header.revision.cast_unsigned() + 1;
-        let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
-        match next_changes(&call.api, &mut query).await {
-            // `OutOfRange` means that the history was compacted. In that case, the loop simply retries.
-            Err(status) if status.code != Code::OutOfRange => return Err(status),
-            _ => {}
-        }
-    }
-    // Checks that the candidate's key still exists. Its lease may have expired during the wait.
-    let own = Comparison::equal(&candidate.key, Target::CreateRevision(candidate.created));
-    let served = Call::within(&call.api).run(Transaction::default().when(own)).await?;
-    if !served.answer.succeeded {
-        return Err(errors::outcome(Outcome::LeaseUnknown { lease: candidate.lease }));
-    }
-    candidate.has_won = true;
-    Ok((candidate, Served { answer: (), data: served.data, header: served.header }))
-}
-
-/// Creates the key of a candidate. If a client repeats its call with the same lease, the candidate
-/// keeps its earlier key.
-async fn join(call: &mut Call, name: &Bytes, lease: u64, value: &[u8]) -> Result<Candidate, Status> {
-    let lease = if lease == 0 { grant(call).await? } else { lease };
-    let key = [&prefix(name)[..], format!("{lease:x}").as_bytes()].concat();
-    let put = || Operation::Put(Put { key: &key, value: Some(value), lease: Some(lease), previous: false });
-    let transaction = Transaction::of(put()).when(Comparison::absent(&key)).or_else(Operation::get(&key));
-    let mut served = call.run(transaction).await?;
-    let created = match served.only()? {
-        OperationResult::Found(Some(record)) => {
-            if record.value != value {
-                call.run(Transaction::of(put())).await?;
-            }
-            record.meta.create_revision
-        }
-        _ => served.header.revision.cast_unsigned(),
-    };
-    Ok(Candidate { api: Arc::clone(&call.api), key, created, lease, has_won: false })
-}
-
-async fn grant(call: &mut Call) -> Result<u64, Status> {
-    match call.apply(&Command::GrantLease { lease: 0, ttl_ms: TTL_MS }).await?.answer {
-        Outcome::LeaseGranted { lease } => Ok(lease),
-        other => Err(errors::outcome(other)),
-    }
-}
-
-impl Drop for Candidate {
-    fn drop(&mut self) {
-        if !self.has_won {
-            let (api, key, created) = (Arc::clone(&self.api), std::mem::take(&mut self.key), self.created);
-            tokio::spawn(async move {
-                let own = Comparison::equal(&key, Target::CreateRevision(created));
-                let delete = Transaction::of(Operation::delete(&key)).when(own);
-                if let Err(status) = Call::within(&api).run(delete).await {
-                    tracing::debug!(error = %status.text, "cannot remove a candidate; its lease will end");
-                }
-            });
-        }
-    }
+/// Whether a call that stays open continues after this error. After a compaction (`OutOfRange`), it reads the current
+/// state again.
+fn is_repeatable(status: &Status) -> bool {
+    errors::is_temporary(status) || status.code == Code::OutOfRange
 }
 
 fn prefix(name: &[u8]) -> Vec<u8> {
@@ -227,15 +160,15 @@ fn no_leader_key() -> Status {
     errors::invalid("\"leader\" field must be provided")
 }
 
-/// Returns the key and the value of the oldest candidate, which is the current leader.
-async fn first(call: &mut Call, name: &[u8]) -> Result<Served<Option<Record>>, Status> {
-    let start = prefix(name);
-    let order = Order { by: SortBy::CreateRevision, descending: false };
-    read(call, RangeQuery { end: prefix_end(&start), start, limit: 1, order, ..RangeQuery::default() }).await
+/// Returns the query for the oldest candidate, which is the current leader.
+fn oldest(name: &[u8]) -> RangeQuery {
+    let (start, order) = (prefix(name), Order { by: SortBy::CreateRevision, descending: false });
+    RangeQuery { end: prefix_end(&start), start, limit: 1, order, ..RangeQuery::default() }
 }
 
-async fn read(call: &mut Call, query: RangeQuery) -> Result<Served<Option<Record>>, Status> {
-    let mut served = call.run(Transaction::of(Operation::Read(Query::Range(query)))).await?;
+/// Returns the key and the value of the oldest candidate.
+async fn first(call: &mut Call, name: &[u8]) -> Result<Served<Option<Record>>, Status> {
+    let mut served = call.run(Transaction::of(Operation::Read(Query::Range(oldest(name))))).await?;
     let OperationResult::Page(page) = served.only()? else { return Err(unexpected()) };
     Ok(Served { answer: page.records.into_iter().next(), data: served.data, header: served.header })
 }

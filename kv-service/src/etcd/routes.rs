@@ -111,21 +111,16 @@ async fn answer_json(api: Arc<Api>, request: Request<Incoming>) -> Response<Outg
 
 /// Answers any call. `path` is the gRPC path of the call, also for a JSON call.
 async fn dispatch(exchange: Exchange, path: &str) -> Response<Outgoing> {
-    let needs_leader = exchange.needs_leader;
     match path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default() {
         ("etcdserverpb.KV", "Range") => kv::range(exchange).await,
         ("etcdserverpb.KV", "Put") => exchange.unary(kv::put).await,
         ("etcdserverpb.KV", "DeleteRange") => exchange.unary(kv::delete).await,
         ("etcdserverpb.KV", "Txn") => kv::transact(exchange).await,
         ("etcdserverpb.KV", "Compact") => exchange.unary(kv::compact).await,
-        ("etcdserverpb.Watch", "Watch") => {
-            exchange
-                .watch(move |api, requests, answers| watch::serve(api, requests, answers, needs_leader))
-                .await
-        }
+        ("etcdserverpb.Watch", "Watch") => exchange.watch(watch::serve).await,
         ("etcdserverpb.Lease", "LeaseGrant") => exchange.unary(lease::grant).await,
         ("etcdserverpb.Lease", "LeaseRevoke") => exchange.unary(lease::revoke).await,
-        ("etcdserverpb.Lease", "LeaseKeepAlive") => exchange.stream(lease::keep_alive),
+        ("etcdserverpb.Lease", "LeaseKeepAlive") => exchange.stream(false, lease::keep_alive),
         ("etcdserverpb.Lease", "LeaseTimeToLive") => exchange.unary(lease::time_to_live).await,
         ("etcdserverpb.Lease", "LeaseLeases") => exchange.unary(lease::leases).await,
         ("etcdserverpb.Cluster", "MemberList") => exchange.unary(cluster::list).await,
@@ -139,7 +134,7 @@ async fn dispatch(exchange: Exchange, path: &str) -> Response<Outgoing> {
         ("etcdserverpb.Maintenance", "Hash") => exchange.unary(maintenance::hash).await,
         ("etcdserverpb.Maintenance", "HashKV") => exchange.unary(maintenance::hash_kv).await,
         ("etcdserverpb.Maintenance", "Snapshot") => {
-            exchange.stream(|api, requests, answers| in_task(snapshot::stream(api, requests, answers)))
+            exchange.stream(false, |api, requests, answers| in_task(snapshot::stream(api, requests, answers)))
         }
         ("etcdserverpb.Maintenance", "MoveLeader") => exchange.unary(maintenance::move_leader).await,
         ("etcdserverpb.Auth", method) => dispatch_access(exchange, method).await,
@@ -148,7 +143,7 @@ async fn dispatch(exchange: Exchange, path: &str) -> Response<Outgoing> {
         ("v3electionpb.Election", "Campaign") => exchange.unary(queue::campaign).await,
         ("v3electionpb.Election", "Proclaim") => exchange.unary(queue::proclaim).await,
         ("v3electionpb.Election", "Leader") => exchange.unary(queue::leader).await,
-        ("v3electionpb.Election", "Observe") => exchange.stream(queue::observe),
+        ("v3electionpb.Election", "Observe") => exchange.stream(true, queue::observe),
         ("v3electionpb.Election", "Resign") => exchange.unary(queue::resign).await,
         (service, method) => exchange.encoding.failed(&unknown(service, method)),
     }

@@ -1,73 +1,79 @@
-//! Serves watches. One stream can contain many watches, and each watch has its own task.
+//! Serves watches. One stream can contain many watches, and one task serves the whole stream. So responses never
+//! interleave: clients of etcd lose changes if another response arrives between the fragments of a revision.
 //!
 //! Invariant (whole revisions): all changes of one revision are in one response, unless the client
 //! accepts fragments, which split a revision over several responses.
+//!
+//! Invariant (true progress): a client resumes after the revision of a progress report. So a report names a
+//! revision only if all changes through it were sent, and never one before the start or the last change of a watch.
 
 mod events;
-mod follower;
+mod long_revision;
+mod watcher;
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::mem;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_client::command::{AccessError, KeyRange, Keys, UserId};
-use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
+use kv_client::command::AccessError;
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;
-use kv_client::etcd::etcdserverpb::{
-    ResponseHeader, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-};
-use kv_client::protocol::{Answer, Body, WatchQuery};
-use tokio::sync::Mutex;
-use tokio::task::{self, AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep};
+use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
+use raft_core::node::Consistency;
+use tokio::time::{Instant, sleep, sleep_until};
 
 pub(super) use events::events;
-use follower::{Follower, Place};
+use watcher::{Found, WATCH_BYTES, Watcher};
 
 use super::answers::Answers;
-use super::call::{Call, unexpected};
+use super::call::Call;
 use super::requests::Requests;
-use super::status::Status;
-use super::{Api, errors, kv};
+use super::status::{Code, Status};
+use super::{Api, errors};
+use crate::service::{Inbox, Share};
+use crate::store::Store;
 
-/// The approximate memory that one open stream or one watch uses, in bytes. The watched keys are
-/// counted separately.
-const WATCH_BYTES: usize = 4 << 10;
+/// The pause before the node checks again whether it can send a requested progress report.
+const PROGRESS_PAUSE: Duration = Duration::from_millis(10);
 
-/// The pause before the node repeats a failed read of the current revision, or checks again whether
-/// it can send a progress report.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The pause before the node repeats a failed read.
+const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a new watch waits for a leader before its stream fails, if the stream requires a leader. The node
-/// does not fail at once, because etcd clients do not resume their watches after a "no leader" error.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The interval at which a watch without changes reports its progress, if the client has asked for that.
+const REPORT_EVERY: Duration = Duration::from_secs(60);
+
+/// The maximum number of watches that read their changes in one iteration of the node's loop.
+const READ_AT_ONCE: usize = 64;
+
+/// The maximum number of requests that the node handles together.
+const HANDLED_AT_ONCE: usize = 1024;
 
 /// The cancel reason for a watch whose user may not read the keys. Clients of etcd recognise the
 /// error by this exact text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
-/// The cancel reason for a watch whose user must log in again. Clients of etcd log in again when
-/// they receive this text.
-const LOGGED_OUT: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
-
 /// The watch id for a response that is not about one particular watch.
 const NO_WATCH: i64 = -1;
 
-/// The open watches of a stream.
-struct Watches {
+/// Requests, each with its reserved memory.
+type Batch = Vec<(RequestUnion, Share)>;
+
+/// A stream of watches.
+struct Stream {
     api: Arc<Api>,
     answers: Answers,
-    /// Whether the stream fails if the node has no leader.
-    needs_leader: bool,
-    open: HashMap<i64, (AbortHandle, Arc<Place>)>,
-    tasks: JoinSet<Result<i64, Status>>,
+    inbox: Arc<Inbox>,
+    open: Open,
+}
+
+/// The open watches of a stream.
+#[derive(Default)]
+struct Open {
+    watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    /// Whether the client waits for a progress report, which states the revision up to which all
-    /// changes were sent.
-    wants_progress: bool,
-    /// The lock for sending a response. A watch holds this lock until it has sent all fragments of
-    /// a revision. Clients of etcd lose changes if another response arrives between the fragments.
-    turn: Arc<Mutex<()>>,
+    /// If the client waits for a progress report: the revision of the node when the request arrived.
+    wants_progress: Option<u64>,
 }
 
 /// Serves a stream of watches until the client closes the stream.
@@ -75,199 +81,256 @@ pub(super) async fn serve(
     api: Arc<Api>,
     mut requests: Requests<WatchRequest>,
     answers: Answers,
-    needs_leader: bool,
 ) -> Result<(), Status> {
     let _memory = api.open.try_take(WATCH_BYTES as u32).ok_or_else(errors::too_many_requests)?;
-    let (mut stopping, mut is_over) = (api.stopping.clone(), false);
-    let mut watches = Watches {
-        api,
-        answers,
-        needs_leader,
-        open: HashMap::new(),
-        tasks: JoinSet::new(),
-        next_id: 0,
-        wants_progress: false,
-        turn: Arc::default(),
-    };
+    let mut stream = Stream { api, answers, inbox: Arc::default(), open: Open::default() };
+    let (mut waiting, mut is_over, mut report_at) = (Batch::new(), false, Instant::now() + REPORT_EVERY);
+    let mut confirming: Option<Pin<Box<dyn Future<Output = Batch> + Send>>> = None;
     loop {
+        stream.answer_progress_request();
+        if confirming.is_none() && !waiting.is_empty() {
+            confirming = Some(Box::pin(confirm(
+                Arc::clone(&stream.api),
+                stream.answers.clone(),
+                mem::take(&mut waiting),
+            )));
+        }
         tokio::select! {
-            next = requests.next(), if !is_over => match next? {
-                Some((request, _share)) => watches.handle(request).await?,
+            biased;
+            next = requests.next(), if !is_over && waiting.len() < HANDLED_AT_ONCE => match next? {
+                Some((request, share)) => waiting.extend(request.request_union.map(|request| (request, share))),
                 // After the last request, the watches continue until the client closes the stream.
                 None => is_over = true,
             },
-            Some(ended) = watches.tasks.join_next_with_id() => {
-                if let Ok((task, ended)) = ended {
-                    watches.ended(task, ended?);
-                }
+            Some(batch) = async { Some(confirming.as_mut()?.await) } => {
+                confirming = None;
+                stream.handle(batch).await?;
             }
-            () = sleep(PAUSE), if watches.wants_progress => watches.report_progress(),
-            _ = stopping.changed() => return Err(errors::stopped()),
+            () = sleep_until(report_at) => {
+                report_at = Instant::now() + REPORT_EVERY;
+                stream.report_idle_watches();
+            }
+            () = async { stream.inbox.filled().await; stream.answers.room().await } => stream.deliver().await?,
+            () = sleep(PROGRESS_PAUSE), if stream.open.wants_progress.is_some() => {}
         }
     }
 }
 
-impl Watches {
-    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
-            Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
-                if let Some((task, _)) = self.open.remove(&watch_id) {
-                    task.abort();
-                    let header = Some(self.next_revision().await?.1);
-                    let _turn = self.turn.lock().await;
-                    self.answers.send(&WatchResponse {
-                        header,
-                        watch_id,
-                        canceled: true,
-                        ..Default::default()
-                    });
-                }
-                Ok(())
-            }
-            Some(RequestUnion::ProgressRequest(_)) => {
-                self.wants_progress = true;
-                self.report_progress();
-                Ok(())
-            }
-            None => Ok(()),
+/// Waits until the node can handle `batch`. New watches start after all acknowledged writes, and one read confirms
+/// that for all of them. Without a leader, they start after the changes that this node has applied, as in etcd.
+async fn confirm(api: Arc<Api>, answers: Answers, batch: Batch) -> Batch {
+    answers.room().await;
+    if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
+        let mut call = Call::within(&api);
+        while call.catch_up().await.is_err()
+            && Instant::now() < call.deadline
+            && !api.service.health().now().misses_leader
+        {
+            sleep(PAUSE).await;
         }
     }
+    batch
+}
 
-    /// Removes a watch whose task has ended, unless the client has already reused its id for another watch.
-    fn ended(&mut self, task: task::Id, watch_id: i64) {
-        if self.open.get(&watch_id).is_some_and(|(open, _)| open.id() == task) {
-            self.open.remove(&watch_id);
-        }
+impl Stream {
+    fn header(&self, revision: u64) -> Option<ResponseHeader> {
+        Some(header(&self.api, revision))
     }
 
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
-        let (next, header) = self.next_revision().await?;
-        let created = WatchResponse { header: Some(header), created: true, ..Default::default() };
-        // A negative start revision means the start of the history.
-        let start = u64::try_from(request.start_revision).unwrap_or(1);
-        let query = WatchQuery { revision: if start == 0 { next } else { start }, ..query(&request) };
-        let bytes =
-            u32::try_from(WATCH_BYTES + 4 * (query.start.len() + query.end.len())).unwrap_or(u32::MAX);
-        let _turn = Arc::clone(&self.turn).lock_owned().await;
-        let refusal = match (query.check(), self.api.open.try_take(bytes)) {
-            (Err(error), _) => errors::command(&error).text.into_owned(),
-            _ if let Err(error) = self.may_watch(&query) => match error {
-                AccessError::LoggedOut => LOGGED_OUT.to_owned(),
-                _ => DENIED.to_owned(),
-            },
-            _ if !query.end.is_empty() && query.end <= query.start => {
-                "mvcc: watcher range is empty".to_owned()
+    /// Handles requests in their order, on the node's task. So a new watch is registered at the revision of its
+    /// response, and no compaction comes in between.
+    async fn handle(&mut self, mut batch: Batch) -> Result<(), Status> {
+        while !batch.is_empty() {
+            let (api, inbox, mut open) =
+                (Arc::clone(&self.api), Arc::clone(&self.inbox), mem::take(&mut self.open));
+            let handle = move |store: Result<&Store, _>| {
+                let responses = store.map(|store| {
+                    batch
+                        .drain(..)
+                        .filter_map(|(request, _)| open.handle(&api, &inbox, store, request))
+                        .collect::<Vec<_>>()
+                });
+                (open, batch, responses)
+            };
+            let responses;
+            (self.open, batch, responses) = self
+                .api
+                .service
+                .with_store(Consistency::Serializable, handle)
+                .await
+                .ok_or_else(errors::stopped)?;
+            match responses {
+                Ok(responses) => responses.iter().for_each(|response| self.answers.send(response)),
+                Err(_no_state) => sleep(PAUSE).await,
             }
-            _ if self.open.contains_key(&request.watch_id) && request.watch_id != 0 => {
-                "mvcc: duplicate watch ID provided on the WatchStream".to_owned()
-            }
-            (Ok(()), None) => errors::too_many_requests().text.into_owned(),
-            (Ok(()), Some(memory)) => {
-                let watch_id = self.id(request.watch_id);
-                self.answers.send(&WatchResponse { watch_id, ..created });
-                let place = Arc::new(Place::new(self.answers.unsent()));
-                let follower = Follower {
-                    api: Arc::clone(&self.api),
-                    answers: self.answers.clone(),
-                    place: Arc::clone(&place),
-                    watch_id,
-                    query,
-                    needs_leader: self.needs_leader,
-                    reports_progress: request.progress_notify,
-                    accepts_fragments: request.fragment,
-                    memory: vec![memory],
-                    held: Vec::new(),
-                    turn: Arc::clone(&self.turn),
-                    kept_turn: None,
-                    is_within_revision: false,
-                };
-                self.open.insert(watch_id, (self.tasks.spawn(follower.run()), place));
-                return Ok(());
-            }
-        };
-        let refused = WatchResponse { watch_id: NO_WATCH, canceled: true, cancel_reason: refusal, ..created };
-        self.answers.send(&refused);
+        }
         Ok(())
     }
 
-    fn may_watch(&self, query: &WatchQuery) -> Result<(), AccessError> {
-        let access = self.api.service.access();
-        let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
-        access.rights(self.api.user).and_then(|rights| rights.read(keys))
+    /// Reads and sends the next changes of the watches in the inbox.
+    async fn deliver(&mut self) -> Result<(), Status> {
+        let labels = self.inbox.take(READ_AT_ONCE);
+        let mut batch: Vec<_> = labels.iter().filter_map(|id| self.open.watchers.remove(id)).collect();
+        let (service, user, unsent) = (Arc::clone(&self.api.service), self.api.user, self.answers.unsent());
+        let permit = if batch.iter().any(Watcher::is_behind) { service.search_permit().await } else { None };
+        let read = move |store: Result<&Store, _>| {
+            let found = store.map(|store| {
+                (
+                    store.stats().revision,
+                    batch.iter_mut().map(|watcher| watcher.read(store, user, &unsent)).collect::<Vec<_>>(),
+                )
+            });
+            (batch, found)
+        };
+        let (batch, found) =
+            service.with_store(Consistency::Serializable, read).await.ok_or_else(errors::stopped)?;
+        drop(permit);
+        let Ok((revision, found)) = found else {
+            for mut watcher in batch {
+                watcher.wait();
+                self.open.watchers.insert(watcher.id, watcher);
+            }
+            sleep(PAUSE).await;
+            return Ok(());
+        };
+        // A long revision waits for the client. It comes last, so that the stream holds no other changes meanwhile.
+        let (long, short): (Vec<_>, Vec<_>) =
+            batch.into_iter().zip(found).partition(|(_, found)| matches!(found, Found::Long(_)));
+        for (watcher, found) in short.into_iter().chain(long) {
+            self.send(watcher, found, revision).await?;
+        }
+        Ok(())
     }
 
-    /// Returns the id that the client has chosen, or the next free id if the client has chosen
-    /// none.
-    fn id(&mut self, wanted: i64) -> i64 {
-        if wanted != 0 {
-            return wanted;
+    /// Sends what a watch has found in the store at `revision`.
+    async fn send(&mut self, mut watcher: Watcher, found: Found, revision: u64) -> Result<(), Status> {
+        let response =
+            WatchResponse { header: self.header(revision), watch_id: watcher.id, ..Default::default() };
+        // As in etcd, a cancellation by the server has no revision.
+        let canceled = WatchResponse {
+            header: self.header(0),
+            watch_id: watcher.id,
+            canceled: true,
+            ..Default::default()
+        };
+        match found {
+            Found::Changes(records) => {
+                let mut events = events(&records)?;
+                events.truncate(events.partition_point(|event| events::revision(event) < watcher.position()));
+                if let Some(last) = events.last() {
+                    watcher.has_sent(events::revision(last));
+                    self.answers.send(&WatchResponse { events, ..response });
+                }
+            }
+            Found::Long(long) => {
+                if long.send(&self.api, &self.answers, response, watcher.accepts_fragments).await? {
+                    watcher.has_sent(watcher.position() - 1);
+                }
+            }
+            Found::Compacted { oldest } => {
+                self.answers.send(&WatchResponse { compact_revision: oldest.cast_signed(), ..canceled });
+                return Ok(());
+            }
+            // After this error, the client logs in again and resumes its watches.
+            Found::Denied(AccessError::LoggedOut) => {
+                return Err(Status::new(Code::Unavailable, "the user must log in again"));
+            }
+            Found::Denied(_) => {
+                self.answers.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled });
+                return Ok(());
+            }
         }
-        while self.open.contains_key(&self.next_id) {
-            self.next_id += 1;
-        }
-        self.next_id += 1;
-        self.next_id - 1
+        self.open.watchers.insert(watcher.id, watcher);
+        Ok(())
     }
 
-    /// Sends the requested progress report if all watches have sent all their changes. A stream
-    /// without watches gets no report, as in etcd.
-    fn report_progress(&mut self) {
-        // A watch that holds the lock still has changes to send, so the report must wait.
-        let Ok(_turn) = self.turn.try_lock() else { return };
-        if !self.open.is_empty() {
-            let waiting = self.open.values().map(|(_, place)| place.waiter());
-            let Some(next) = self.api.service.unchanged_before(waiting) else { return };
-            // The report contains the revision `next - 1`. `next` comes from the task that wakes
-            // watches, and a watch may already have sent revision `next` or a later one. In that
-            // case, the report is postponed, so that the client never sees the revision decrease.
-            if self.open.values().any(|(_, place)| place.sent() >= next) {
+    /// Sends the requested progress report if one revision is true for all watches. A stream without watches gets no
+    /// report, as in etcd.
+    fn answer_progress_request(&mut self) {
+        let Some(wanted) = self.open.wants_progress else { return };
+        let watchers = || self.open.watchers.values();
+        if let Some(revision) = watchers().map(Watcher::sent_through).min() {
+            if revision < wanted || watchers().any(|watcher| !watcher.may_report(revision)) {
                 return;
             }
-            let header = Some(self.api.header(next - 1, self.api.service.observe().borrow().term.0));
-            self.answers.send(&WatchResponse { header, watch_id: NO_WATCH, ..Default::default() });
+            self.answers.send(&WatchResponse {
+                header: self.header(revision),
+                watch_id: NO_WATCH,
+                ..Default::default()
+            });
         }
-        self.wants_progress = false;
+        self.open.wants_progress = None;
     }
 
-    /// Returns the revision of the next change, and a response header with the revision before that
-    /// change.
-    async fn next_revision(&self) -> Result<(u64, ResponseHeader), Status> {
-        let began = Instant::now();
-        loop {
-            let query = WatchQuery::key(b"?");
-            match Call::within(&self.api).ask_as(UserId::CLUSTER, Body::Watch(query)).await {
-                Ok(served) => {
-                    let Answer::Changes { next, .. } = served.answer else { return Err(unexpected()) };
-                    let revision = (next - 1).cast_signed();
-                    return Ok((next, ResponseHeader { revision, ..served.header }));
-                }
-                Err(status) if *self.api.stopping.borrow() => return Err(status),
-                Err(status) if self.needs_leader => match began.elapsed() < PATIENCE {
-                    true => sleep(PAUSE).await,
-                    false => return Err(status),
-                },
-                // Without a leader, the watch starts after the changes that this node has applied.
-                Err(_no_leader) => match Call::within(&self.api).header().await {
-                    Ok(header) => return Ok((header.revision.cast_unsigned() + 1, header)),
-                    Err(_no_member) => sleep(PAUSE).await,
-                },
+    /// Reports the progress of the watches that have asked for reports, and have sent nothing since the last call.
+    fn report_idle_watches(&mut self) {
+        for watcher in self.open.watchers.values_mut() {
+            if let Some(revision) = watcher.idle_progress().filter(|_| self.answers.unsent().has_room()) {
+                let header = Some(header(&self.api, revision));
+                self.answers.send(&WatchResponse { header, watch_id: watcher.id, ..Default::default() });
             }
         }
     }
 }
 
-fn query(request: &WatchCreateRequest) -> WatchQuery {
-    let (start, end) = (request.key.to_vec(), kv::bound(&request.range_end).to_vec());
-    let keys = match request.range_end.is_empty() {
-        true => WatchQuery::key(if start.is_empty() { &[0] } else { &start }),
-        false => WatchQuery { start, end, ..WatchQuery::default() },
-    };
-    let skips = |kind| request.filters().any(|filter| filter == kind);
-    WatchQuery {
-        previous: request.prev_kv,
-        skip_puts: skips(FilterType::Noput),
-        skip_deletes: skips(FilterType::Nodelete),
-        ..keys
+impl Open {
+    /// Handles one request, and returns its response.
+    fn handle(
+        &mut self,
+        api: &Api,
+        inbox: &Arc<Inbox>,
+        store: &Store,
+        request: RequestUnion,
+    ) -> Option<WatchResponse> {
+        let revision = store.stats().revision;
+        let response = WatchResponse { header: Some(header(api, revision)), ..Default::default() };
+        match request {
+            RequestUnion::CreateRequest(request) => Some(match self.create(api, inbox, store, &request) {
+                Ok(watch_id) => WatchResponse { watch_id, created: true, ..response },
+                Err(cancel_reason) => WatchResponse {
+                    watch_id: NO_WATCH,
+                    created: true,
+                    canceled: true,
+                    cancel_reason,
+                    ..response
+                },
+            }),
+            RequestUnion::CancelRequest(request) => {
+                let watcher = self.watchers.remove(&request.watch_id)?;
+                Some(WatchResponse { watch_id: watcher.id, canceled: true, ..response })
+            }
+            RequestUnion::ProgressRequest(_) => {
+                self.wants_progress.get_or_insert(revision);
+                None
+            }
+        }
     }
+
+    /// Returns the id of the new watch, or the reason why it is refused.
+    fn create(
+        &mut self,
+        api: &Api,
+        inbox: &Arc<Inbox>,
+        store: &Store,
+        request: &WatchCreateRequest,
+    ) -> Result<i64, String> {
+        let mut id = request.watch_id;
+        if id == 0 {
+            id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or_default();
+        }
+        let mut watcher = Watcher::new(api, inbox, store, request, id)?;
+        if self.watchers.contains_key(&id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+        }
+        if request.watch_id == 0 {
+            self.next_id = id + 1;
+        }
+        watcher.wait();
+        self.watchers.insert(id, watcher);
+        Ok(id)
+    }
+}
+
+fn header(api: &Api, revision: u64) -> ResponseHeader {
+    api.header(revision, api.service.observe().borrow().term.0)
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use kv_client::command::{Command, CommandError, Envelope};
+use kv_client::command::{CommandError, Envelope};
 use kv_client::format::{self, Format};
 use kv_client::protocol::MemberStatus;
 use raft_core::block::{EntryKind, EntryRef};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::commands::Words;
 use super::{InspectError, members, readable};
 use crate::data_folder::LOG;
-use crate::store::format_0;
+use crate::store::{Entry, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {
     Ok(raft_log::inspect(&readable(dir, LOG)?, StdFs)?)
@@ -185,8 +185,8 @@ fn command(payload: &[u8], words: Words) -> Result<(Envelope, String), CommandEr
         let limit = limit.map_or_else(String::new, |limit| format!(", at most {limit} keys"));
         return Ok((envelope, words.command(&command) + &limit));
     }
-    let (envelope, command) = Envelope::split(payload)?;
-    Ok((envelope, words.command(&Command::parse(command)?)))
+    let Entry { envelope, command, .. } = Entry::parse(payload)?;
+    Ok((envelope, words.command(&command)))
 }
 
 fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Result<(), InspectError> {

@@ -11,16 +11,24 @@
 //! * When half of the time to live has passed without a renewal, the leader records the lease's deadline in
 //!   the store. Without this record, each new leader would extend a lease whose client no longer exists. If
 //!   the client does renew the lease later, the leader removes the deadline from the store before it answers.
+//! * A new leader records the deadlines of the leases that it finds at once, because its term may end before half of
+//!   their time has passed.
 //! * While the leader proposes a deadline or the end of a lease, renewals of this lease wait.
 //! * A log entry that records a deadline or ends a lease names the term in which the leader made
 //!   that decision. The store ignores the entry if it was appended in a different term.
 //! * Deadlines are cluster times, which do not advance without a leader or while all nodes are
 //!   suspended.
+//!
+//! Invariant (bounded end): a lease ends at most twice its time to live plus one second after its last renewal, and
+//! half a second later for each change of the leader. Only time with a working leader counts. The first change
+//! loses at most half of the time to live. Each later one loses the time since the leader last wrote the cluster
+//! time, which is at most an eighth of its term plus two ticks.
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use kv_client::command::{Command, Deadline};
@@ -31,9 +39,13 @@ use crate::store::{Lease, LeaseList, Store};
 /// The maximum number of leases that one log entry expires.
 const ENDED_AT_ONCE: usize = 256;
 
-/// While the store contains a lease deadline, the leader writes the cluster time to the log at least this
-/// often. A new leader resumes the clock from the last written time, so a stale time would delay the expiry.
-const WRITE_TIME_EVERY: Duration = Duration::from_secs(5);
+/// The maximum number of deadlines that one log entry records.
+const RECORDED_AT_ONCE: usize = 2048;
+
+/// While the store contains a lease deadline, the leader writes the cluster time to the log. A new leader resumes the
+/// clock from the last written time, so a stale time would delay the expiry. The interval is an eighth of the age of
+/// the term, within these bounds.
+const WRITE_TIME_EVERY: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(5);
 
 /// The expiry time of each lease, while this node leads. All times are cluster times in microseconds.
 ///
@@ -42,6 +54,10 @@ const WRITE_TIME_EVERY: Duration = Duration::from_secs(5);
 pub(crate) struct Times {
     /// The term in which this node leads.
     term: Term,
+    /// The cluster time at which this leader has begun to track the leases.
+    began: u64,
+    /// The number of leases with a recorded deadline.
+    recorded: usize,
     /// The leases in the store at the last call of [`next_command`](Self::next_command).
     known: LeaseList,
     leases: HashMap<u64, Timed>,
@@ -57,6 +73,8 @@ struct Timed {
     /// The lease as the store contains it.
     lease: Lease,
     end: u64,
+    /// Whether the lease is from an earlier term, and was not renewed since.
+    is_inherited: bool,
 }
 
 /// The result of a renewal.
@@ -66,9 +84,9 @@ pub(crate) enum Renewal {
     Done { ttl_ms: u64 },
     /// The lease does not exist.
     Unknown,
-    /// The store contains a deadline for the lease. The caller must propose this command, which
-    /// removes the deadline, and then renew the lease again.
-    IsRecorded(Command<'static>),
+    /// The store contains a deadline for the lease. The caller must propose this value in a
+    /// [`Command::SetDeadlines`], which removes the deadline, and then renew the lease again.
+    IsRecorded(Deadline),
     /// The leader is recording a deadline or ending the lease. The caller must repeat the renewal a
     /// little later.
     Waits,
@@ -87,12 +105,11 @@ impl Times {
             return Renewal::Waits;
         }
         if deadline != 0 {
-            let deadlines = vec![Deadline { lease: id, granted, at: 0 }];
-            return Renewal::IsRecorded(Command::SetDeadlines { term: term.0, deadlines });
+            return Renewal::IsRecorded(Deadline { lease: id, granted, at: 0 });
         }
         // A lease that is not in `leases` yet gets its full time to live in the next call of `next_command`.
         if self.term == term && self.leases.contains_key(&id) {
-            self.set(lease, now + micros(ttl_ms));
+            self.set(lease, now + micros(ttl_ms), false);
         }
         Renewal::Done { ttl_ms }
     }
@@ -110,14 +127,16 @@ impl Times {
         if now == 0 {
             return None;
         }
-        if self.term != term {
-            *self = Self { term, ..Self::default() };
+        let is_new = self.term != term;
+        if is_new {
+            *self = Self { term, began: now, ..Self::default() };
         }
         self.proposed.clear();
-        self.follow(store.lease_list(), now);
-        let due = self.order.iter().take_while(|(due, _)| *due <= now).take(ENDED_AT_ONCE);
+        self.follow(store.lease_list(), now, is_new);
+        let due = self.order.iter().take_while(|(due, _)| *due <= now).take(RECORDED_AT_ONCE);
         let due = due.map(|(_, lease)| self.leases[lease]);
-        let (ended, late): (Vec<_>, Vec<_>) = due.partition(|timed| timed.lease.deadline != 0);
+        let (mut ended, late): (Vec<_>, Vec<_>) = due.partition(|timed| timed.lease.deadline != 0);
+        ended.truncate(ENDED_AT_ONCE);
         let term = term.0;
         if !ended.is_empty() {
             self.proposed.extend(ended.iter().map(|timed| timed.lease.id));
@@ -125,42 +144,43 @@ impl Times {
             return Some(Command::ExpireLeases { term, leases });
         }
         let written = store.stats().cluster_time_micros;
-        let writes_time = written + WRITE_TIME_EVERY.as_micros() as u64 <= now && self.has_deadline();
+        let age = Duration::from_micros(now.saturating_sub(self.began));
+        let interval = (age / 8).clamp(*WRITE_TIME_EVERY.start(), *WRITE_TIME_EVERY.end());
+        let writes_time = self.recorded > 0 && Duration::from_micros(now.saturating_sub(written)) >= interval;
         self.proposed.extend(late.iter().map(|timed| timed.lease.id));
         let deadline =
-            |Timed { lease, end }: &Timed| Deadline { lease: lease.id, granted: lease.granted, at: *end };
+            |Timed { lease, end, .. }: &Timed| Deadline { lease: lease.id, granted: lease.granted, at: *end };
         let deadlines: Vec<_> = late.iter().map(deadline).collect();
         (writes_time || !deadlines.is_empty()).then_some(Command::SetDeadlines { term, deadlines })
     }
 
-    /// Whether any lease has a deadline recorded in the store.
-    fn has_deadline(&self) -> bool {
-        self.leases.values().any(|timed| timed.lease.deadline != 0)
-    }
-
     /// Updates the times after the leases in the store have changed. New leases get their full time
     /// to live, unless the store has a recorded deadline for them.
-    fn follow(&mut self, leases: LeaseList, now: u64) {
+    fn follow(&mut self, leases: LeaseList, now: u64, are_inherited: bool) {
         let known = std::mem::replace(&mut self.known, leases.clone());
         for (id, lease) in known.changes_to(&leases) {
             match lease {
                 None => self.remove(id),
                 Some(lease) if self.leases.get(&id).is_some_and(|timed| timed.lease == lease) => {}
-                Some(lease @ Lease { deadline: 0, ttl_ms, .. }) => self.set(lease, now + micros(ttl_ms)),
-                Some(lease) => self.set(lease, lease.deadline),
+                Some(lease @ Lease { deadline: 0, ttl_ms, .. }) => {
+                    self.set(lease, now + micros(ttl_ms), are_inherited)
+                }
+                Some(lease) => self.set(lease, lease.deadline, false),
             }
         }
     }
 
-    fn set(&mut self, lease: Lease, end: u64) {
+    fn set(&mut self, lease: Lease, end: u64, is_inherited: bool) {
         self.remove(lease.id);
-        let timed = Timed { lease, end };
+        let timed = Timed { lease, end, is_inherited };
+        self.recorded += usize::from(lease.deadline != 0);
         self.order.insert((timed.due(), lease.id));
         self.leases.insert(lease.id, timed);
     }
 
     fn remove(&mut self, lease: u64) {
         if let Some(timed) = self.leases.remove(&lease) {
+            self.recorded -= usize::from(timed.lease.deadline != 0);
             self.order.remove(&(timed.due(), lease));
         }
     }
@@ -171,8 +191,11 @@ impl Timed {
     /// records the deadline after half of the time to live, and then ends the lease at the
     /// deadline.
     const fn due(&self) -> u64 {
-        let is_recorded = self.lease.deadline != 0;
-        if is_recorded { self.end } else { self.end.saturating_sub(micros(self.lease.ttl_ms) / 2) }
+        match self.lease.deadline {
+            0 if self.is_inherited => 0,
+            0 => self.end.saturating_sub(micros(self.lease.ttl_ms) / 2),
+            _ => self.end,
+        }
     }
 }
 

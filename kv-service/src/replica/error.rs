@@ -15,6 +15,19 @@ use crate::data_folder::FolderError;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
+    /// The node cannot write the snapshot that completes `kvd recover`.
+    #[error(
+        "data folder {}: cannot complete kvd recover: {source}. No data is lost: check that the disk has room for a \
+         snapshot, and start the node again",
+        dir.display()
+    )]
+    #[non_exhaustive]
+    Recovery {
+        /// The data folder.
+        dir: PathBuf,
+        /// What has failed.
+        source: raft_core::state_machine::ApplyError,
+    },
     /// The port is in use, or the address does not belong to this machine.
     #[error(
         "cannot listen on {address} ({port} port): {source}; {}", listen_advice(.source.kind(), port)

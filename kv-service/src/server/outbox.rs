@@ -6,8 +6,8 @@
 //! call.
 //!
 //! Invariant (bounded-outbox): if more than [`FULL`] bytes wait for a client that does not read, the node
-//! refuses that client's read requests with `Busy`. Writes are still applied, but their answers omit long
-//! results. All other answers are small, and the number of waiting requests is limited.
+//! refuses that client's read requests with `Busy`. Writes are still applied and return their results, until
+//! [`FULL_FOR_WRITES`] bytes wait. All other answers are small, and the number of waiting requests is limited.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -24,6 +24,9 @@ use crate::service::{Answered, CallId, Demand, Outlet};
 
 /// The number of unsent bytes of one connection above which the node refuses reads.
 const FULL: usize = 4 << 20;
+
+/// The number of unsent bytes of one connection above which the answers of transactions omit long results.
+const FULL_FOR_WRITES: usize = 32 << 20;
 
 /// The waiting requests and the unsent answers of one connection.
 #[derive(Debug)]
@@ -145,7 +148,9 @@ impl State {
         let Answered { revision, term, index, mut result, mut data } = answered;
         // A full outbox drops only long data. Short answers use bounded memory, because the number
         // of requests in flight is limited.
-        if data.len() > KEPT_RESULT_BYTES && self.is_full() {
+        let most =
+            if matches!(result, Ok(Answer::Applied(Outcome::Ran { .. }))) { FULL_FOR_WRITES } else { FULL };
+        if data.len() > KEPT_RESULT_BYTES && self.frames.remaining() > most {
             data = Bytes::new();
             match &mut result {
                 // `Busy` would tell the client that its write was not applied. So the answer keeps

@@ -37,6 +37,8 @@ use super::limits::{
     FRAME_TIMEOUT, HELLO_TIMEOUT, MAX_IN_FLIGHT, REPLY_LIMITS, REQUEST_LIMITS, STALL_TIMEOUT,
 };
 use super::*;
+use crate::calls::Calls;
+use crate::calls::forward::Forwarder;
 use crate::service::{Parts, Shared};
 use crate::store::Store;
 use crate::upgrade::report;
@@ -149,7 +151,16 @@ impl Node {
             cluster_id: None,
             join: Vec::new(),
         };
+        let forwarder = Forwarder {
+            id,
+            calls: Calls::new(local.clone(), Arc::new(TcpConnector)),
+            observed: node.observe(),
+            inbox: tokio::sync::mpsc::channel(1).0,
+            election_timeout: Duration::from_millis(500),
+        };
         let service = Service::new(Parts {
+            forwarder,
+            seed: 1,
             node,
             local,
             connector: Arc::new(TcpConnector),

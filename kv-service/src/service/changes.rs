@@ -1,7 +1,6 @@
 //! Answers the requests of watches.
 
-use std::mem;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,12 +8,15 @@ use kv_client::command::{KeyRange, Keys, UserId};
 use kv_client::protocol::{Answer, Reason, Refusal, WatchQuery};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
-use tokio::sync::oneshot;
+use raft_core::types::EntryId;
+use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
 use super::budget::Share;
+use super::health::Condition;
 use super::reply::{Answered, Demand, Reply};
+use super::watches::{Inbox, Registration, Watches};
 use crate::store::{Changed, Position, Store};
 
 /// The initial and the maximum backoff while a watch waits for its client to read earlier answers.
@@ -31,9 +33,9 @@ enum Look {
     Over,
     /// The watch must wait, because the client has too many unread answers.
     Full,
-    /// No change before this position matches the watch. The flag is true if the history contains
-    /// later changes, which the watch has not examined yet.
-    Nothing(Position, bool),
+    /// No change before this position matches the watch. If the position is the end of the history, the watch
+    /// is registered there.
+    Nothing(Position, Option<Registration>),
 }
 
 impl Service {
@@ -54,11 +56,13 @@ impl Service {
             let longest = deadline.saturating_duration_since(now).min(LONGEST_POLL);
             // The waiting time is random. Otherwise, watches that start together would keep timing
             // out together, and each burst of answers would delay all other requests.
-            let until = now + rand::random_range(longest / 2..=longest * 9 / 10);
+            let percent = 50 + service.rng.lock().unwrap_or_else(PoisonError::into_inner).below(41);
+            let until = now + longest * percent as u32 / 100;
             let mut stopping = service.parts.stopping.clone();
+            // After a refusal, the client resumes the watch at another node.
             let answered = tokio::select! {
+                biased;
                 answered = service.next_changes(query, user, until, &reply) => answered,
-                // A stopping node refuses the watch, so that the client can resume it at another node.
                 _ = stopping.wait_for(|stops| *stops) => Some(service.refused(Refusal::NotApplied(Reason::Stopping))),
             };
             if let Some(answered) = answered {
@@ -67,16 +71,40 @@ impl Service {
         });
     }
 
-    /// Returns a revision such that the watches in `waiters` have sent all changes before it.
-    /// Returns `None` if one of them still has changes to send. `waiters` contains ids that were
-    /// passed to [`Outlet::waits`](super::Outlet::waits).
-    pub(crate) fn unchanged_before(&self, waiters: impl Iterator<Item = u64>) -> Option<u64> {
-        self.parts.shared.watches.unchanged_before(waiters)
+    pub(crate) const fn watches(&self) -> &Watches {
+        &self.parts.shared.watches
+    }
+
+    /// Waits until a watch that is behind may search the history.
+    pub(crate) async fn search_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.searches.acquire().await.ok()
+    }
+
+    /// Calls `look` with the applied state on the node's task, or with the reason why clients cannot read the state.
+    /// Returns `None` if the node has stopped.
+    pub(crate) async fn with_store<R: Send + 'static>(
+        self: &Arc<Self>,
+        consistency: Consistency,
+        look: impl FnOnce(Result<&Store, Refusal>) -> R + Send + 'static,
+    ) -> Option<R> {
+        let ((done, looked), service) = (oneshot::channel(), Arc::clone(self));
+        let read = move |state: Result<(&Store, EntryId), ReadError>| {
+            let store = state.map_err(|error| service.read_refusal(error)).and_then(|(store, applied)| {
+                service.seen.note(store.stats().revision, applied.index);
+                service
+                    .nothing_to_read(applied.index)
+                    .map_or(Ok(store), |reason| Err(Refusal::NotApplied(reason)))
+            });
+            // The send fails if the caller has stopped waiting, which is harmless.
+            drop(done.send(look(store)));
+        };
+        self.parts.node.submit_read(consistency, read).await;
+        looked.await.ok()
     }
 
     /// Waits for the next changes, at most until the time `until`. Returns the answer, or `None` if
     /// the request no longer needs one.
-    pub(crate) async fn next_changes(
+    async fn next_changes(
         self: &Arc<Self>,
         mut query: WatchQuery,
         user: UserId,
@@ -90,42 +118,35 @@ impl Service {
         // library buffers that revision's changes until it learns that the revision is complete. So
         // the node must answer at the end of the revision, even if no more changes match.
         let continues = !query.after.is_empty();
-        let (mut pause, mut is_behind, mut is_woken) = (LEAST_PAUSE, false, false);
+        let (mut pause, mut is_behind, inbox) = (LEAST_PAUSE, false, Arc::<Inbox>::default());
         loop {
-            let registration = match query.single() {
-                // A watch that was just woken almost always finds a change, so it does not register
-                // for another wake-up. If it finds none, it registers in the next iteration.
-                _ if mem::take(&mut is_woken) => None,
-                Some(key) => Some(self.parts.shared.watches.register_key(key).await),
-                None => Some(self.parts.shared.watches.register_range(&query.start, &query.end).await),
-            };
             let starts = query.revision == 0;
-            let permit = if is_behind { self.searches.acquire().await.ok() } else { None };
-            let looked = self.look_for_changes(query.clone(), user, reply).await;
+            let permit = if is_behind { self.search_permit().await } else { None };
+            let looked = self.look_for_changes(query.clone(), user, &inbox, reply).await;
             drop(permit);
-            is_behind = match looked {
+            let registration = match looked {
                 Ok(Look::Over) => return None,
                 Ok(Look::Full) => {
                     sleep(pause).await;
                     pause = MOST_PAUSE.min(2 * pause);
                     continue;
                 }
-                Ok(Look::Nothing(Position { revision, after }, more)) => {
+                Ok(Look::Nothing(Position { revision, after }, registration)) => {
                     (query.revision, query.after) = (revision, after);
-                    more
+                    registration
                 }
                 Err(refusal) => return Some(self.refused(refusal)),
             };
+            is_behind = registration.is_none();
             let is_complete = starts || (continues && query.after.is_empty());
-            if let Some(mut registration) = registration.filter(|_| !is_complete && !is_behind) {
-                reply.waits(registration.id());
-                // `revision` is the first revision that may contain a change of the watched keys.
-                let revision = match timeout_at(until, registration.woken()).await {
-                    Ok(Some(revision)) => revision,
-                    Ok(None) => return Some(self.refused(Refusal::NoLeader)),
-                    Err(_elapsed) => registration.unchanged_before().unwrap_or(0),
+            if let Some(registration) = registration.filter(|_| !is_complete) {
+                let may_miss_changes = |now: &Condition| now.misses_leader || now.is_stuck || now.is_removed;
+                tokio::select! {
+                    biased;
+                    _ = timeout_at(until, inbox.filled()) => inbox.take(usize::MAX),
+                    _ = self.health().until(may_miss_changes) => return Some(self.refused(Refusal::NoLeader)),
                 };
-                is_woken = true;
+                let revision = registration.skip_quiet(query.revision);
                 if revision > query.revision {
                     (query.revision, query.after) = (revision, Vec::new());
                 }
@@ -144,23 +165,15 @@ impl Service {
         self: &Arc<Self>,
         query: WatchQuery,
         user: UserId,
+        inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<Look, Refusal> {
-        let (done, looked) = oneshot::channel();
-        let (service, reply) = (Arc::clone(self), reply.clone());
+        let (service, inbox, reply) = (Arc::clone(self), Arc::clone(inbox), reply.clone());
         // A new watch must start after all acknowledged writes, so its first read is linearizable.
-        let starts = query.revision == 0;
-        let consistency = if starts { Consistency::Linearizable } else { Consistency::Serializable };
-        let look = move |state: Result<(&Store, _), ReadError>| {
-            let found = match state {
-                Ok((store, _)) => service.changes(&query, user, store, &reply),
-                Err(error) => Err(service.read_refusal(error)),
-            };
-            // The send fails if the watch has ended, which is harmless.
-            drop(done.send(found));
-        };
-        self.parts.node.submit_read(consistency, look).await;
-        looked.await.unwrap_or(Ok(Look::Over))
+        let consistency =
+            if query.revision == 0 { Consistency::Linearizable } else { Consistency::Serializable };
+        let look = move |store: Result<&Store, _>| service.changes(&query, user, store?, &inbox, &reply);
+        self.with_store(consistency, look).await.unwrap_or(Ok(Look::Over))
     }
 
     fn changes(
@@ -168,31 +181,30 @@ impl Service {
         query: &WatchQuery,
         user: UserId,
         store: &Store,
+        inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<Look, Refusal> {
-        let stats = store.stats();
-        if let Some(reason) = self.nothing_to_read(stats.applied_index) {
-            return Err(Refusal::NotApplied(reason));
-        }
         let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
         store.access().rights(user).and_then(|rights| rights.read(keys)).map_err(Refusal::Access)?;
+        let newest = store.stats().revision;
         if query.revision == 0 {
-            self.seen.note(stats.revision, stats.applied_index);
-            let next = Position { revision: stats.revision + 1, after: Vec::new() };
-            return Ok(Look::Nothing(next, false));
+            return Ok(Look::Nothing(Position { revision: newest + 1, after: Vec::new() }, None));
         }
-        self.seen.note(stats.revision, stats.applied_index);
         match reply.demand() {
             Demand::Over => return Ok(Look::Over),
             Demand::Full => return Ok(Look::Full),
             Demand::Wanted => {}
         }
         let Some(Changed { records, count, next }) = store.changes(query) else {
-            return Err(Refusal::Compacted { wanted: query.revision, oldest: stats.oldest_revision + 1 });
+            return Err(Refusal::Compacted { wanted: query.revision, oldest: store.oldest_watchable() });
         };
         if count == 0 {
-            let more = next.revision <= stats.revision;
-            return Ok(Look::Nothing(next, more));
+            let registration =
+                (next.revision > newest).then(|| self.watches().register(store, query, inbox, 0));
+            return Ok(Look::Nothing(
+                next.clone(),
+                registration.filter(|watch| watch.wait_from(next.revision)),
+            ));
         }
         let Position { revision: next, after } = next;
         reply.send(self.answered(Ok(Answer::Changes { count, next, after }), records.into()));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 
 impl Service {
     /// Compares the state hashes of all members at intervals, while this node leads.
-    pub(crate) async fn keep_comparing(&self) -> Infallible {
+    pub(crate) async fn keep_comparing(self: &Arc<Self>) -> Infallible {
         loop {
             sleep(PAUSE).await;
             let leads = self.observed.borrow().role == RoleName::Leader;

@@ -1,25 +1,45 @@
-//! Forwards writes from a follower to the leader, for clients that ask for forwarding.
+//! Forwards requests from a follower to the leader, for clients that ask for forwarding.
 //!
 //! Most clients send their writes to the leader. Other clients reach only one node, or use a protocol that
-//! cannot redirect them to the leader. For such clients, the follower itself acts as a client of the leader.
-//! If a write has a session tag, the follower retries it until the outcome is known, and the store applies
-//! this write only once.
+//! cannot redirect them to the leader. The follower sends their requests to the leader's peer port. It sends a
+//! write again only if the write certainly had no effect.
 //!
 //! Invariant (own writes): the follower delays its answer until it has applied the write locally,
 //! or until the request is about to time out. So the client normally sees its own write on this
 //! node, even with a serializable read.
 
-use std::sync::{Arc, PoisonError};
+mod old_leader;
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use kv_client::protocol::{Body, Reason, Refusal};
-use kv_client::{Cause, Client, Error, Options, Problem};
 use raft_core::RoleName;
 use raft_core::types::LogIndex;
 use tokio::time::{Instant, timeout_at};
 
-use super::reply::{Answered, Reply};
-use super::request::{Request, Terms};
-use super::{Others, Service, own_credentials};
+pub(super) use old_leader::OldLeader;
+
+use super::Service;
+use super::peers::{PeerRequest, decode_answer, has_entry};
+use super::reply::{Answered, Demand, Reply};
+use super::request::{Caller, Request};
+use crate::calls::Message;
+use crate::calls::forward::{Forwarded, Repeat};
+
+/// The follower stops waiting at most this long before the time limit of a request, so that its own answer
+/// comes first. That answer says more than a timeout.
+const MARGIN: Duration = Duration::from_millis(100);
+
+/// Who can answer a request.
+pub(super) enum Route {
+    /// The leader has answered, or the request has failed.
+    Answered(Answered),
+    /// This node has become the leader.
+    Here,
+    /// The leader has an old program.
+    OldLeader,
+}
 
 impl Service {
     /// Whether this node is not the leader, in which case another node must serve writes.
@@ -29,68 +49,55 @@ impl Service {
 
     /// Sends a request to the leader, and returns the leader's answer to the client.
     pub(super) fn forward(self: &Arc<Self>, request: Request, reply: Reply) {
-        let Some(client) = self.client_of_others() else {
-            return reply.send(self.refused(Refusal::NoLeader));
-        };
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let Request { body, command, terms: Terms { deadline, share, caller, .. }, .. } = request;
-            let is_write = matches!(body, Body::Write { .. } | Body::ChangeAccess(_));
-            let client = client.with_deadline(deadline.saturating_duration_since(Instant::now()));
-            let forwarded = client.forward(caller.user, &body, &command).await;
-            drop((body, command, share));
-            let answered = match forwarded {
-                Ok(response) => {
-                    if is_write {
-                        // If the node stops or does not catch up in time, the client gets the answer anyway,
-                        // because the leader has applied the write.
-                        let applied = service.parts.node.wait_applied(LogIndex(response.index));
-                        let until = deadline - (deadline - Instant::now()) / 10;
-                        if let Ok(Ok(())) = timeout_at(until, applied).await {
-                            service.seen.note(response.revision, LogIndex(response.index));
-                        }
+            let (Caller { user, wants_whole_results, .. }, body) =
+                (request.terms.caller, request.body.clone());
+            let left = request.terms.deadline.saturating_duration_since(Instant::now());
+            let deadline = request.terms.deadline - MARGIN.min(left / 10);
+            let is_change = body.is_write() && !matches!(body, Body::RenewLease { .. });
+            let repeat = if is_change { Repeat::Never } else { Repeat::IsHarmless };
+            let head =
+                PeerRequest::Forward { deadline_ms: millis_until(deadline), user, wants_whole_results, body };
+            let answered =
+                match service.ask_leader(head.encode(request.command.clone()), repeat, deadline).await {
+                    Route::Answered(answered) => answered,
+                    Route::OldLeader => {
+                        service.forward_to_old_leader(user, &request.body, &request.command, deadline).await
                     }
-                    let (answer, data) = response.value;
-                    let (revision, term, index) = (response.revision, response.term, response.index);
-                    Answered { revision, term, index, result: Ok(answer), data }
-                }
-                Err(error) => service.refused(refusal(error)),
-            };
+                    Route::Here if reply.demand() == Demand::Over => return,
+                    Route::Here => return service.execute(request, reply).await,
+                };
+            let waits = has_entry(&request.body) && answered.result.is_ok();
+            drop((head, request));
+            // If the node stops or does not catch up in time, the client gets the answer anyway, because the leader
+            // has applied the write.
+            let index = LogIndex(answered.index);
+            if waits && let Ok(Ok(())) = timeout_at(deadline, service.parts.node.wait_applied(index)).await {
+                service.seen.note(answered.revision, index);
+            }
             reply.send(answered);
         });
     }
 
-    /// Returns a client for the other members, or `None` if the node knows no other member.
-    pub(super) fn client_of_others(&self) -> Option<Client> {
-        let configuration = self.observed.borrow().configuration.clone()?;
-        // A panic never leaves the client invalid, so a poisoned lock is safe to use.
-        let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
-        let credentials = own_credentials(&self.parts.shared.access);
-        if let Some(known) = &*leader
-            && Arc::ptr_eq(&known.members, &configuration)
-            && known.credentials == credentials
-        {
-            return Some(known.client.clone());
+    pub(super) async fn ask_leader(&self, request: Message, repeat: Repeat, deadline: Instant) -> Route {
+        if self.health().now().is_removed {
+            return Route::Answered(self.refused(Refusal::NotApplied(Reason::NoMember)));
         }
-        let own = self.parts.local.node_id;
-        let others = configuration.members().iter().filter(|member| member.id != own);
-        let others = others.map(|member| &member.client_address);
-        let connector = Arc::clone(&self.parts.connector);
-        let options = Options { credentials: credentials.clone(), ..Options::default() };
-        let client = Client::with_connector(others, options, connector).ok()?;
-        *leader = Some(Others { client: client.clone(), members: configuration, credentials });
-        Some(client)
+        let forwarded = self.parts.forwarder.forward(request, repeat, deadline).await;
+        let reason = if Instant::now() < deadline { Reason::LeadershipLost } else { Reason::DeadlinePassed };
+        let unknown = || self.refused(Refusal::Unknown(reason));
+        Route::Answered(match forwarded {
+            Forwarded::Done(answer, _) => decode_answer(answer).unwrap_or_else(unknown),
+            Forwarded::Leads => return Route::Here,
+            Forwarded::OldLeader => return Route::OldLeader,
+            Forwarded::NotApplied => self.refused(Refusal::NotApplied(reason)),
+            Forwarded::Unknown => unknown(),
+        })
     }
 }
 
-/// Converts the error of a forwarded request into the refusal for the client.
-fn refusal(error: Error) -> Refusal {
-    match error {
-        Error::NotApplied(Cause::Refused(failure)) => match failure.problem {
-            Problem::Refused(refusal) => refusal,
-            _ => Refusal::NoLeader,
-        },
-        Error::NotApplied(_) => Refusal::NotApplied(Reason::DeadlinePassed),
-        _ => Refusal::Unknown(Reason::DeadlinePassed),
-    }
+/// The time limit of a request that must end at `deadline`. It is never 0, which means the default.
+pub(super) fn millis_until(deadline: Instant) -> u32 {
+    u32::try_from(deadline.saturating_duration_since(Instant::now()).as_millis()).unwrap_or(u32::MAX).max(1)
 }

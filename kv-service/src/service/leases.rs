@@ -1,24 +1,21 @@
 //! Answers requests about leases, on the leader.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
-use kv_client::command::{Keys, Outcome, UserId};
+use kv_client::command::{Keys, MAX_KEY_BYTES, Outcome, UserId};
 use kv_client::protocol::{Answer, LeaseStatus, Refusal, encode_head};
 use raft_core::RoleName;
 use raft_core::node::Consistency;
 use raft_core::types::Term;
-use tokio::time::sleep;
 
+use super::Service;
 use super::reply::Reply;
-use super::{Service, Shared};
-use crate::leases::{LeaseTimes, Renewal};
+use crate::leases::LeaseTimes;
 use crate::store::{Lease, Store};
 
-/// The pause before the next attempt to renew a lease, while the leader records a deadline for the
-/// lease or ends the lease.
-const PAUSE: Duration = Duration::from_millis(5);
+/// No key comes after this one. A request for the keys after it gets only the status of a lease, for which the user
+/// needs no permission.
+pub(crate) const AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES] = [u8::MAX; MAX_KEY_BYTES];
 
 /// The node adds no more keys to an answer once its keys have this total length, in bytes.
 const PAGE_BYTES: usize = 1 << 20;
@@ -26,46 +23,7 @@ const PAGE_BYTES: usize = 1 << 20;
 /// The maximum number of leases in an answer.
 const MOST_LISTED: usize = 30_000;
 
-/// The maximum number of a lease's keys for which a renewal checks the user's permission. A renewal
-/// must be quick, because it runs on the task that also runs Raft.
-const CHECKED_KEYS: usize = 100;
-
 impl Service {
-    pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, user: UserId, reply: Reply) {
-        let service = Arc::clone(self);
-        tokio::spawn(async move {
-            let answered = service.renewed(lease, user).await;
-            reply.send(service.answered(answered, Bytes::new()));
-        });
-    }
-
-    async fn renewed(&self, lease: u64, user: UserId) -> Result<Answer, Refusal> {
-        loop {
-            let term = self.own_term()?;
-            let Shared { clock, leases, .. } = self.parts.shared.clone();
-            let renew = move |store: &Store| {
-                store.access().rights(user)?.renew(store.keys_of_lease(lease).take(CHECKED_KEYS))?;
-                Ok((leases.renew(term, &clock, lease, store), store.stats()))
-            };
-            let renewal = self.parts.node.read(Consistency::Linearizable, renew).await;
-            let (renewal, stats) =
-                renewal.map_err(|error| self.read_refusal(error))?.map_err(Refusal::Access)?;
-            self.seen.note(stats.revision, stats.applied_index);
-            if self.own_term()? != term {
-                continue;
-            }
-            match renewal {
-                Renewal::Done { ttl_ms } => return Ok(Answer::LeaseRenewed { ttl_ms }),
-                Renewal::Unknown => return Ok(Answer::Applied(Outcome::LeaseUnknown { lease })),
-                Renewal::Waits => sleep(PAUSE).await,
-                Renewal::IsRecorded(removal) => {
-                    let removed = self.parts.shared.clock.propose(&self.parts.node, term, &removal).await;
-                    removed.map_err(|error| self.write_refusal(error))?;
-                }
-            }
-        }
-    }
-
     /// Returns the status of a lease, and some of its keys.
     pub(super) fn show_lease(self: &Arc<Self>, lease: u64, after: Vec<u8>, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
@@ -103,7 +61,8 @@ impl Service {
         tokio::task::spawn_blocking(show).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)
     }
 
-    /// Lists up to [`MOST_LISTED`] leases whose ids are greater than `after`, in ascending order.
+    /// Lists up to [`MOST_LISTED`] leases whose ids are greater than `after`, in ascending order. As in
+    /// etcd, the user must be allowed to read all their keys.
     pub(super) fn list_leases(self: &Arc<Self>, after: u64, user: UserId, reply: Reply) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
@@ -121,7 +80,9 @@ impl Service {
         let list = move || {
             store.access().rights(user)?;
             let following = store.leases().skip_while(|lease| after != 0 && lease.id <= after);
-            Ok(following.take(MOST_LISTED).map(|lease| status(&store, &times, now, lease)).collect())
+            let listed =
+                |lease: Lease| store.may_list(user, lease.id).map(|()| status(&store, &times, now, lease));
+            following.take(MOST_LISTED).map(listed).collect::<Result<Vec<_>, _>>()
         };
         // Counting the keys of the leases can take long, so another thread creates the list.
         tokio::task::spawn_blocking(list).await.map_err(|_stopping| Refusal::Busy)?.map_err(Refusal::Access)

@@ -18,12 +18,15 @@ use ring::{hmac, pbkdf2};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::Service;
 use super::reply::Reply;
+use super::{Caller, Service};
 use crate::store::{Access, SharedAccess};
 
 /// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
 const ITERATIONS: u32 = 600_000;
+
+/// A hash that belongs to no password.
+const NO_PASSWORD: PasswordHash = PasswordHash { iterations: ITERATIONS, salt: [0; 16], hash: [0; 32] };
 
 /// The maximum number of clients that may queue for a password check.
 const MOST_WAITING: usize = 32;
@@ -173,7 +176,7 @@ impl Service {
             }
             Credentials::Password { user, password } => (user, password),
         };
-        let Some((user, Some(hash))) = access.find(name) else { return Ok(None) };
+        let (user, hash) = hash_of(access, name);
         let login = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), &encode_head(&(name, password)));
         let login = (user, login.as_ref().try_into().expect("SHA-256 has 32 bytes"));
         if let Some(is_right) = self.logins.is_right(&login) {
@@ -228,7 +231,9 @@ impl Service {
                 Command::ChangeAccess { secret: Box::new(rand::random()), change: Box::new(change) };
             let mut body = Vec::new();
             command.encode(&mut body).expect("names and keys are within their limits");
-            service.write(None, user, body.into(), super::Share::none(), reply).await;
+            service
+                .write(None, Caller { user, ..Caller::default() }, body.into(), super::Share::none(), reply)
+                .await;
         });
     }
 
@@ -278,8 +283,8 @@ impl Checked {
     }
 }
 
-/// The credentials with which this node connects to other nodes, or `None` if the cluster never had users.
-pub(crate) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
+/// The credentials with which this node connects to the client port of an old node, or `None` if the cluster never had users.
+pub(super) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
     token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }
 
@@ -326,10 +331,29 @@ fn hash(Secret(password): &Secret) -> PasswordHash {
     made
 }
 
+/// Returns the user with this name, and the hash to compare the password with. A name without a password gets a hash
+/// too, so that the time of a refusal does not reveal which users exist.
+fn hash_of<'a>(access: &'a Access, name: &str) -> (UserId, &'a PasswordHash) {
+    match access.find(name) {
+        Some((user, Some(hash))) => (user, hash),
+        _ => (UserId::NONE, &NO_PASSWORD),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::store::tests::access_with_user;
+
+    #[test]
+    fn a_name_without_a_password_needs_as_much_work_as_a_wrong_password() {
+        let (access, password) = (access_with_user("ann").0, Secret(String::new()));
+        for name in ["ann", "unknown"] {
+            let (user, found) = hash_of(&access, name);
+            assert_eq!((user, found.iterations), (UserId::NONE, hash(&password).iterations));
+            assert!(!verify(found, &password));
+        }
+    }
 
     #[test]
     fn a_token_is_valid_until_its_user_is_removed() {

@@ -235,6 +235,7 @@ impl Service {
         match applied == LogIndex::ZERO {
             true if observation.cluster_id.is_none() => Some(Reason::NoCluster),
             true => Some(Reason::NothingApplied),
+            false if self.health().now().is_removed => Some(Reason::NoMember),
             false => (!observation.configuration.as_ref().is_some_and(own)).then_some(Reason::NoMember),
         }
     }

@@ -48,10 +48,6 @@ pub(crate) trait Outlet: Send + Sync + 'static {
 
     /// Sets the refusal that the client receives if the request times out.
     fn set_late_refusal(&self, call: CallId, refusal: Refusal);
-
-    /// Records that a watch has sent all changes and waits for the next change. `waiter` is the id
-    /// of this watch. See [`unchanged_before`](super::Service::unchanged_before).
-    fn waits(&self, _call: CallId, _waiter: u64) {}
 }
 
 /// Answers one request. All clones answer the same request, and the client gets only the first
@@ -84,11 +80,6 @@ impl Reply {
             requests.answered(*kind, *began, answered.result.as_ref().err());
         }
         self.outlet.answer(self.call, answered);
-    }
-
-    /// See [`Outlet::waits`].
-    pub(super) fn waits(&self, waiter: u64) {
-        self.outlet.waits(self.call, waiter);
     }
 
     /// See [`Outlet::set_late_refusal`].

@@ -38,6 +38,8 @@ pub(crate) struct Caller {
     /// Whether a serializable read fails if the node has not applied the requested revision.
     /// Otherwise, the read waits for the revision.
     pub(crate) needs_revision_now: bool,
+    /// Whether the client needs each range of a write in one piece, and accepts long results.
+    pub(crate) wants_whole_results: bool,
 }
 
 /// How a request can change the store.

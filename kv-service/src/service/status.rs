@@ -27,9 +27,6 @@ use crate::metrics::{Page, Usage};
 use crate::retention::live_bytes;
 use crate::store::{Checkpoint, Store};
 
-/// The timeout for fetching the status of another member.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The time limit for reading the store. The store is not available while another thread loads a
 /// snapshot, or applies an entry that takes long. After this time limit, the service sends the
 /// status without the data of the store.
@@ -61,21 +58,22 @@ impl Service {
 
     /// Returns the status of each member that answers within a second, in the order of the members.
     /// Returns `None` if the node has stopped.
-    pub(super) async fn statuses(&self) -> Option<Vec<Option<NodeStatus>>> {
+    pub(super) async fn statuses(self: &Arc<Self>) -> Option<Vec<Option<NodeStatus>>> {
         let own = self.status().await?;
-        let client = self.client_of_others().map(|client| client.with_deadline(OTHERS_TIMEOUT));
         let mut asking = JoinSet::new();
         let mut statuses = vec![None; own.members.len()];
         for (at, member) in own.members.iter().enumerate() {
             if member.node_id == own.node_id {
                 statuses[at] = Some(own.clone());
             } else {
-                let (client, address) = (client.clone(), member.client_address.clone());
-                asking.spawn(async move { Some((at, client?.status(&address).await.ok())) });
+                let (service, member) = (Arc::clone(self), member.clone());
+                asking.spawn(async move {
+                    (at, service.status_of(&member.peer_address, &member.client_address).await)
+                });
             }
         }
         while let Some(answered) = asking.join_next().await {
-            if let Ok(Some((at, status))) = answered {
+            if let Ok((at, status)) = answered {
                 statuses[at] = status;
             }
         }
@@ -87,7 +85,7 @@ impl Service {
     }
 
     /// Returns the status of all members as JSON for the page `/ui`.
-    pub(crate) async fn cluster(&self) -> Option<Value> {
+    pub(crate) async fn cluster(self: &Arc<Self>) -> Option<Value> {
         let statuses = self.statuses().await?;
         let id = self.parts.local.node_id.to_string();
         let own = statuses.iter().flatten().find(|status| status.node_id == id)?.clone();

@@ -5,36 +5,33 @@
 //! matches each new change against the registered watches. So a change wakes only the watches that
 //! match it. A slow watch needs no queue, because its changes stay in the history.
 //!
-//! Invariant (no missed change): a watch waits only if it has registered before its last read of the
-//! store. So for each change, either the watch sees it in that read, or the notifier matches it against the
-//! watch later.
+//! Invariant (no missed change): the notifier matches every change from a watch's `quiet_from` on against that
+//! watch. The watch waits only at a position from `quiet_from` on. So a change after its position wakes it.
+//!
+//! A waiting watch needs no history, and a woken watch continues at the change that has woken it. So a
+//! compaction cancels a watch only if the compaction passes one of its changes, or if the watch is behind.
 
 mod ranges;
+#[cfg(test)]
+mod tests;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kv_client::protocol::WatchQuery;
 use raft_core::error::ReadError;
 use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::LogIndex;
 use smallvec::SmallVec;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::store::{Position, Store};
+use crate::store::{Backlog, Position, Store};
 use ranges::Ranges;
 
-/// The notifier task (`Watches::keep`) goes idle after this much time without any waiting watch.
+/// The notifier goes idle after this much time without a watch.
 const IDLE: Duration = Duration::from_secs(5);
-
-/// The maximum time between two checks whether the node has a leader.
-const CHECK: Duration = Duration::from_millis(500);
-
-/// A node cancels its watches after some time without a leader. It also cancels them if it has a
-/// leader but cannot apply entries, for example because its disk hangs. The timeout for the second
-/// case is longer by at least this factor.
-const STUCK: u32 = 3;
 
 /// The pause before the next attempt to read the store, while the store loads a snapshot.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -46,31 +43,88 @@ pub(crate) struct Watches(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Wakes the idle notifier task (`Watches::keep`) when a new watch wants to register.
+    /// Wakes the idle notifier when a watch has registered.
     wanted: Notify,
-    started: Notify,
+    backlog: Backlog,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Whether the notifier task is matching changes against watches, rather than idle.
+    /// Whether the notifier is matching changes against watches, rather than idle.
     is_running: bool,
-    /// The position of the first change that the notifier task has not processed yet.
+    /// The position of the first change that the notifier has not processed yet.
     next: Position,
     last_id: u64,
-    waiting: foldhash::HashMap<u64, oneshot::Sender<u64>>,
+    watches: BTreeMap<u64, Watch>,
     by_key: HashMap<Vec<u8>, SmallVec<[u64; 2]>>,
     ranges: Ranges,
 }
 
-/// A registered watch.
+/// What the notifier knows about a watch.
+#[derive(Debug)]
+struct Watch {
+    inbox: Arc<Inbox>,
+    /// The name of the watch in its inbox.
+    label: i64,
+    /// No processed change from this revision on matches the watch.
+    quiet_from: u64,
+    /// The position of the watch while it waits.
+    waits_from: Option<u64>,
+    /// The revision of the change that has last woken the watch.
+    woken_at: u64,
+}
+
+/// The labels of the watches that have changes to read, oldest first. The watches of one stream share an inbox.
+#[derive(Debug, Default)]
+pub(crate) struct Inbox {
+    labels: Mutex<VecDeque<i64>>,
+    filled: Notify,
+}
+
+/// A registered watch. Dropping this value removes the watch.
 #[derive(Debug)]
 pub(crate) struct Registration {
     watches: Watches,
     id: u64,
     /// The watched key, or `None` if the watch is for a range of keys.
     key: Option<Vec<u8>>,
-    woken: oneshot::Receiver<u64>,
+}
+
+impl Inbox {
+    fn labels(&self) -> MutexGuard<'_, VecDeque<i64>> {
+        // A panic never leaves the queue invalid, so a poisoned lock is safe to use.
+        self.labels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn push(&self, label: i64) {
+        self.labels().push_back(label);
+        self.filled.notify_one();
+    }
+
+    /// Waits until the inbox has a label. Cancel-safe.
+    pub(crate) async fn filled(&self) {
+        while self.labels().is_empty() {
+            self.filled.notified().await;
+        }
+    }
+
+    /// Removes the oldest labels, at most `most`.
+    pub(crate) fn take(&self, most: usize) -> Vec<i64> {
+        let mut labels = self.labels();
+        let count = most.min(labels.len());
+        labels.drain(..count).collect()
+    }
+}
+
+impl Watch {
+    /// Records that the revisions `first..=last` may contain a change of the watched keys.
+    fn changed(&mut self, first: u64, last: u64) {
+        self.quiet_from = self.quiet_from.max(last + 1);
+        if let Some(from) = self.waits_from.take_if(|from| *from <= last) {
+            self.woken_at = first.max(from);
+            self.inbox.push(self.label);
+        }
+    }
 }
 
 impl Watches {
@@ -79,185 +133,127 @@ impl Watches {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The backlog that the store must fill.
+    pub(crate) fn backlog(&self) -> Backlog {
+        self.0.backlog.clone()
+    }
+
     /// The number of registered watches.
     pub(crate) fn count(&self) -> u64 {
-        self.state().waiting.len() as u64
+        self.state().watches.len() as u64
     }
 
-    pub(crate) async fn register_key(&self, key: &[u8]) -> Registration {
-        self.register(Some(key), |state, id| state.by_key.entry(key.to_vec()).or_default().push(id)).await
-    }
-
-    /// Registers a watch for a range. If `end` is empty, the range contains all keys from `start`
-    /// on.
-    pub(crate) async fn register_range(&self, start: &[u8], end: &[u8]) -> Registration {
-        let add = |state: &mut State, id| {
-            let State { ranges, waiting, .. } = state;
-            ranges.add(start.to_vec(), end.to_vec(), id, |id| waiting.contains_key(&id));
-        };
-        self.register(None, add).await
-    }
-
-    async fn register(&self, key: Option<&[u8]>, add: impl FnOnce(&mut State, u64)) -> Registration {
-        loop {
-            // This future is created before the check of the state, so that no notification is
-            // missed.
-            let started = self.0.started.notified();
-            {
-                let mut state = self.state();
-                if state.is_running {
-                    state.last_id += 1;
-                    let (id, (wake, woken)) = (state.last_id, oneshot::channel());
-                    state.waiting.insert(id, wake);
-                    add(&mut state, id);
-                    return Registration { watches: self.clone(), id, key: key.map(<[u8]>::to_vec), woken };
-                }
-            }
+    /// Registers a watch for the changes after the current revision of `store`. This method must run on the
+    /// node's task, so that the notifier has not processed any of these changes.
+    pub(crate) fn register(
+        &self,
+        store: &Store,
+        query: &WatchQuery,
+        inbox: &Arc<Inbox>,
+        label: i64,
+    ) -> Registration {
+        let quiet_from = store.stats().revision + 1;
+        let State { is_running, next, last_id, watches, by_key, ranges } = &mut *self.state();
+        if !std::mem::replace(is_running, true) {
+            *next = Position { revision: quiet_from, after: Vec::new() };
+            self.0.backlog.keep_from(Some(quiet_from));
             self.0.wanted.notify_one();
-            started.await;
         }
+        *last_id += 1;
+        let (id, key) = (*last_id, query.single().map(<[u8]>::to_vec));
+        watches
+            .insert(id, Watch { inbox: Arc::clone(inbox), label, quiet_from, waits_from: None, woken_at: 0 });
+        match &key {
+            Some(key) => by_key.entry(key.clone()).or_default().push(id),
+            None => ranges.add(query.start.clone(), query.end.clone(), id, |id| watches.contains_key(&id)),
+        }
+        Registration { watches: self.clone(), id, key }
     }
 
-    /// Returns the first revision that the notifier task has not finished processing. The watches
-    /// `ids` have no new changes before this revision. Returns `None` if one of these watches is no
-    /// longer waiting, for example because one of its keys has changed.
-    pub(super) fn unchanged_before(&self, mut ids: impl Iterator<Item = u64>) -> Option<u64> {
-        let state = self.state();
-        ids.all(|id| state.waiting.contains_key(&id)).then_some(state.next.revision)
-    }
-
-    /// Runs the notifier task, which matches each change of the store against the registered
-    /// watches. Returns when the node has stopped.
-    pub(crate) async fn keep(self, node: NodeHandle<Store>, patience: Duration) {
+    /// Runs the notifier. Returns when the node has stopped.
+    pub(crate) async fn keep(self, node: NodeHandle<Store>) {
         loop {
             self.0.wanted.notified().await;
-            let Some(revision) = read(&node, |store| store.stats().revision).await else { return };
-            {
-                let mut state = self.state();
-                state.next = Position { revision: revision + 1, after: Vec::new() };
-                state.is_running = true;
-            }
-            self.0.started.notify_waiters();
-            if self.run(&node, patience).await.is_none() {
+            if self.run(&node).await.is_none() {
                 return;
             }
         }
     }
 
-    /// Matches changes against the watches until the time [`IDLE`] has passed without any waiting
-    /// watch. Returns `None` if the node has stopped.
-    async fn run(&self, node: &NodeHandle<Store>, patience: Duration) -> Option<()> {
-        let observed = node.observe();
-        let [mut busy_at, mut led_at, mut current_at] = [Instant::now(); 3];
-        let mut before = LogIndex::ZERO;
+    /// Matches changes against the watches until the time [`IDLE`] has passed without any watch. Returns `None`
+    /// if the node has stopped.
+    async fn run(&self, node: &NodeHandle<Store>) -> Option<()> {
+        let mut busy_at = Instant::now();
         loop {
             let watches = self.clone();
-            let (applied, is_done) = read(node, move |store| watches.compare(store)).await?;
-            let now = Instant::now();
-            if observed.borrow().leader.is_some() {
-                led_at = now;
+            match node.read(Consistency::Serializable, move |store| watches.compare(store)).await {
+                Ok(Some(applied)) => drop(timeout(IDLE, node.wait_applied(applied.next())).await),
+                Ok(None) => {}
+                Err(ReadError::Stopped) => return None,
+                Err(_loading) => sleep(PAUSE).await,
             }
-            if std::mem::replace(&mut before, applied) < applied {
-                current_at = now;
-            }
-            {
-                let mut state = self.state();
-                if led_at + patience <= now || current_at + STUCK * patience.max(2 * CHECK) <= now {
-                    // This node has been leaderless or stuck for too long, and may be missing changes. It
-                    // cancels all waiting watches, so that clients can resume them at another node.
-                    state.waiting.clear();
-                }
-                if !state.waiting.is_empty() {
-                    busy_at = now;
-                }
-                if busy_at + IDLE <= now {
-                    *state = State { last_id: state.last_id, ..State::default() };
-                    return Some(());
-                }
-            }
-            // If no entry was applied recently, either the cluster is idle or this node is stuck. A
-            // linearizable read distinguishes the two: it does not succeed on a stuck node.
-            let is_in_doubt = current_at + CHECK <= now;
-            if is_done {
-                tokio::select! {
-                    biased;
-                    waited = timeout(CHECK, node.wait_applied(applied.next())) => {
-                        if let Ok(Err(ReadError::Stopped)) = waited {
-                            return None;
-                        }
-                    }
-                    Ok(()) = async { node.read(Consistency::Linearizable, |_| ()).await }, if is_in_doubt => {
-                        current_at = Instant::now();
-                    }
-                }
+            let mut state = self.state();
+            if !state.watches.is_empty() {
+                busy_at = Instant::now();
+            } else if busy_at.elapsed() >= IDLE {
+                *state = State { last_id: state.last_id, ..State::default() };
+                self.0.backlog.keep_from(None);
+                return Some(());
             }
         }
     }
 
-    /// Wakes the watches that match the next changes. Returns the index of the last applied entry,
-    /// and whether all changes have been processed.
-    fn compare(&self, store: &Store) -> (LogIndex, bool) {
-        let mut state = self.state();
-        let State { next, waiting, by_key, ranges, .. } = &mut *state;
+    /// Wakes the watches that match the next changes. If all changes are processed, returns the index of the last
+    /// applied entry.
+    fn compare(&self, store: &Store) -> Option<LogIndex> {
+        let State { next, watches, by_key, ranges, .. } = &mut *self.state();
         let stats = store.stats();
-        if next.revision <= stats.oldest_revision {
-            // A compaction has removed changes before they were matched against the watches. Any
-            // watch may be affected, so all are woken to read the store again.
-            for (_, wake) in waiting.drain() {
-                _ = wake.send(next.revision);
-            }
-            by_key.clear();
-            *next = Position { revision: stats.revision + 1, after: Vec::new() };
-        }
-        *next = store.visit_changes(next, |revision, key| {
-            let mut wake = |id| {
-                if let Some(wake) = waiting.remove(&id) {
-                    _ = wake.send(revision);
-                }
-            };
-            by_key.remove(key).into_iter().flatten().for_each(&mut wake);
+        let visited = store.visit_backlog(next, |revision, key| {
+            let mut wake = |id| _ = watches.get_mut(&id).map(|watch| watch.changed(revision, revision));
+            by_key.get(key).into_iter().flatten().copied().for_each(&mut wake);
             ranges.find(key, wake);
         });
-        (stats.applied_index, next.revision > stats.revision)
-    }
-}
-
-/// Reads the applied state. Returns `None` if the node has stopped.
-async fn read<R: Send + 'static>(
-    node: &NodeHandle<Store>,
-    look: impl FnOnce(&Store) -> R + Clone + Send + 'static,
-) -> Option<R> {
-    loop {
-        match node.read(Consistency::Serializable, look.clone()).await {
-            Ok(found) => return Some(found),
-            Err(ReadError::Stopped) => return None,
-            Err(_loading) => sleep(PAUSE).await,
-        }
+        *next = visited.unwrap_or_else(|| {
+            // The changes are lost, and any watch may be affected. Each one reads the store to find out.
+            watches.values_mut().for_each(|watch| watch.changed(next.revision, stats.revision));
+            self.0.backlog.keep_from(Some(stats.revision + 1));
+            Position { revision: stats.revision + 1, after: Vec::new() }
+        });
+        (next.revision > stats.revision).then_some(stats.applied_index)
     }
 }
 
 impl Registration {
-    /// Waits for a change of the watched keys. Returns the revision of the change, or `None` if the
-    /// node has had no leader, or could not apply entries, for too long.
-    pub(crate) async fn woken(&mut self) -> Option<u64> {
-        (&mut self.woken).await.ok()
+    fn with<R>(&self, look: impl FnOnce(&mut Watch, &Position) -> R) -> R {
+        let State { watches, next, .. } = &mut *self.watches.state();
+        look(watches.get_mut(&self.id).expect("only `drop` removes a watch"), next)
     }
 
-    pub(super) const fn id(&self) -> u64 {
-        self.id
+    /// Makes the watch wait for a change from `revision` on. If such a change may exist already, puts the watch
+    /// into its inbox instead, and returns `false`.
+    pub(crate) fn wait_from(&self, revision: u64) -> bool {
+        self.with(|watch, _| {
+            watch.waits_from = (revision >= watch.quiet_from).then_some(revision);
+            if watch.waits_from.is_none() {
+                watch.inbox.push(watch.label);
+            }
+            watch.waits_from.is_some()
+        })
     }
 
-    /// Returns the first revision that may contain a new change of the watched keys. Returns `None`
-    /// if the watch has already been woken.
-    pub(crate) fn unchanged_before(&self) -> Option<u64> {
-        self.watches.unchanged_before([self.id].into_iter())
+    /// Returns the first revision from `revision` on that may contain a change of the watched keys. `revision`
+    /// must be the position of the watch.
+    pub(crate) fn skip_quiet(&self, revision: u64) -> u64 {
+        self.with(|watch, next| {
+            revision.max(if watch.waits_from.is_some() { next.revision } else { watch.woken_at })
+        })
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut state = self.watches.state();
-        state.waiting.remove(&self.id);
+        state.watches.remove(&self.id);
         if let Some(key) = &self.key
             && let Some(ids) = state.by_key.get_mut(key)
         {

@@ -133,6 +133,7 @@ impl Server {
                 Renewal::Waits => next = Stage::Waits(view.now + PAUSE),
                 Renewal::IsRecorded(removal) => {
                     next = Stage::RemovesDeadline;
+                    let removal = Command::SetDeadlines { term: term.0, deadlines: vec![removal] };
                     requests.push(Request::Propose(number, self.entry(view, &removal)));
                 }
             }

@@ -14,6 +14,9 @@ use kv_client::command::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::Store;
+use super::keys::Leases;
+
 /// The users and roles of a cluster.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
@@ -345,29 +348,60 @@ impl Rights<'_> {
 
     fn check(self, wanted: Use, keys: Keys<'_>) -> Result<(), AccessError> {
         let Some((access, user)) = self.0 else { return Ok(()) };
-        let granted = || {
-            let roles = user.roles.iter().filter_map(|role| access.roles.get(role)).flatten();
-            let permits = move |known: &&Permission| match wanted {
-                Use::Read => known.read,
-                Use::Write => known.write,
-            };
-            roles.filter(permits).map(Permission::keys)
-        };
         let may = match keys {
-            Keys::One(key) => granted().any(|range| range.contains(key)),
-            Keys::Range(range) => covers(granted, range),
+            Keys::One(key) => granted(access, user, wanted).any(|range| range.contains(key)),
+            Keys::Range(range) => covers(|| granted(access, user, wanted), range),
         };
         if may { Ok(()) } else { Err(AccessError::Denied) }
     }
+
+    /// Checks all keys of a lease. After each key, the check skips the keys that the same permission covers.
+    /// So its time depends on the number of permissions, and not on the number of keys.
+    fn check_lease(self, wanted: Use, leases: &Leases, lease: u64) -> Result<(), AccessError> {
+        let Some((access, user)) = self.0 else { return Ok(()) };
+        let mut from: &[u8] = &[];
+        while let Some(key) = leases.key_from(lease, from) {
+            from = furthest_end(granted(access, user, wanted), key).ok_or(AccessError::Denied)?;
+            if from.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Whether the user may write all keys of a lease, and therefore renew it.
+    pub(crate) fn may_renew(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
+        self.access().rights(user)?.check_lease(Use::Write, &self.state.keys.leases, lease)
+    }
+
+    /// Whether the user may read all keys of a lease, and therefore see it in a list.
+    pub(crate) fn may_list(&self, user: UserId, lease: u64) -> Result<(), AccessError> {
+        self.access().rights(user)?.check_lease(Use::Read, &self.state.keys.leases, lease)
+    }
+}
+
+/// The ranges that the user may use in this way.
+fn granted<'a>(access: &'a Access, user: &'a User, wanted: Use) -> impl Iterator<Item = KeyRange<'a>> {
+    let roles = user.roles.iter().filter_map(|role| access.roles.get(role)).flatten();
+    let permits = move |known: &&Permission| match wanted {
+        Use::Read => known.read,
+        Use::Write => known.write,
+    };
+    roles.filter(permits).map(Permission::keys)
+}
+
+/// Of the ranges that contain `key`, returns the end that extends furthest. An empty end means unbounded.
+fn furthest_end<'a>(ranges: impl Iterator<Item = KeyRange<'a>>, key: &[u8]) -> Option<&'a [u8]> {
+    ranges.filter(|range| range.contains(key)).map(|range| range.end).max_by_key(|end| (end.is_empty(), *end))
 }
 
 /// Whether several ranges together contain all keys of `wanted`.
 fn covers<'a, I: Iterator<Item = KeyRange<'a>>>(ranges: impl Fn() -> I, wanted: KeyRange<'_>) -> bool {
     let mut at = wanted.start.to_vec();
     while wanted.end.is_empty() || &at[..] < wanted.end {
-        // Of the ranges that contain `at`, finds the one that extends furthest. An empty end means unbounded.
-        let last = ranges().filter(|range| range.contains(&at)).map(|range| range.end);
-        match last.max_by_key(|end| (end.is_empty(), *end)) {
+        match furthest_end(ranges(), &at) {
             None => return false,
             Some([]) => return true,
             Some(end) => at = end.to_vec(),

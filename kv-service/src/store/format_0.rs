@@ -45,6 +45,7 @@ use super::keys::Keys;
 use super::sessions::Admission;
 use super::snapshot::{Record, Records, RestoreError, numbers, pair};
 use super::state::State;
+use super::transaction::LongResults;
 use super::{Applied, record};
 
 /// The position of a command's version and kind in an entry.
@@ -101,7 +102,7 @@ impl<'a> Entry<'a> {
             Admission::Refused(outcome) => return state.reply(outcome),
             Admission::New => self.execute(state, id),
         }
-        state.keys.compact(state.keys.revision());
+        state.keys.compact_through(state.keys.revision());
         let applied = state.reply(Outcome::Done);
         if let Some(tag) = tag {
             state.sessions.remember(tag, &applied);
@@ -122,13 +123,13 @@ impl<'a> Entry<'a> {
                 let first_kept = state.keys.range(range, &[], 0).nth(limit as usize).cloned();
                 let end = first_kept.as_ref().map_or(range.end, |version| version.key());
                 let limited = Transaction::of(delete_range(KeyRange { end, ..range }));
-                state.execute(id, UserId::NONE, &Command::Transaction(limited));
+                state.execute(id, UserId::NONE, &Command::Transaction(limited), LongResults::Dropped);
             }
             _ => {
                 if self.command == Command::OpenSession {
                     state.sessions.evict_at(MAX_SESSIONS);
                 }
-                state.execute(id, UserId::NONE, &self.command);
+                state.execute(id, UserId::NONE, &self.command, LongResults::Dropped);
             }
         }
     }

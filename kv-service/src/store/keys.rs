@@ -2,6 +2,7 @@
 //! last compaction.
 
 mod changes;
+mod compaction;
 mod leases;
 pub(super) mod prefetch;
 mod queue;
@@ -17,6 +18,7 @@ use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 use super::hash::HashSum;
 use changes::Changes;
 pub(super) use changes::{Change, Draft};
+pub(super) use compaction::Horizon;
 pub(super) use leases::Leases;
 pub use leases::{Lease, LeaseList};
 use tree::{Bounds, Tree};
@@ -36,13 +38,14 @@ const RELEASED_AT_ONCE: usize = 1024;
 /// Invariant (sums): `sum` and `bytes` are calculated from exactly the versions in `live`.
 ///
 /// Invariant (gone): `gone` contains all keys that do not exist now, but were deleted after the
-/// oldest readable revision.
+/// start of the history.
 #[derive(Clone, Debug)]
 pub(super) struct Keys {
     live: Tree,
     /// The tombstones of the keys that were deleted.
     gone: Tree,
     changes: Changes,
+    pub(super) horizon: Horizon,
     pub(super) leases: Leases,
     bytes: u64,
     sum: HashSum,
@@ -61,6 +64,7 @@ impl Keys {
             live: Tree::default(),
             gone: Tree::default(),
             changes: Changes::new(revision),
+            horizon: Horizon::of_version_1(revision),
             leases: Leases::default(),
             bytes: 0,
             sum: HashSum::default(),
@@ -249,31 +253,19 @@ impl Keys {
         draft.add(Some(old), tombstone, changed_at)
     }
 
-    /// Adds the version that a key had at the oldest readable revision. Returns `None` if the
+    /// Adds the version that a key had at the start of the history. Returns `None` if the
     /// version is newer than that revision, or if the key already has a version or a tombstone.
     /// After such a failure, `self` is inconsistent, and the caller must discard it.
     pub(super) fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
         let (old, new) = self.live.set(pair.key, |_| Version::new(pair));
         self.replaced(pair.key, old.as_ref(), Some(&new));
         let is_first = old.is_none() && self.gone.get(pair.key).is_none();
-        (is_first && new.revision() <= self.oldest_revision()).then_some(())
+        (is_first && new.revision() <= self.history_start()).then_some(())
     }
 
     /// Returns the greatest key that exists.
     pub(super) fn last_key(&self) -> Option<&[u8]> {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
-    }
-
-    /// Makes `revision` the oldest readable revision.
-    pub(super) const fn compact(&mut self, revision: u64) {
-        self.changes.compact(revision);
-    }
-
-    /// Removes the whole history. `revision` becomes the current revision, and must not be lower
-    /// than the previous one.
-    pub(super) fn skip_to(&mut self, revision: u64) {
-        self.gone = Tree::default();
-        self.changes = Changes::new(revision);
     }
 
     /// Removes some of the compacted changes from memory. `before` is the revision before the last
@@ -288,9 +280,9 @@ impl Keys {
         });
     }
 
-    /// Returns all changes after the oldest readable revision.
+    /// Returns all changes of the history.
     pub(super) fn history(&self) -> impl Iterator<Item = &Change> {
-        self.changes_from(self.oldest_revision() + 1, &[])
+        self.changes_from(self.history_start() + 1, &[])
     }
 
     /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
@@ -301,11 +293,6 @@ impl Keys {
 
     pub(super) fn revision(&self) -> u64 {
         self.changes.newest()
-    }
-
-    /// The oldest revision that can be read.
-    pub(super) const fn oldest_revision(&self) -> u64 {
-        self.changes.oldest()
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -319,7 +306,7 @@ impl Keys {
 
     /// The estimated memory that the readable history uses, in bytes.
     pub(super) fn history_bytes(&self) -> u64 {
-        self.changes.bytes_after(self.oldest_revision())
+        self.changes.bytes_after(self.history_start())
     }
 
     /// The estimated memory that [`release`](Self::release) still has to free, in bytes.

@@ -11,6 +11,15 @@ use super::keys::{Keys, Version};
 /// The number of visited keys at which [`Store::quick_range`] stops and returns `None`.
 const QUICK_KEYS: usize = 1000;
 
+/// The maximum size of a page.
+#[derive(Clone, Copy)]
+struct PageSize {
+    keys: u32,
+    bytes: usize,
+}
+
+const PAGE: PageSize = PageSize { keys: MAX_PAGE_KEYS, bytes: MAX_PAGE_BYTES };
+
 /// The value and metadata of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
@@ -81,17 +90,23 @@ impl Store {
         if query.order.by == SortBy::Value {
             return None;
         }
-        self.state.keys.page_within(query, QUICK_KEYS)
+        self.state.keys.page_within(query, QUICK_KEYS, PAGE)
     }
 }
 
 impl Keys {
     pub(super) fn page(&self, query: &RangeQuery) -> Page {
-        self.page_within(query, usize::MAX).expect("the number of keys is less than the limit")
+        self.page_within(query, usize::MAX, PAGE).expect("the number of keys is less than the limit")
+    }
+
+    /// Like [`page`](Self::page), but the page has any number of keys, and at most `bytes` bytes.
+    pub(super) fn whole_range(&self, query: &RangeQuery, bytes: usize) -> Page {
+        let size = PageSize { keys: u32::MAX, bytes };
+        self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
     /// Reads one page. Returns `None` if the query must visit `most` keys or more.
-    fn page_within(&self, query: &RangeQuery, most: usize) -> Option<Page> {
+    fn page_within(&self, query: &RangeQuery, most: usize, size: PageSize) -> Option<Page> {
         let left = Cell::new(most);
         let range = KeyRange { start: &query.start, end: &query.end };
         let is_sorted = query.order == Order::default();
@@ -104,10 +119,10 @@ impl Keys {
         let matches = |version: &&Version| query.bounds.admit(&version.meta());
         let ascending = || self.visited(range, after, query.revision).take_while(may_visit).flatten();
         let page = if is_sorted {
-            fill(&mut ascending().filter(matches), query)
+            fill(&mut ascending().filter(matches), query, size)
         } else if query.order.by == SortBy::Key {
             let descending = self.descending(range, &query.after, query.revision);
-            fill(&mut descending.take_while(may_visit).flatten().filter(matches), query)
+            fill(&mut descending.take_while(may_visit).flatten().filter(matches), query, size)
         } else {
             let mut all: Vec<_> = ascending().filter(matches).collect();
             sort(&mut all, query.order);
@@ -115,7 +130,7 @@ impl Keys {
                 [] => 0,
                 after => all.iter().take_while(|version| version.key() != after).count() + 1,
             };
-            fill(&mut all.into_iter().skip(first), query)
+            fill(&mut all.into_iter().skip(first), query, size)
         };
         (left.get() > 0).then_some(Page { total, ..page })
     }
@@ -123,15 +138,15 @@ impl Keys {
 
 /// Creates a page from the next keys, up to the limits for the number of keys and the size of a
 /// page.
-fn fill<'a>(keys: &mut impl Iterator<Item = &'a Version>, query: &RangeQuery) -> Page {
+fn fill<'a>(keys: &mut impl Iterator<Item = &'a Version>, query: &RangeQuery, size: PageSize) -> Page {
     let mut page = Page::default();
-    let limit = if query.limit == 0 { MAX_PAGE_KEYS } else { query.limit.min(MAX_PAGE_KEYS) };
+    let limit = if query.limit == 0 { size.keys } else { query.limit.min(size.keys) };
     for version in keys {
         let mut record = version.pair();
         if query.keys_only {
             record.value = &[];
         }
-        let full = page.records.len() + record.encoded_len() > MAX_PAGE_BYTES;
+        let full = page.records.len() + record.encoded_len() > size.bytes;
         if page.count == limit || (full && page.count > 0) {
             page.more = true;
             break;

@@ -4,6 +4,7 @@
 //! ```text
 //! record       kind u8 | version u8 = 1 | body length u32 | body
 //!   1 header   applied index u64 | revision u64 | oldest revision u64 | cluster time u64 (µs)
+//!              version 2 continues: start of the history u64 | forgotten revision u64 | cluster version u64
 //!   2 key      a key with its value (kv_client::command::KeyValue)
 //!   3 session  id u64 | user u64 | lowest unacknowledged u64 | last active u64 (cluster time, µs)
 //!   4 reply    session u64 | sequence u64 | revision u64
@@ -39,8 +40,11 @@ pub(super) const ACCESS: u8 = 8;
 pub(super) const REPLACED: u8 = 9;
 pub(super) const END: u8 = 255;
 
-/// The current version of all kinds of records.
-pub(crate) const VERSION: u8 = 1;
+/// The version of all records, except for the header from cluster version 2 on.
+pub(super) const VERSION: u8 = 1;
+
+/// The newest version of the header, which is the format of the snapshot.
+pub(crate) const SNAPSHOT_FORMAT: u8 = 2;
 
 /// The length of the head of a record, in bytes. The head consists of the kind, the version and the
 /// length of the body.
@@ -73,6 +77,12 @@ fn small<const N: usize>(kind: u8, body: [&[u8]; N]) -> SmallRecord {
 pub(super) fn header(numbers: [u64; 4]) -> SmallRecord {
     let [applied, revision, oldest, cluster_time] = numbers.map(u64::to_le_bytes);
     small(HEADER, [&applied, &revision, &oldest, &cluster_time])
+}
+
+pub(super) fn header_2(numbers: [u64; 7]) -> SmallRecord {
+    let mut record = small(HEADER, [numbers.map(u64::to_le_bytes).as_flattened()]);
+    record[1] = SNAPSHOT_FORMAT;
+    record
 }
 
 pub(super) fn session(id: u64, UserId(user): UserId, lowest: u64, last_active: u64) -> SmallRecord {

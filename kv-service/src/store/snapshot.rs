@@ -5,7 +5,7 @@
 //!        | the changes of the history, ascending by revision and key | leases, ascending
 //!        | sessions, ascending, each followed by its replies, ascending | end
 //! ```
-//! If a changed key existed at the oldest readable revision, that version comes directly before the
+//! If a changed key existed at the start of the history, that version comes directly before the
 //! key's first change. With this order, the writer needs only one pass over the keys and one over
 //! the history, without any lookups. The reader also accepts that version earlier in the stream,
 //! because the result is the same state.
@@ -25,7 +25,7 @@ use raft_core::snapshot::SnapshotView;
 use raft_core::types::LogIndex;
 
 use super::keys::prefetch::{self, AT_ONCE};
-use super::keys::{Draft, Keys, Version};
+use super::keys::{Draft, Horizon, Keys, Version};
 use super::record;
 use super::state::State;
 use super::{Applied, Lease};
@@ -63,11 +63,11 @@ impl SnapshotView for View {
     }
 }
 
-/// Writes the keys and their history. Returns the number of keys at the oldest readable revision, and the
+/// Writes the keys and their history. Returns the number of keys at the start of the history, and the
 /// number of changes since then.
 fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
     let (mut base, mut changes) = (0, 0);
-    let is_before_history = |version: &&Version| version.revision() <= keys.oldest_revision();
+    let is_before_history = |version: &&Version| version.revision() <= keys.history_start();
     prefetch::in_groups(keys.current(), |group| -> io::Result<()> {
         prefetch::metadata(group.iter().copied());
         let versions: ArrayVec<_, AT_ONCE> = group.iter().copied().filter(is_before_history).collect();
@@ -78,7 +78,7 @@ fn write_keys(keys: &Keys, out: &mut impl Write) -> io::Result<(u64, u64)> {
         }
         Ok(())
     })?;
-    let history = keys.history().map(|change| (change.old_since(keys.oldest_revision()), &change.new));
+    let history = keys.history().map(|change| (change.old_since(keys.history_start()), &change.new));
     prefetch::in_groups(history, |group| -> io::Result<()> {
         let versions = group.iter().flat_map(|&(old, new)| old.into_iter().chain([new]));
         prefetch::metadata(versions.clone());
@@ -170,10 +170,7 @@ pub enum RestoreError {
 
 /// Reads a state that [`View::write_to`] has written: the record `first`, and then `records`.
 pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
-    let header = if first.kind == record::HEADER { numbers(&first.body) } else { None };
-    let [applied, revision, oldest, cluster_time] = header.ok_or_else(|| first.unfit("the header"))?;
-    let keys = Keys::starting_at(oldest);
-    let state = State { applied: LogIndex(applied), cluster_time, keys, ..State::default() };
+    let (state, revision) = header(first).ok_or_else(|| first.unfit("the header"))?;
     let mut restored = Restored { draft: state.keys.draft(), state, counts: [0; 5] };
     loop {
         let record = records.next()?;
@@ -198,6 +195,22 @@ pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, Re
         records.check_no_more(state.applied)?;
         return Ok(state);
     }
+}
+
+/// Decodes the header. Returns a state without keys, and the revision that the complete state has.
+fn header(record: &Record) -> Option<(State, u64)> {
+    let (common, more) = record.body.split_at_checked(32).filter(|_| record.kind == record::HEADER)?;
+    let [applied, revision, oldest, cluster_time] = numbers(common)?;
+    let mut state = State { applied: LogIndex(applied), cluster_time, ..State::default() };
+    if record.version == record::VERSION {
+        state.keys = Keys::starting_at(oldest);
+        return more.is_empty().then_some((state, revision));
+    }
+    let [start, forgotten, cluster_version] = numbers(more)?;
+    state.keys = Keys::starting_at(start);
+    state.keys.horizon = Horizon { oldest, forgotten };
+    state.cluster_version = cluster_version.try_into().ok()?;
+    (start <= oldest && oldest <= revision).then_some((state, revision))
 }
 
 /// The part of the state that was already read.
@@ -308,6 +321,7 @@ fn end(body: &[u8]) -> Option<([u64; 5], u128)> {
 pub(super) struct Record {
     number: u64,
     pub(super) kind: u8,
+    version: u8,
     pub(super) body: Vec<u8>,
 }
 
@@ -341,7 +355,8 @@ impl<'a> Records<'a> {
         self.reader.read_exact(&mut head).map_err(read)?;
         let [kind, version, length @ ..] = head;
         let known = matches!(kind, record::HEADER..=record::REPLACED | record::END);
-        if !known || version != record::VERSION {
+        let newest = if kind == record::HEADER { record::SNAPSHOT_FORMAT } else { record::VERSION };
+        if !known || !(record::VERSION..=newest).contains(&version) {
             return Err(RestoreError::Newer { number, kind, version });
         }
         // The buffer grows only with the data that was read, so an invalid length does not waste
@@ -353,7 +368,7 @@ impl<'a> Records<'a> {
             return Err(read(io::ErrorKind::UnexpectedEof.into()));
         }
         self.number += 1;
-        Ok(Record { number, kind, body })
+        Ok(Record { number, kind, version, body })
     }
 
     pub(super) fn check_no_more(&mut self, index: LogIndex) -> Result<(), RestoreError> {

@@ -4,13 +4,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, CommandError, Deadline, Envelope, Outcome, UserId};
+use kv_client::command::{Command, CommandError, Deadline, Outcome, UserId};
 use raft_core::types::{EntryId, LogIndex};
 
 use super::access::Access;
+use super::entry::{Entry, VERSION_2};
 use super::hash::HashSum;
-use super::keys::Keys;
+use super::keys::{Horizon, Keys};
 use super::sessions::{Admission, Sessions};
+use super::transaction::LongResults;
 use super::{Applied, Lease, Stats, record, transaction};
 
 /// The state after the entry `applied`. A clone takes constant time.
@@ -20,6 +22,8 @@ pub(super) struct State {
     pub(super) applied: LogIndex,
     /// The greatest timestamp of all applied entries, in microseconds.
     pub(super) cluster_time: u64,
+    /// The highest cluster version of all applied configurations. Each value below 2 means version 1.
+    pub(super) cluster_version: u32,
     pub(super) keys: Keys,
     pub(super) sessions: Sessions,
     pub(super) access: Arc<Access>,
@@ -28,15 +32,10 @@ pub(super) struct State {
 }
 
 /// The content of an entry, or the reason why it cannot be decoded.
-pub(super) type Parsed<'a> = Result<(Envelope, Command<'a>), CommandError>;
-
-pub(super) fn parse(payload: &[u8]) -> Parsed<'_> {
-    let (envelope, command) = Envelope::split(payload)?;
-    Ok((envelope, Command::parse(command)?))
-}
+pub(super) type Parsed<'a> = Result<Entry<'a>, CommandError>;
 
 impl State {
-    /// Applies the entry `id`. `parsed` is the result of [`parse`] for its payload.
+    /// Applies the entry `id`.
     ///
     /// # Errors
     /// Fails if the entry contains a version, kind or flag that this program does not know. The
@@ -46,7 +45,7 @@ impl State {
         id: EntryId,
         parsed: &Parsed<'_>,
     ) -> Result<Applied, CommandError> {
-        let (envelope, command) = match parsed {
+        let Entry { envelope, wants_whole_results, command } = match parsed {
             Ok(parsed) => parsed,
             Err(error) if error.is_newer() => return Err(error.clone()),
             Err(_) => return Ok(self.reply(Outcome::Malformed)),
@@ -57,14 +56,19 @@ impl State {
         if let Err(error) = self.access.rights(user).and_then(|rights| rights.command(command, leased)) {
             return Ok(self.reply(Outcome::Access(error)));
         }
+        let long = match wants_whole_results {
+            true => LongResults::Whole,
+            false if self.cluster_version >= VERSION_2 => LongResults::Refused,
+            false => LongResults::Dropped,
+        };
         let Some(tag) = envelope.tag else {
-            return Ok(self.execute(id, user, command));
+            return Ok(self.execute(id, user, command, long));
         };
         Ok(match self.sessions.admit(tag, self.owner(user), self.cluster_time) {
             Admission::Applied(applied) => applied,
             Admission::Refused(outcome) => self.reply(outcome),
             Admission::New => {
-                let applied = self.execute(id, user, command);
+                let applied = self.execute(id, user, command, long);
                 self.sessions.remember(tag, &applied);
                 applied
             }
@@ -76,13 +80,14 @@ impl State {
         EntryId { index, term }: EntryId,
         user: UserId,
         command: &Command<'_>,
+        long: LongResults,
     ) -> Applied {
         let outcome = match command {
             Command::Transaction(transaction) => {
-                let (outcome, results) = transaction::run(&mut self.keys, transaction);
+                let (outcome, results) = transaction::run(&mut self.keys, transaction, long);
                 return Applied { outcome, results: results.into(), revision: self.keys.revision() };
             }
-            Command::Compact { revision } => self.compact(*revision),
+            Command::Compact { revision } => self.compact(*revision, user),
             Command::OpenSession => self.sessions.open(index.0, user, self.cluster_time),
             Command::CloseSession { session } => self.sessions.close(*session, self.owner(user)),
             Command::GrantLease { lease, ttl_ms } => self.grant_lease(index, *lease, *ttl_ms),
@@ -114,7 +119,7 @@ impl State {
             }
             Command::SkipRevisions { to } => {
                 if *to > self.keys.revision() {
-                    self.keys.skip_to(*to);
+                    self.skip_to(*to);
                 }
                 Outcome::Done
             }
@@ -161,16 +166,29 @@ impl State {
         Outcome::LeaseGranted { lease }
     }
 
-    fn compact(&mut self, revision: u64) -> Outcome {
+    fn compact(&mut self, revision: u64, user: UserId) -> Outcome {
         let (oldest, newest) = (self.keys.oldest_revision(), self.keys.revision());
+        let is_automatic = self.cluster_version >= VERSION_2 && user == UserId::CLUSTER;
         if revision <= oldest {
             return Outcome::Compacted { oldest };
         }
-        if revision > newest {
+        if revision > newest + u64::from(is_automatic) {
             return Outcome::FutureRevision { newest };
         }
-        self.keys.compact(revision);
+        match self.cluster_version >= VERSION_2 {
+            true if is_automatic => self.keys.trim_before(revision),
+            true => self.keys.compact_before(revision),
+            false => self.keys.compact_through(revision),
+        }
         Outcome::Done
+    }
+
+    /// Advances to a later revision, and removes the whole history.
+    pub(super) fn skip_to(&mut self, revision: u64) {
+        self.keys.skip_to(match self.cluster_version >= VERSION_2 {
+            true => Horizon { oldest: revision, forgotten: revision - 1 },
+            false => Horizon::of_version_1(revision),
+        });
     }
 
     /// Creates a reply that contains the current revision and no results.
@@ -191,8 +209,20 @@ impl State {
     }
 
     pub(super) fn header(&self) -> record::SmallRecord {
-        let (revision, oldest) = (self.keys.revision(), self.keys.oldest_revision());
-        record::header([self.applied.0, revision, oldest, self.cluster_time])
+        let Self { applied: LogIndex(applied), cluster_time: time, cluster_version: version, .. } = *self;
+        let (revision, Horizon { oldest, forgotten }) = (self.keys.revision(), self.keys.horizon);
+        if version < VERSION_2 {
+            return record::header([applied, revision, oldest, time]);
+        }
+        record::header_2([
+            applied,
+            revision,
+            oldest,
+            time,
+            self.keys.history_start(),
+            forgotten,
+            version.into(),
+        ])
     }
 
     pub(super) fn stats(&self) -> Stats {

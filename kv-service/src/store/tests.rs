@@ -4,6 +4,7 @@ mod random_logs;
 mod reading;
 mod sessions;
 mod snapshots;
+mod version_2;
 
 use bytes::Bytes;
 use kv_client::command::{
@@ -66,6 +67,13 @@ fn apply(store: &mut Store, command: &Command<'_>) -> Outcome {
 /// term 1.
 pub(crate) fn apply_at(store: &mut Store, time: u64, command: &Command<'_>) -> Outcome {
     apply_entry(store, Entry::command(None, time, command)).outcome
+}
+
+/// Returns an empty store whose cluster has the version 2.
+pub(crate) fn store_of_version_2() -> Store {
+    let mut store = Store::new();
+    store.state.cluster_version = 2;
+    store
 }
 
 /// Returns an `Access` with a single user, and the id of that user.

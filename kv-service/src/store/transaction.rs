@@ -8,6 +8,8 @@
 //! Invariant (all or nothing): only the third step changes the state, and this step cannot fail.
 //! The second step checks all operations against the state before the transaction. These checks
 //! stay valid in the third step, because a transaction changes each key at most once.
+//! Only the length of the results is unknown before the third step. If they can be too long, the
+//! transaction keeps a copy of the keys, which takes constant time, and returns to that copy.
 
 use kv_client::command::{
     Comparison, Delete, Keys as Selection, MAX_COPIED_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation,
@@ -16,6 +18,26 @@ use kv_client::command::{
 use smallvec::SmallVec;
 
 use super::keys::{Draft, Keys, Version};
+
+/// The maximum length of the results with [`LongResults::Whole`], in bytes. Each node encodes them.
+const MAX_WHOLE_BYTES: usize = 256 << 20;
+
+/// What happens if the results of a transaction are longer than [`MAX_RESULT_BYTES`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LongResults {
+    /// The transaction runs, and returns no results.
+    Dropped,
+    /// The transaction changes nothing.
+    Refused,
+    /// The limit is [`MAX_WHOLE_BYTES`], above which the transaction changes nothing. Ranges have no pages.
+    Whole,
+}
+
+impl LongResults {
+    const fn most_bytes(self) -> usize {
+        if matches!(self, Self::Whole) { MAX_WHOLE_BYTES } else { MAX_RESULT_BYTES }
+    }
+}
 
 /// One step of a transaction's execution plan. The steps are in the same order as their results.
 enum Step<'t> {
@@ -27,7 +49,7 @@ enum Step<'t> {
 type Plan<'t> = SmallVec<[Step<'t>; 2]>;
 
 /// Runs a transaction. Returns its outcome and the encoded results.
-pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>) -> (Outcome, Vec<u8>) {
+pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>, long: LongResults) -> (Outcome, Vec<u8>) {
     let mut steps = Plan::new();
     let succeeded = plan(keys, transaction, &mut steps);
     let mut copied = 0;
@@ -43,14 +65,15 @@ pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>) -> (Outcome, V
     let reads_past =
         |step: &Step<'_>| matches!(step, Step::Run(Operation::Read(query)) if query.revision() != 0);
     let past = steps.iter().any(reads_past).then(|| keys.clone());
-    let (mut draft, mut results) = (keys.draft(), ResultWriter::default());
+    let before = (long != LongResults::Dropped && may_be_long(&steps)).then(|| keys.clone());
+    let (mut draft, mut results) = (keys.draft(), ResultWriter::with_limit(long.most_bytes()));
     for step in &steps {
         match step {
             // The results are already too long and will be dropped, so further reads are pointless.
             Step::Run(Operation::Read(_)) if results.is_too_long() => {}
             Step::Run(Operation::Read(query)) => {
                 let past = past.as_ref().filter(|_| query.revision() != 0);
-                read(past.unwrap_or(keys), query, &mut results);
+                read(past.unwrap_or(keys), query, long, &mut results);
             }
             Step::Run(operation) => perform(keys, &mut draft, operation, &mut results),
             Step::Enter(succeeded) => results.succeeded(*succeeded),
@@ -58,10 +81,32 @@ pub(super) fn run(keys: &mut Keys, transaction: &Transaction<'_>) -> (Outcome, V
     }
     keys.commit(draft);
     let results = results.into_bytes();
-    match results.len() <= MAX_RESULT_BYTES {
-        true => (Outcome::Ran { succeeded, dropped: false }, results),
-        false => (Outcome::Ran { succeeded, dropped: true }, Vec::new()),
+    match before {
+        _ if results.len() <= long.most_bytes() => (Outcome::Ran { succeeded, dropped: false }, results),
+        None => (Outcome::Ran { succeeded, dropped: true }, Vec::new()),
+        Some(before) => {
+            *keys = before;
+            (
+                Outcome::CopiesTooMuch { bytes: results.len() as u64, most: long.most_bytes() as u64 },
+                Vec::new(),
+            )
+        }
     }
+}
+
+/// Whether the results can contain more than one value. A single value is always within the limits.
+fn may_be_long(steps: &Plan<'_>) -> bool {
+    let values = |step: &Step<'_>| match step {
+        Step::Run(Operation::Read(Query::Range(_))) => 2,
+        Step::Run(Operation::Delete(Delete { keys: Selection::Range(_), previous: true })) => 2,
+        Step::Run(Operation::Read(Query::Get { .. })) => 1,
+        Step::Run(Operation::Put(Put { previous, .. }) | Operation::Delete(Delete { previous, .. })) => {
+            usize::from(*previous)
+        }
+        Step::Run(Operation::Append { .. } | Operation::Increment { .. } | Operation::Transaction(_))
+        | Step::Enter(_) => 0,
+    };
+    steps.iter().map(values).sum::<usize>() > 1
 }
 
 /// Adds the steps of a transaction to the plan. Returns whether its comparisons hold.
@@ -162,13 +207,17 @@ fn perform(keys: &mut Keys, draft: &mut Draft, operation: &Operation<'_>, result
     }
 }
 
-fn read(keys: &Keys, query: &Query, results: &mut ResultWriter) {
+fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWriter) {
     match query {
         Query::Get { key, revision } => {
             results.one(keys.get_at(key, *revision).map(Version::pair));
         }
         Query::Range(query) => {
-            let page = keys.page(query);
+            let page = match long {
+                // A page that this limit cuts is already too long for the results.
+                LongResults::Whole => keys.whole_range(query, MAX_WHOLE_BYTES + MAX_RESULT_BYTES),
+                LongResults::Dropped | LongResults::Refused => keys.page(query),
+            };
             results.page(page.total, page.more);
             results.many(&page.records);
         }
@@ -176,12 +225,12 @@ fn read(keys: &Keys, query: &Query, results: &mut ResultWriter) {
 }
 
 fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, results: &mut ResultWriter) {
-    let (mut count, mut records) = (0, Vec::new());
+    let (mut count, mut records, most) = (0, Vec::new(), results.limit());
     let mut remove = |keys: &mut Keys, key: &[u8]| {
         let Some(old) = keys.delete(draft, key) else { return };
         count += 1;
-        // Stops collecting old values beyond `MAX_RESULT_BYTES`, because such results are dropped anyway.
-        if delete.previous && records.len() <= MAX_RESULT_BYTES {
+        // Stops collecting old values beyond the limit, because such results are never returned.
+        if delete.previous && records.len() <= most {
             old.pair().encode(&mut records);
         }
     };

@@ -6,7 +6,7 @@ use kv_client::command::{ChangeRecord, KeyRange};
 use kv_client::protocol::WatchQuery;
 
 use super::Store;
-use super::keys::{Change, Version};
+use super::keys::{Change, Keys, Version};
 
 /// The maximum number of changes that one read visits, so that the read is quick.
 const QUICK_CHANGES: usize = 1000;
@@ -46,15 +46,14 @@ impl Store {
     /// so the result can be incomplete or even empty. The caller must continue from
     /// [`Changed::next`] until that position is past the newest revision.
     ///
-    /// Returns `None` if the changes of the query's revision were removed from the history.
+    /// Returns `None` if changes that may match the query were removed from the history.
     #[must_use]
     pub fn changes(&self, query: &WatchQuery) -> Option<Changed> {
-        let oldest = self.state.keys.oldest_revision();
-        if query.revision <= oldest && oldest > 1 {
-            return None;
-        }
         let range = KeyRange { start: &query.start, end: &query.end };
         let (keys, newest) = (&self.state.keys, self.state.keys.revision());
+        if !keys.has_changes_from(query.revision, range) {
+            return None;
+        }
         if newest.saturating_sub(query.revision) > QUICK_KEYS as u64
             && keys.count_with_deleted(range) <= QUICK_KEYS
             && keys.last_change(range) < query.revision
@@ -64,7 +63,7 @@ impl Store {
         }
         let (mut records, mut count) = (Vec::new(), 0);
         let from = Position { revision: query.revision, after: query.after.clone() };
-        let next = self.walk(&from, |Change { new, old, .. }| {
+        let next = keys.walk(&from, |Change { new, old, .. }| {
             let is_skipped = if new.is_tombstone() { query.skip_deletes } else { query.skip_puts };
             if is_skipped || !range.contains(new.key()) {
                 return ControlFlow::Continue(());
@@ -85,7 +84,18 @@ impl Store {
 
     /// Calls `visit` with the revision and the key of each of the next changes, for at most a
     /// thousand changes. Returns the position after the last visited change.
-    pub fn visit_changes(&self, from: &Position, mut visit: impl FnMut(u64, &[u8])) -> Position {
+    pub fn visit_changes(&self, from: &Position, visit: impl FnMut(u64, &[u8])) -> Position {
+        self.state.keys.visit_changes(from, visit)
+    }
+
+    /// The oldest revision from which every watch can start.
+    pub(crate) const fn oldest_watchable(&self) -> u64 {
+        self.state.keys.oldest_watchable()
+    }
+}
+
+impl Keys {
+    pub(super) fn visit_changes(&self, from: &Position, mut visit: impl FnMut(u64, &[u8])) -> Position {
         self.walk(from, |Change { new, .. }| {
             visit(new.revision(), new.key());
             ControlFlow::Continue(())
@@ -93,12 +103,12 @@ impl Store {
     }
 
     fn walk(&self, from: &Position, mut visit: impl FnMut(&Change) -> ControlFlow<()>) -> Position {
-        let newest = self.state.keys.revision();
+        let newest = self.revision();
         if from.revision > newest {
             return from.clone();
         }
         let mut last = None;
-        let changes = self.state.keys.changes_from(from.revision, &from.after);
+        let changes = self.changes_from(from.revision, &from.after);
         for (number, change) in changes.enumerate() {
             let revision = change.new.revision();
             if number == QUICK_CHANGES || visit(change).is_break() {

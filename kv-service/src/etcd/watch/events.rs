@@ -22,3 +22,8 @@ pub(in crate::etcd) fn events(data: &Bytes) -> Result<Vec<Event>, Status> {
     };
     ChangeRecords::new(data).map(|change| change.map(event).map_err(|_incomplete| unexpected())).collect()
 }
+
+/// The revision of an event.
+pub(in crate::etcd) fn revision(event: &Event) -> u64 {
+    event.kv.as_ref().map_or(0, |pair| pair.mod_revision.cast_unsigned())
+}

@@ -6,14 +6,15 @@ const SECOND: u64 = 1_000_000;
 /// The cluster time at which the node becomes the leader.
 const START: u64 = 60 * SECOND;
 
-/// A store with the leases 1 and 2, which live for one and for five seconds. Their ids are also the indexes
-/// of the entries that granted them.
-fn store() -> Store {
-    let mut store = Store::new();
+/// A store and its leader, which has granted the leases 1 and 2. They live for one and for five seconds. Their ids
+/// are also the indexes of the entries that granted them.
+fn leader() -> (Store, Times) {
+    let (mut store, mut times) = (Store::new(), Times::default());
+    assert_eq!(times.next_command(TERM, 1, &store), None);
     for (lease, ttl_ms) in [(1, 1000), (2, 5000)] {
         apply_at(&mut store, START, &Command::GrantLease { lease, ttl_ms });
     }
-    store
+    (store, times)
 }
 
 /// Applies all commands that the leader must propose at the cluster time `now`. Returns the number
@@ -33,7 +34,7 @@ fn leases(store: &Store) -> Vec<u64> {
 
 #[test]
 fn a_lease_ends_at_its_deadline_which_is_recorded_first() {
-    let (mut store, mut times) = (store(), Times::default());
+    let (mut store, mut times) = leader();
     assert_eq!(times.next_command(TERM, START, &store), None);
     assert_eq!(times.renew(TERM, START + SECOND / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
     let end = START + SECOND * 5 / 4;
@@ -56,13 +57,17 @@ fn a_lease_ends_at_its_deadline_which_is_recorded_first() {
 
 #[test]
 fn a_renewal_first_removes_the_recorded_deadline() {
-    let (mut store, mut times) = (store(), Times::default());
+    let (mut store, mut times) = leader();
     run(&mut times, START, &mut store);
     assert_eq!(run(&mut times, START + SECOND / 2, &mut store), 1);
     let Renewal::IsRecorded(removal) = times.renew(TERM, START + SECOND * 3 / 4, 1, &store) else {
         panic!("the deadline is recorded")
     };
-    apply_at(&mut store, START + SECOND * 3 / 4, &removal);
+    apply_at(
+        &mut store,
+        START + SECOND * 3 / 4,
+        &Command::SetDeadlines { term: 1, deadlines: vec![removal] },
+    );
     assert_eq!(times.renew(TERM, START + SECOND * 3 / 4, 1, &store), Renewal::Done { ttl_ms: 1000 });
     assert_eq!(run(&mut times, START + SECOND, &mut store), 0);
     assert_eq!(times.end(1), Some(START + SECOND * 7 / 4));
@@ -70,11 +75,13 @@ fn a_renewal_first_removes_the_recorded_deadline() {
 
 #[test]
 fn a_new_leader_uses_recorded_deadlines_and_gives_other_leases_their_full_time() {
-    let (mut store, mut times) = (store(), Times::default());
+    let (mut store, mut times) = leader();
     run(&mut times, START, &mut store);
     run(&mut times, START + SECOND / 2, &mut store);
     let mut next = Times::default();
-    assert_eq!(next.next_command(Term(2), START + SECOND * 3 / 4, &store), None);
+    let deadlines = vec![Deadline { lease: 2, granted: 2, at: START + SECOND * 23 / 4 }];
+    let recorded = next.next_command(Term(2), START + SECOND * 3 / 4, &store);
+    assert_eq!(recorded, Some(Command::SetDeadlines { term: 2, deadlines }));
     assert_eq!((next.end(1), next.end(2)), (Some(START + SECOND), Some(START + SECOND * 23 / 4)));
     let ended = next.next_command(Term(2), START + SECOND, &store);
     assert_eq!(ended, Some(Command::ExpireLeases { term: 2, leases: vec![(1, 1)] }));
@@ -82,7 +89,7 @@ fn a_new_leader_uses_recorded_deadlines_and_gives_other_leases_their_full_time()
 
 #[test]
 fn leases_that_no_longer_exist_are_forgotten_and_reused_ids_get_their_full_time() {
-    let (mut store, mut times) = (store(), Times::default());
+    let (mut store, mut times) = leader();
     run(&mut times, START, &mut store);
     for lease in [1, 2] {
         apply_at(&mut store, START, &Command::RevokeLease { lease });
@@ -96,12 +103,43 @@ fn leases_that_no_longer_exist_are_forgotten_and_reused_ids_get_their_full_time(
 /// last written time.
 #[test]
 fn the_leader_writes_the_time_while_a_deadline_is_recorded() {
-    let mut store = Store::new();
+    let (mut store, mut times) = (Store::new(), Times::default());
+    assert_eq!(times.next_command(TERM, START, &store), None);
     apply_at(&mut store, START, &Command::GrantLease { lease: 1, ttl_ms: 60_000 });
-    let mut times = Times::default();
     assert_eq!(times.next_command(TERM, START, &store), None);
     assert_eq!(times.next_command(TERM, START + 20 * SECOND, &store), None, "no deadline is recorded");
     assert_eq!(run(&mut times, START + 30 * SECOND, &mut store), 1);
     let written = Command::SetDeadlines { term: 1, deadlines: Vec::new() };
     assert_eq!(times.next_command(TERM, START + 40 * SECOND, &store), Some(written));
+}
+
+#[test]
+fn a_lease_ends_within_its_bound_however_long_the_terms_are() {
+    const TICK: u64 = SECOND / 10;
+    for (ttl, ticks_per_term) in
+        [2, 10, 60, 600].into_iter().flat_map(|ttl| [4, 9, 40, 290, 2900].map(|ticks| (ttl, ticks)))
+    {
+        let (mut store, mut times) = (Store::new(), Times::default());
+        let (mut term, mut now, mut ticks) = (TERM, START, 0);
+        times.next_command(term, now, &store);
+        apply_at(&mut store, now, &Command::GrantLease { lease: 1, ttl_ms: ttl * 1000 });
+        while store.lease(1).is_some() {
+            while let Some(command) = times.next_command(term, now, &store) {
+                // The entries of `apply_at` have the term 1.
+                let command = match command {
+                    Command::SetDeadlines { deadlines, .. } => Command::SetDeadlines { term: 1, deadlines },
+                    Command::ExpireLeases { leases, .. } => Command::ExpireLeases { term: 1, leases },
+                    other => other,
+                };
+                apply_at(&mut store, now, &command);
+            }
+            (now, ticks) = (now + TICK, ticks + 1);
+            if ticks % ticks_per_term == 0 {
+                (term, now) = (term.next(), store.stats().cluster_time_micros);
+            }
+            let bound = (2 * ttl + 1) * SECOND + (term.0 - 1) * SECOND / 4;
+            assert!(ticks * TICK <= bound, "{ttl} s, terms of {ticks_per_term} ticks");
+        }
+        assert!(ticks * TICK >= ttl * SECOND);
+    }
 }

@@ -50,6 +50,8 @@ struct End {
     position: u64,
     /// The estimated memory of all changes through the revision, in bytes. See [`Changes::added`].
     added: u64,
+    /// The last revision through this one that has deleted a key, or 0 if none is known.
+    deletion: u64,
 }
 
 /// The change of one key.
@@ -79,7 +81,7 @@ impl Changes {
     /// Creates an empty history that starts at `revision`.
     pub(super) fn new(revision: u64) -> Self {
         let (changes, mut ends) = (Queue::new(NOWHERE + 1), Queue::new(revision));
-        ends.push(End { position: changes.end(), added: 0 });
+        ends.push(End { position: changes.end(), ..End::default() });
         Self { changes, ends, oldest: revision, added: 0, released: 0 }
     }
 
@@ -123,6 +125,8 @@ impl Changes {
             return;
         }
         draft.changes.sort_unstable_by(|left, right| left.new.key().cmp(right.new.key()));
+        let deletes = draft.changes.iter().any(|change| change.new.is_tombstone());
+        let deletion = if deletes { draft.revision } else { self.last_deletion(self.newest()) };
         for change in draft.changes {
             self.added += change.bytes();
             self.changes.push(Some(change));
@@ -131,7 +135,19 @@ impl Changes {
                 self.link(end - LINKED_AT_ONCE..end);
             }
         }
-        self.ends.push(End { position: self.changes.end(), added: self.added });
+        self.ends.push(End { position: self.changes.end(), added: self.added, deletion });
+    }
+
+    /// Adds a revision without changes.
+    pub(super) fn commit_empty(&mut self) {
+        let deletion = self.last_deletion(self.newest());
+        self.ends.push(End { position: self.changes.end(), added: self.added, deletion });
+    }
+
+    /// Returns the last revision through `revision` that has deleted a key, or 0. Ignores the revisions
+    /// before the start of this history.
+    pub(super) fn last_deletion(&self, revision: u64) -> u64 {
+        self.ends.get(revision).map_or(0, |end| end.deletion)
     }
 
     /// Computes the `earlier` links of new changes. Searches are correct without these links, but skip
@@ -219,7 +235,7 @@ impl Changes {
         self.released +=
             positions.clone().filter_map(|position| self.get(position)).map(Change::bytes).sum::<u64>();
         for change in positions.filter_map(|_| self.changes.pop()) {
-            if self.ends.start() < change.new.revision() {
+            while self.ends.start() < change.new.revision() {
                 self.ends.pop();
             }
             released(change);

@@ -110,6 +110,12 @@ impl Leases {
         keys.take_while(move |(owner, _)| *owner == lease).map(|(_, key)| &key[..])
     }
 
+    /// Returns the first key of a lease that is not less than `from`.
+    pub(in crate::store) fn key_from(&self, lease: u64, from: &[u8]) -> Option<&[u8]> {
+        let (owner, key) = self.keys.get_next(&(lease, Arc::from(from)))?;
+        (*owner == lease).then_some(key)
+    }
+
     /// Records that a key now belongs to the lease `to` instead of `from`. The value 0 means no
     /// lease.
     pub(super) fn moved(&mut self, key: &[u8], from: u64, to: u64) {

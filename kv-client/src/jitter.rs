@@ -1,0 +1,25 @@
+//! Random waiting times, so that clients do not all act at the same moment.
+
+#[cfg(feature = "testing")]
+use std::cell::Cell;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+#[cfg(feature = "testing")]
+thread_local! {
+    static IS_DISABLED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes the clients on this thread use fixed waiting times, so that a simulation can repeat a run.
+#[cfg(feature = "testing")]
+pub fn disable_jitter() {
+    IS_DISABLED.set(true);
+}
+
+pub(crate) fn within(range: RangeInclusive<Duration>) -> Duration {
+    #[cfg(feature = "testing")]
+    if IS_DISABLED.get() {
+        return *range.end();
+    }
+    rand::random_range(range)
+}

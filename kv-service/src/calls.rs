@@ -1,0 +1,56 @@
+//! Requests and answers between nodes, over the peer port. The limits of the client port do not apply.
+//!
+//! ```text
+//! request  head: id | cluster of the caller (postcard) | head of the application    tail: of the application
+//! answer   head: id | `Verdict` (postcard) | head of the application                tail: of the application
+//! ```
+//! A node has one stream to each node that it calls, and many calls share this stream. The id 0 is a ping,
+//! with which the caller detects a dead connection.
+
+mod caller;
+pub(crate) mod forward;
+mod server;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use bytes::Bytes;
+use raft_core::types::{ClusterId, EntryId, NodeId};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use caller::{CallError, Calls};
+pub(crate) use server::{Handler, Responder, serve};
+
+const PING: u64 = 0;
+
+/// A request or an answer of the application.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Message {
+    pub(crate) head: Bytes,
+    pub(crate) tail: Bytes,
+}
+
+/// The start of the head of a request.
+type RequestStart = (u64, Option<ClusterId>);
+
+/// The start of the head of an answer.
+type AnswerStart = (u64, Verdict);
+
+/// How a node has handled a request. The order of the variants is part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Verdict {
+    /// The request has no effect. The caller can repeat it later, or at another node.
+    Retry,
+    /// The request may have an effect, but the node does not know its outcome.
+    Unknown,
+    /// The answer is final. `committed` is the entry that the node has appended and committed for the request.
+    Done { committed: Option<EntryId> },
+}
+
+/// The answer to a call.
+#[derive(Clone, Debug)]
+pub(crate) struct Answer {
+    pub(crate) from: NodeId,
+    pub(crate) verdict: Verdict,
+    pub(crate) message: Message,
+}

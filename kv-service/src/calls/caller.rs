@@ -1,0 +1,200 @@
+//! Calls other nodes. Each stream has a task, which opens it and matches the answers with the requests.
+//!
+//! Invariant (sent is known): either the task claims a request and sends it, or the caller claims it and the
+//! request is never sent. So a caller that stops waiting knows whether its request can have an effect.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use raft_core::types::{ClusterId, NodeId};
+use raft_net::connector::Connector;
+use raft_net::{Local, PeerStream, open_stream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
+
+use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Wire};
+use super::{Answer, AnswerStart, Message, PING};
+
+/// The time limit for connecting and the handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The interval at which a stream checks that the other node sends bytes.
+const CHECK: Duration = Duration::from_millis(500);
+
+/// A stream fails after this many checks without a byte, while calls wait.
+const MOST_SILENT: u32 = 6;
+
+/// A stream without calls ends after this many checks.
+const MOST_IDLE: u32 = 1200;
+
+/// The time until the next attempt to open a stream to a node whose program was too old.
+const OLD_FOR: Duration = Duration::from_secs(1);
+
+/// Why a call has no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallError {
+    /// The request was not sent.
+    NotSent,
+    /// The request may have arrived.
+    Lost,
+    /// The request was not sent, because the program of the other node is too old for calls.
+    OldPeer,
+}
+
+/// The streams of this node to other nodes. Clones share the same streams.
+#[derive(Clone)]
+pub(crate) struct Calls(Arc<Shared>);
+
+struct Shared {
+    local: Local,
+    connector: Arc<dyn Connector>,
+    /// The queue of each stream, by the peer address. The callers hold the memory of their requests.
+    queues: Mutex<BTreeMap<String, mpsc::UnboundedSender<Request>>>,
+}
+
+type Done = oneshot::Sender<Result<Answer, CallError>>;
+
+struct Request {
+    cluster: Option<ClusterId>,
+    message: Message,
+    is_claimed: Arc<AtomicBool>,
+    done: Done,
+}
+
+impl Calls {
+    pub(crate) fn new(local: Local, connector: Arc<dyn Connector>) -> Self {
+        Self(Arc::new(Shared { local, connector, queues: Mutex::default() }))
+    }
+
+    /// Sends a request to the node with this peer address, and waits for its answer until `give_up` completes.
+    /// `cluster` is the cluster of this node.
+    pub(crate) async fn call(
+        &self,
+        address: &str,
+        cluster: Option<ClusterId>,
+        message: Message,
+        give_up: impl Future<Output = ()>,
+    ) -> Result<Answer, CallError> {
+        let ((done, answered), is_claimed) = (oneshot::channel(), Arc::<AtomicBool>::default());
+        self.enqueue(address, Request { cluster, message, is_claimed: Arc::clone(&is_claimed), done });
+        let answered = tokio::select! {
+            biased;
+            answered = answered => answered.ok(),
+            () = give_up => None,
+        };
+        answered.unwrap_or_else(|| match is_claimed.swap(true, Ordering::Relaxed) {
+            true => Err(CallError::Lost),
+            false => Err(CallError::NotSent),
+        })
+    }
+
+    fn enqueue(&self, address: &str, request: Request) {
+        // A panic never leaves the map invalid, so a poisoned lock is safe to use.
+        let mut queues = self.0.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let request = match queues.get(address) {
+            Some(queue) => match queue.send(request) {
+                Ok(()) => return,
+                Err(ended) => ended.0,
+            },
+            None => request,
+        };
+        let (queue, requests) = mpsc::unbounded_channel();
+        // The send cannot fail, because the receiver exists.
+        drop(queue.send(request));
+        queues.retain(|_, queue| !queue.is_closed());
+        queues.insert(address.to_owned(), queue);
+        tokio::spawn(run(self.0.local.clone(), Arc::clone(&self.0.connector), address.to_owned(), requests));
+    }
+}
+
+/// Opens a stream, and uses it until it ends. The requests that are left then fail, because they are dropped.
+async fn run(
+    local: Local,
+    connector: Arc<dyn Connector>,
+    address: String,
+    mut requests: mpsc::UnboundedReceiver<Request>,
+) {
+    match open_stream(&*connector, &address, &local, CONNECT_TIMEOUT).await {
+        Ok(Some(PeerStream { peer, stream, .. })) => {
+            let wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
+            let mut link = Link { peer: peer.opening.node.id, wire, waiting: BTreeMap::new(), last_id: PING };
+            if let Err(error) = link.run(&mut requests).await {
+                tracing::debug!(%address, %error, "the stream for calls to a peer failed");
+            }
+        }
+        Ok(None) => {
+            let until = Instant::now() + OLD_FOR;
+            while Instant::now() < until
+                && let Ok(Some(request)) = timeout_at(until, requests.recv()).await
+            {
+                drop(request.done.send(Err(CallError::OldPeer)));
+            }
+        }
+        Err(error) => tracing::debug!(%address, %error, "cannot open a stream for calls to a peer"),
+    }
+}
+
+/// An open stream.
+struct Link {
+    peer: NodeId,
+    wire: Wire,
+    waiting: BTreeMap<u64, Done>,
+    last_id: u64,
+}
+
+impl Link {
+    async fn run(&mut self, requests: &mut mpsc::UnboundedReceiver<Request>) -> io::Result<()> {
+        let mut checks = interval_at(Instant::now() + CHECK, CHECK);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The checks since the last bytes arrived, and those among them at which the peer owed an answer.
+        let (mut idle, mut silent) = (0, 0);
+        while idle < MOST_IDLE {
+            tokio::select! {
+                biased;
+                request = requests.recv() => match request {
+                    Some(request) => self.send(request)?,
+                    None => break,
+                },
+                transferred = self.wire.transfer() => {
+                    transferred?;
+                    (idle, silent) = (0, 0);
+                    self.answer_callers()?;
+                }
+                _ = checks.tick() => {
+                    idle += 1;
+                    if silent > 0 || !self.waiting.is_empty() {
+                        silent += 1;
+                        self.wire.push(&(PING, None::<ClusterId>), &Message::default())?;
+                    }
+                    if silent > MOST_SILENT {
+                        return Err(io::ErrorKind::TimedOut.into());
+                    }
+                    self.waiting.retain(|_, done| !done.is_closed());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, Request { cluster, message, is_claimed, done }: Request) -> io::Result<()> {
+        if done.is_closed() || is_claimed.swap(true, Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.last_id += 1;
+        self.waiting.insert(self.last_id, done);
+        self.wire.push(&(self.last_id, cluster), &message)
+    }
+
+    fn answer_callers(&mut self) -> io::Result<()> {
+        while let Some(((id, verdict), message)) = self.wire.pop::<AnswerStart>()? {
+            if let Some(done) = self.waiting.remove(&id) {
+                // The send fails if the caller has stopped waiting, which is harmless.
+                drop(done.send(Ok(Answer { from: self.peer, verdict, message })));
+            }
+        }
+        Ok(())
+    }
+}

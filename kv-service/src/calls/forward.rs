@@ -1,0 +1,113 @@
+//! Forwards requests to the leader, for any state machine.
+//!
+//! The forwarder waits for a leader, and repeats a request for as long as it certainly had no effect. The leader's
+//! answer names the entry that it has committed. The forwarder passes this news to its own node at once.
+//! Otherwise the node would apply the entry only after the leader's delayed announcement.
+
+use std::time::Duration;
+
+use raft_core::configuration::Member;
+use raft_core::message::{self, Committed};
+use raft_core::node::Observation;
+use raft_core::transport::TransportEvent;
+use raft_core::types::{EntryId, NodeId};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::{Answer, CallError, Calls, Message, Verdict};
+
+/// The first and the longest pause before a request is repeated at the same leader.
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+
+/// Sends requests to the leader. Clones share the same streams.
+#[derive(Clone)]
+pub(crate) struct Forwarder {
+    pub(crate) id: NodeId,
+    pub(crate) calls: Calls,
+    pub(crate) observed: watch::Receiver<Observation>,
+    /// The channel through which this node receives messages.
+    pub(crate) inbox: mpsc::Sender<TransportEvent>,
+    pub(crate) election_timeout: Duration,
+}
+
+/// Whether a request may be repeated after an attempt with an unknown outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    Never,
+    IsHarmless,
+}
+
+/// The result of forwarding a request.
+#[derive(Clone, Debug)]
+pub(crate) enum Forwarded {
+    /// The leader's answer, and the entry that it has committed for the request.
+    Done(Message, Option<EntryId>),
+    /// This node has become the leader, so the caller must execute the request itself.
+    Leads,
+    /// The program of the leader is too old for calls. The request was not sent.
+    OldLeader,
+    /// The request had no effect before the deadline, or before the node stopped.
+    NotApplied,
+    /// The request may have an effect.
+    Unknown,
+}
+
+impl Forwarder {
+    /// Sends a request to the leader, and waits for the answer until `deadline`.
+    pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
+        let (mut observed, mut pause) = (self.observed.clone(), FIRST_PAUSE);
+        while Instant::now() < deadline {
+            let known = observed.wait_for(|seen| seen.leader == Some(self.id) || leader(seen).is_some());
+            let Ok(Ok(seen)) = timeout_at(deadline, async { known.await.map(|seen| seen.clone()) }).await
+            else {
+                break;
+            };
+            let Some(leader) = leader(&seen).filter(|leader| leader.id != self.id) else {
+                return Forwarded::Leads;
+            };
+            let is_replaced = |now: &Observation| (now.term, now.leader) != (seen.term, seen.leader);
+            let give_up = async {
+                let replaced = async {
+                    drop(observed.wait_for(is_replaced).await);
+                    // A leader that has handed over still learns the outcomes of its last entries.
+                    if repeat == Repeat::Never {
+                        sleep(2 * self.election_timeout).await;
+                    }
+                };
+                _ = timeout_at(deadline, replaced).await;
+            };
+            match self.calls.call(&leader.peer_address, seen.cluster_id, request.clone(), give_up).await {
+                Ok(Answer { from, verdict: Verdict::Done { committed }, message }) => {
+                    if let Some(entry) = committed {
+                        self.report_commit(from, entry);
+                    }
+                    return Forwarded::Done(message, committed);
+                }
+                Err(CallError::OldPeer) => return Forwarded::OldLeader,
+                Ok(Answer { verdict: Verdict::Unknown, .. }) | Err(CallError::Lost)
+                    if repeat == Repeat::Never =>
+                {
+                    return Forwarded::Unknown;
+                }
+                Ok(_) | Err(CallError::NotSent | CallError::Lost) => {}
+            }
+            let changed = async { drop(observed.wait_for(is_replaced).await) };
+            _ = timeout(pause.min(deadline.saturating_duration_since(Instant::now())), changed).await;
+            pause = LONGEST_PAUSE.min(2 * pause);
+        }
+        Forwarded::NotApplied
+    }
+
+    /// Delivers the message that the leader of the entry's term would send a little later. The entry is committed,
+    /// and that leader has appended it, so the message is true even if the leader was replaced since.
+    fn report_commit(&self, from: NodeId, entry: EntryId) {
+        let message = message::Message::Committed(Committed { term: entry.term, leader_commit: entry.index });
+        // If the channel is full, the node learns of the commit from the leader's next message.
+        drop(self.inbox.try_send(TransportEvent::Message { from, message }));
+    }
+}
+
+fn leader(seen: &Observation) -> Option<&Member> {
+    seen.configuration.as_ref()?.member(seen.leader?)
+}

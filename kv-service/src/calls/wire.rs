@@ -1,0 +1,73 @@
+//! Sends and receives the frames of calls on one stream, in both directions at once.
+
+use std::io;
+
+use bytes::BytesMut;
+use raft_net::connector::{BoxStream, write_some};
+use raft_net::frame::{FrameDecoder, FrameLimits, WriteBuffer};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
+
+use super::Message;
+
+/// A request has room for the longest entry, and an answer for the longest results.
+pub(super) const REQUEST_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 64 << 20 };
+pub(super) const ANSWER_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 512 << 20 };
+
+/// The buffer for reads has at least this many free bytes.
+const READ_BYTES: usize = 16 << 10;
+
+pub(super) struct Wire {
+    reader: ReadHalf<BoxStream>,
+    writer: WriteHalf<BoxStream>,
+    decoder: FrameDecoder,
+    inbox: BytesMut,
+    outbox: WriteBuffer,
+    is_writing: bool,
+}
+
+impl Wire {
+    pub(super) fn new(stream: BoxStream, incoming: FrameLimits, outgoing: FrameLimits) -> Self {
+        let (reader, writer) = tokio::io::split(stream);
+        let (decoder, outbox) = (FrameDecoder::new(incoming), WriteBuffer::new(outgoing));
+        Self { reader, writer, decoder, inbox: BytesMut::new(), outbox, is_writing: false }
+    }
+
+    /// Queues a frame, which [`transfer`](Self::transfer) sends.
+    pub(super) fn push(&mut self, start: &impl Serialize, message: &Message) -> io::Result<()> {
+        let mut head = postcard::to_stdvec(start).map_err(io::Error::other)?;
+        head.extend_from_slice(&message.head);
+        self.is_writing = true;
+        self.outbox.push(&head, [&message.tail]).map_err(io::Error::other)
+    }
+
+    /// Sends the queued frames, and returns when bytes have arrived. Cancel-safe.
+    pub(super) async fn transfer(&mut self) -> io::Result<()> {
+        loop {
+            self.inbox.reserve(READ_BYTES);
+            tokio::select! {
+                biased;
+                written = write_some(&mut self.writer, &mut self.outbox), if self.is_writing => {
+                    self.is_writing = written?;
+                }
+                read = self.reader.read_buf(&mut self.inbox) => {
+                    return if read? == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) };
+                }
+            }
+        }
+    }
+
+    /// Returns the next frame that has arrived completely.
+    pub(super) fn pop<S: DeserializeOwned>(&mut self) -> io::Result<Option<(S, Message)>> {
+        let Some(frame) = self.decoder.decode(&mut self.inbox).map_err(io::Error::other)? else {
+            return Ok(None);
+        };
+        if self.inbox.is_empty() && frame.tail.len() > READ_BYTES {
+            // The buffer would otherwise keep the allocation of the long frame.
+            self.inbox = BytesMut::new();
+        }
+        let (start, head) = postcard::take_from_bytes(&frame.head).map_err(io::Error::other)?;
+        Ok(Some((start, Message { head: frame.head.slice_ref(head), tail: frame.tail })))
+    }
+}

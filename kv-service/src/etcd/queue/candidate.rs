@@ -1,0 +1,182 @@
+//! One call that waits for a lock or an election.
+//!
+//! A client can repeat its call at another node with the same lease, and so with the same key. The abandoned call can
+//! run much later, for example on a paused node. It must then not delete the key of the call that has won.
+//!
+//! Invariant (one holder): each call writes the key, and *owns* it until another call writes it. A call wins only
+//! while it owns the key. A call deletes the key only while it owns the key, and only if no call had won the key
+//! before that write. So no call deletes a key that another call has won.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::command::{
+    Command, Comparison, Operation, OperationResult, Order, Outcome, Put, Query, RangeQuery, RevisionBounds,
+    SortBy, Target, Transaction,
+};
+use kv_client::etcd::etcdserverpb::ResponseHeader;
+use kv_client::etcd::v3electionpb::LeaderKey;
+use kv_client::protocol::WatchQuery;
+use tokio::time::{Instant, sleep};
+
+use super::{PAUSE, is_repeatable, next_changes, oldest, prefix};
+use crate::etcd::call::{Call, Needs, unexpected};
+use crate::etcd::status::{Code, Status};
+use crate::etcd::{Api, errors};
+
+/// The time to live of a lease that the node creates for a candidate without a lease, in
+/// milliseconds.
+const TTL_MS: u64 = 60_000;
+
+/// The request of a client.
+#[derive(Clone)]
+struct Candidate {
+    api: Arc<Api>,
+    name: Bytes,
+    key: Bytes,
+    value: Bytes,
+    lease: u64,
+}
+
+/// The key of a candidate after this call has written it. Dropping this value deletes the key, if that is safe.
+struct Claim {
+    candidate: Candidate,
+    /// The revision at which the key was created.
+    created: u64,
+    /// The revision at which this call has written the key.
+    written: u64,
+    may_delete: bool,
+}
+
+/// Creates a candidate, and waits until there is no older candidate. Keeps its place during elections.
+pub(super) async fn win(
+    mut call: Call,
+    name: Bytes,
+    lease: i64,
+    value: Bytes,
+) -> Result<(ResponseHeader, LeaderKey), Status> {
+    let own_lease = lease.cast_unsigned();
+    let lease = if own_lease == 0 { grant(&mut call).await? } else { own_lease };
+    let key = [&prefix(&name)[..], format!("{lease:x}").as_bytes()].concat().into();
+    let candidate = Candidate { api: Arc::clone(&call.api), name, key, value, lease };
+    let (mut claim, needs) = (None, Needs { leader: call.needs_leader, changes: true });
+    let waiting = async {
+        loop {
+            match candidate.advance(&mut claim).await {
+                Ok(Some(won)) => return Ok(won),
+                Ok(None) => {}
+                Err(status)
+                    if is_repeatable(&status) && (claim.is_some() || Instant::now() < call.deadline) =>
+                {
+                    sleep(PAUSE).await
+                }
+                Err(status) => return Err(status),
+            }
+        }
+    };
+    let result = call.api.while_serving(needs, waiting).await;
+    // After `Unavailable`, the client repeats its call with the same lease, and finds its place again.
+    let keeps_key =
+        result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && own_lease != 0);
+    if let Some(claim) = claim.as_mut().filter(|_| keeps_key) {
+        claim.may_delete = false;
+    }
+    let (header, created) = result?;
+    let Candidate { name, key, .. } = candidate;
+    Ok((header, LeaderKey { name, key, rev: created.cast_signed(), lease: lease.cast_signed() }))
+}
+
+async fn grant(call: &mut Call) -> Result<u64, Status> {
+    match call.apply(&Command::GrantLease { lease: 0, ttl_ms: TTL_MS }).await?.answer {
+        Outcome::LeaseGranted { lease } => Ok(lease),
+        other => Err(errors::outcome(other)),
+    }
+}
+
+impl Candidate {
+    /// Takes one step towards the lock. If the candidate has won, returns the header of the response, and the
+    /// revision at which the key was created.
+    async fn advance(&self, claim: &mut Option<Claim>) -> Result<Option<(ResponseHeader, u64)>, Status> {
+        if let Some(&Claim { created, written, .. }) = claim.as_ref() {
+            let older = RangeQuery {
+                order: Order { by: SortBy::CreateRevision, descending: true },
+                keys_only: true,
+                bounds: RevisionBounds { most_create: created - 1, ..RevisionBounds::default() },
+                ..oldest(&self.name)
+            };
+            let read = Transaction::of(Operation::Read(Query::Range(older))).then(Operation::get(&self.key));
+            let served = Call::within(&self.api).run(read).await?;
+            let [OperationResult::Page(older), OperationResult::Found(own)] = &served.answer.results[..]
+            else {
+                return Err(unexpected());
+            };
+            match (older.records.first(), own.as_ref().map(|own| own.meta)) {
+                (None, Some(own)) if own.mod_revision == written => {
+                    return Ok(Some((served.header, created)));
+                }
+                (Some(before), Some(own)) if own.create_revision == created => {
+                    let revision = served.header.revision.cast_unsigned() + 1;
+                    let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
+                    return next_changes(&self.api, &mut query).await.map(|_deletion| None);
+                }
+                // Another call has written or deleted the key, or the lease has ended.
+                _ => {}
+            }
+        }
+        if let Some(replaced) = claim {
+            replaced.may_delete = false;
+        }
+        // The write has its own task, so that its key is deleted even if the client cancels the call meanwhile.
+        let (new, won) =
+            tokio::spawn(self.clone().write()).await.map_err(|_stopping| errors::stopped())??;
+        let created = claim.insert(new).created;
+        Ok(won.map(|header| (header, created)))
+    }
+
+    /// Writes the key, which keeps its place if it exists. Also returns a header if the key is the oldest one.
+    async fn write(self) -> Result<(Claim, Option<ResponseHeader>), Status> {
+        let put = Put { key: &self.key, value: Some(&self.value), lease: Some(self.lease), previous: true };
+        let first = Query::Range(RangeQuery { keys_only: true, ..oldest(&self.name) });
+        let served = Call::within(&self.api)
+            .run(Transaction::of(Operation::Put(put)).then(Operation::Read(first)))
+            .await?;
+        let [OperationResult::Put { previous }, OperationResult::Page(first)] = &served.answer.results[..]
+        else {
+            return Err(unexpected());
+        };
+        let written = served.header.revision.cast_unsigned();
+        let created = previous.as_ref().map_or(written, |previous| previous.meta.create_revision);
+        let is_first = first.records.first().is_some_and(|first| first.key == self.key);
+        // If the key existed and is the oldest one, another call may have won it.
+        let may_delete = previous.is_none() || !is_first;
+        Ok((Claim { candidate: self, created, written, may_delete }, is_first.then_some(served.header)))
+    }
+
+    /// Deletes the key if its last write is the one at the revision `written`.
+    async fn delete(self, written: u64) {
+        let is_owned = Comparison::equal(&self.key, Target::ModRevision(written));
+        let delete = Transaction::of(Operation::delete(&self.key)).when(is_owned);
+        // The lease can live much longer than this call, so the node tries until a leader answers.
+        let deleting = async {
+            while Call::within(&self.api)
+                .run(delete.clone())
+                .await
+                .is_err_and(|status| errors::is_temporary(&status))
+            {
+                sleep(PAUSE).await;
+            }
+            Ok(())
+        };
+        if let Err(status) = self.api.while_serving(Needs { leader: false, changes: false }, deleting).await {
+            tracing::debug!(error = %status.text, "cannot remove a candidate; its key stays until its lease ends");
+        }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if self.may_delete {
+            tokio::spawn(self.candidate.clone().delete(self.written));
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Sends a revision that is too long for one read of the store.
+//!
+//! The watch reads the revision in parts from a copy of the store, so a compaction cannot interrupt it. The node
+//! sends each part when the client has read the earlier ones. So a watch needs the memory of one part, even if all
+//! parts form one response. For such a response the watch reads the copy twice, first to determine the length.
+
+use std::mem;
+
+use kv_client::etcd::etcdserverpb::WatchResponse;
+use kv_client::etcd::mvccpb::Event;
+use kv_client::protocol::WatchQuery;
+use prost::Message;
+use tokio::task::yield_now;
+
+use super::events::{events, revision};
+use crate::etcd::Api;
+use crate::etcd::answers::{Answers, Encoding, prefix};
+use crate::etcd::call::unexpected;
+use crate::etcd::status::{Code, Status};
+use crate::store::{Changed, Store};
+
+/// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
+const MOST_BYTES: usize = i32::MAX as usize - 1024;
+
+/// The JSON text of events needs at most about this many times the memory of their Protobuf encoding.
+const JSON_FACTOR: usize = 8;
+
+/// One revision of a watch.
+pub(super) struct LongRevision {
+    pub(super) store: Store,
+    /// The query from the start of the revision.
+    pub(super) query: WatchQuery,
+}
+
+/// Reads the events of the revision in parts.
+struct Parts<'a> {
+    long: &'a LongRevision,
+    next: WatchQuery,
+}
+
+impl Parts<'_> {
+    /// Returns the next events, or `None` after the last ones.
+    async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
+        let wanted = self.long.query.revision;
+        while self.next.revision == wanted {
+            // The consensus module runs on the same thread.
+            yield_now().await;
+            let Changed { records, next, .. } = self.long.store.changes(&self.next).ok_or_else(unexpected)?;
+            (self.next.revision, self.next.after) = (next.revision, next.after);
+            let mut events = events(&records.into())?;
+            events.truncate(events.partition_point(|event| revision(event) == wanted));
+            if !events.is_empty() {
+                return Ok(Some(events));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl LongRevision {
+    fn parts(&self) -> Parts<'_> {
+        Parts { long: self, next: self.query.clone() }
+    }
+
+    /// Sends the events in responses like `head`. Returns whether the revision has any events for the watch.
+    pub(super) async fn send(
+        &self,
+        api: &Api,
+        answers: &Answers,
+        head: WatchResponse,
+        accepts_fragments: bool,
+    ) -> Result<bool, Status> {
+        let length = if accepts_fragments { usize::MAX } else { self.measure().await? };
+        match answers.encoding() {
+            _ if length == 0 => return Ok(false),
+            _ if length > MOST_BYTES => return self.send_fragments(answers, head).await,
+            Encoding::Grpc => self.send_grpc(answers, &head, length).await?,
+            Encoding::Json => {
+                // Clients such as etcd3gw need each response in one HTTP chunk. They get it while memory is free.
+                let bytes = u32::try_from(length * JSON_FACTOR).unwrap_or(u32::MAX);
+                let memory = api.service.long_responses.try_acquire_many(bytes).ok();
+                self.send_json(answers, &head, memory.is_some()).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// The length of all events in a Protobuf response, in bytes.
+    async fn measure(&self) -> Result<usize, Status> {
+        let (mut parts, mut length) = (self.parts(), 0);
+        while let Some(events) = parts.next().await? {
+            length += WatchResponse { events, ..Default::default() }.encoded_len();
+        }
+        Ok(length)
+    }
+
+    async fn send_fragments(&self, answers: &Answers, head: WatchResponse) -> Result<bool, Status> {
+        let mut parts = self.parts();
+        let Some(mut events) = parts.next().await? else { return Ok(false) };
+        loop {
+            wait_for_client(answers).await?;
+            let following = parts.next().await?;
+            answers.send(&WatchResponse { events, fragment: following.is_some(), ..head.clone() });
+            let Some(following) = following else { return Ok(true) };
+            events = following;
+        }
+    }
+
+    async fn send_grpc(&self, answers: &Answers, head: &WatchResponse, length: usize) -> Result<(), Status> {
+        // Protobuf decodes concatenated messages as one merged message.
+        answers.send_part(&prefix(head.encoded_len() + length));
+        answers.send_part(&head.encode_to_vec());
+        let mut parts = self.parts();
+        while let Some(events) = parts.next().await? {
+            answers.send_part(&WatchResponse { events, ..Default::default() }.encode_to_vec());
+            wait_for_client(answers).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_json(
+        &self,
+        answers: &Answers,
+        head: &WatchResponse,
+        is_one_piece: bool,
+    ) -> Result<(), Status> {
+        let (mut text, mut parts, mut is_first) = (br#"{"result":"#.to_vec(), self.parts(), true);
+        Encoding::Json.write(head, &mut text);
+        text.pop();
+        text.extend_from_slice(br#","events":["#);
+        while let Some(events) = parts.next().await? {
+            for event in events {
+                if !mem::take(&mut is_first) {
+                    text.push(b',');
+                }
+                Encoding::Json.write(&event, &mut text);
+            }
+            if !is_one_piece {
+                answers.send_part(&mem::take(&mut text));
+                wait_for_client(answers).await?;
+            }
+        }
+        text.extend_from_slice(b"]}}\n");
+        answers.send_part(&mem::take(&mut text));
+        wait_for_client(answers).await
+    }
+}
+
+/// Waits until the client has read enough. If it reads nothing for a long time, the stream ends, and releases its copy
+/// of the store. The code of the error makes the client resume its watches.
+async fn wait_for_client(answers: &Answers) -> Result<(), Status> {
+    answers.room_soon().await.map_err(|status| Status { code: Code::Unavailable, ..status })
+}

@@ -1,0 +1,178 @@
+//! One watch: its position in the history of the store, and what it has told its client.
+
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kv_client::command::{AccessError, KeyRange, Keys, UserId};
+use kv_client::etcd::etcdserverpb::WatchCreateRequest;
+use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
+use kv_client::protocol::WatchQuery;
+
+use super::DENIED;
+use super::long_revision::LongRevision;
+use crate::etcd::{Api, errors, kv};
+use crate::service::{Inbox, Registration, Share, Unsent};
+use crate::store::{Changed, Store};
+
+/// The approximate memory that one open stream or one watch uses, in bytes. The watched keys are
+/// counted separately.
+pub(super) const WATCH_BYTES: usize = 4 << 10;
+
+/// The cancel reason for a watch whose user must log in again. Clients of etcd log in again when
+/// they receive this text.
+const LOGGED_OUT: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+
+/// An open watch.
+pub(super) struct Watcher {
+    pub(super) id: i64,
+    /// Whether the changes of one revision may be in several responses.
+    pub(super) accepts_fragments: bool,
+    /// The query for the next changes. Its position is always the start of a revision.
+    query: WatchQuery,
+    registration: Registration,
+    /// The lowest revision that a progress report may name.
+    least_report: u64,
+    reports_progress: bool,
+    /// Whether the watch has sent changes since the last call of [`idle_progress`](Self::idle_progress).
+    has_sent: bool,
+    is_behind: bool,
+    _memory: Share,
+}
+
+/// The result of reading the store.
+pub(super) enum Found {
+    /// Encoded changes. Those before the new position of the watch form whole revisions. The watch reads the
+    /// others again.
+    Changes(Bytes),
+    /// The next revision is too long for one read.
+    Long(Box<LongRevision>),
+    /// The next changes are lost. `oldest` is the oldest revision from which a watch can start.
+    Compacted {
+        oldest: u64,
+    },
+    Denied(AccessError),
+}
+
+impl Watcher {
+    /// Creates a watch, or returns the reason why it is refused. Must run on the node's task.
+    pub(super) fn new(
+        api: &Api,
+        inbox: &Arc<Inbox>,
+        store: &Store,
+        request: &WatchCreateRequest,
+        id: i64,
+    ) -> Result<Self, String> {
+        let newest = store.stats().revision;
+        // A negative start revision means the start of the history.
+        let (start, least_report) = match u64::try_from(request.start_revision).unwrap_or(1) {
+            0 => (newest + 1, newest),
+            start => (start, start),
+        };
+        let query = WatchQuery { revision: start, ..query(request) };
+        query.check().map_err(|error| errors::command(&error).text.into_owned())?;
+        may_read(store, api.user, &query)
+            .map_err(|error| if error == AccessError::LoggedOut { LOGGED_OUT } else { DENIED })?;
+        if !query.end.is_empty() && query.end <= query.start {
+            return Err("mvcc: watcher range is empty".to_owned());
+        }
+        let bytes =
+            u32::try_from(WATCH_BYTES + 4 * (query.start.len() + query.end.len())).unwrap_or(u32::MAX);
+        Ok(Self {
+            id,
+            accepts_fragments: request.fragment,
+            _memory: api.open.try_take(bytes).ok_or_else(|| errors::too_many_requests().text.into_owned())?,
+            registration: api.service.watches().register(store, &query, inbox, id),
+            query,
+            least_report,
+            reports_progress: request.progress_notify,
+            has_sent: false,
+            is_behind: false,
+        })
+    }
+
+    /// The first revision that the watch has not read.
+    pub(super) const fn position(&self) -> u64 {
+        self.query.revision
+    }
+
+    /// Whether the watch must search the history for its next change.
+    pub(super) const fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    /// Waits for the next change, or returns to the inbox if the watch has more to read.
+    pub(super) fn wait(&mut self) {
+        self.query.revision = self.registration.skip_quiet(self.query.revision);
+        self.is_behind = !self.registration.wait_from(self.query.revision);
+    }
+
+    /// Reads the next changes, and waits for those after them. Must run on the node's task. So no compaction comes
+    /// between the two steps, and the changes count towards `unsent` before another watch checks that limit.
+    pub(super) fn read(&mut self, store: &Store, user: UserId, unsent: &Unsent) -> Found {
+        let found = self.advance(store, user, unsent);
+        self.wait();
+        found
+    }
+
+    fn advance(&mut self, store: &Store, user: UserId, unsent: &Unsent) -> Found {
+        if let Err(error) = may_read(store, user, &self.query) {
+            return Found::Denied(error);
+        }
+        if !unsent.has_room() {
+            return Found::Changes(Bytes::new());
+        }
+        self.query.revision = self.registration.skip_quiet(self.query.revision);
+        let Some(Changed { records, next, .. }) = store.changes(&self.query) else {
+            return Found::Compacted { oldest: store.oldest_watchable() };
+        };
+        if next.revision == self.query.revision && !next.after.is_empty() {
+            let long = LongRevision { store: store.clone(), query: self.query.clone() };
+            self.query.revision += 1;
+            return Found::Long(Box::new(long));
+        }
+        self.query.revision = next.revision;
+        Found::Changes(unsent.count(records))
+    }
+
+    /// Records that the watch has sent the changes of `revision`.
+    pub(super) const fn has_sent(&mut self, revision: u64) {
+        (self.least_report, self.has_sent) = (revision, true);
+    }
+
+    /// The watch has sent all its changes through this revision.
+    pub(super) fn sent_through(&self) -> u64 {
+        self.registration.skip_quiet(self.query.revision) - 1
+    }
+
+    pub(super) const fn may_report(&self, revision: u64) -> bool {
+        revision >= self.least_report
+    }
+
+    /// Returns the revision for a periodic progress report, if one is due.
+    pub(super) fn idle_progress(&mut self) -> Option<u64> {
+        let is_idle = !mem::take(&mut self.has_sent) && !self.is_behind;
+        (self.reports_progress && is_idle)
+            .then(|| self.sent_through())
+            .filter(|revision| self.may_report(*revision))
+    }
+}
+
+fn may_read(store: &Store, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
+    store.access().rights(user)?.read(Keys::Range(KeyRange { start: &query.start, end: &query.end }))
+}
+
+fn query(request: &WatchCreateRequest) -> WatchQuery {
+    let (start, end) = (request.key.to_vec(), kv::bound(&request.range_end).to_vec());
+    let keys = match request.range_end.is_empty() {
+        true => WatchQuery::key(if start.is_empty() { &[0] } else { &start }),
+        false => WatchQuery { start, end, ..WatchQuery::default() },
+    };
+    let skips = |kind| request.filters().any(|filter| filter == kind);
+    WatchQuery {
+        previous: request.prev_kv,
+        skip_puts: skips(FilterType::Noput),
+        skip_deletes: skips(FilterType::Nodelete),
+        ..keys
+    }
+}

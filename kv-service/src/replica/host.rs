@@ -1,0 +1,63 @@
+//! What a node needs from its machine, besides the network. The simulation of whole nodes has its own host.
+
+use std::io;
+use std::path::Path;
+
+use raft_core::fs::{Fs, StdFs};
+use raft_core::node::Clock;
+use raft_core::storage::{LogStore, SnapshotStore};
+use raft_log::{LogThread, SegmentedLog};
+use raft_snapshot::{SnapshotFiles, SnapshotThread};
+
+use crate::data_folder::{DataFolder, FolderError};
+
+/// The disk, the threads, the clock and the random numbers of a node.
+pub(crate) trait Host {
+    type Fs: Fs;
+    type Log: LogStore + Send + 'static;
+    type Snapshots: SnapshotStore + Send + 'static;
+
+    /// Creates the data folder if it does not exist, and locks it.
+    fn lock(&self, dir: &Path) -> Result<DataFolder<Self::Fs>, FolderError>;
+
+    /// Makes the stores work in the background.
+    fn run(
+        &self,
+        log: SegmentedLog<Self::Fs>,
+        snapshots: SnapshotFiles<Self::Fs>,
+    ) -> io::Result<(Self::Log, Self::Snapshots)>;
+
+    fn clock(&self) -> Clock;
+
+    /// Returns a seed for timeouts and for other random numbers that need not be secret.
+    fn seed(&self) -> u64;
+}
+
+/// The host of a real process.
+pub(crate) struct Os;
+
+impl Host for Os {
+    type Fs = StdFs;
+    type Log = LogThread;
+    type Snapshots = SnapshotThread<StdFs>;
+
+    fn lock(&self, dir: &Path) -> Result<DataFolder, FolderError> {
+        DataFolder::lock(dir)
+    }
+
+    fn run(
+        &self,
+        log: SegmentedLog<StdFs>,
+        snapshots: SnapshotFiles<StdFs>,
+    ) -> io::Result<(LogThread, Self::Snapshots)> {
+        Ok((LogThread::spawn(log)?, SnapshotThread::spawn(snapshots)?))
+    }
+
+    fn clock(&self) -> Clock {
+        Clock::new()
+    }
+
+    fn seed(&self) -> u64 {
+        rand::random()
+    }
+}

@@ -1,0 +1,103 @@
+//! Tracks whether this node can serve streams. A client cannot tell a silent stream from a quiet cluster, so a node
+//! that cannot serve ends its streams, and the clients continue at another node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::node::{Consistency, NodeHandle};
+use raft_core::types::LogIndex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Watches;
+use crate::store::Store;
+
+/// The node reports the loss of its leader to etcd clients after this time, or after three election timeouts if
+/// these are longer. etcd waits as long, and its clients do not resume a watch after this error.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The time between two checks whether the node applies entries.
+const CHECK: Duration = Duration::from_millis(500);
+
+/// What is wrong with the node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Condition {
+    /// The node has had no leader for two election timeouts.
+    pub(crate) misses_leader: bool,
+    /// The node has had no leader for [`LEADER_TIMEOUT`].
+    pub(crate) has_lost_leader: bool,
+    /// The node has watches, and has not caught up with a leader for a long time. Its disk may hang.
+    pub(crate) is_stuck: bool,
+    /// The node is no longer a member of its cluster.
+    pub(crate) is_removed: bool,
+}
+
+/// The condition of the node. Clones share the same data.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Health(Arc<watch::Sender<Condition>>);
+
+impl Health {
+    pub(crate) fn now(&self) -> Condition {
+        *self.0.borrow()
+    }
+
+    /// Waits until `is_bad` is true for the condition, and returns this condition.
+    pub(crate) async fn until(&self, is_bad: impl FnMut(&Condition) -> bool) -> Condition {
+        *self.0.subscribe().wait_for(is_bad).await.expect("this value holds the sender")
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Condition)) {
+        self.0.send_if_modified(|condition| {
+            let before = *condition;
+            change(condition);
+            *condition != before
+        });
+    }
+
+    /// Keeps the condition current. Returns when the node has stopped.
+    pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Watches, election_timeout: Duration) {
+        let timeout = LEADER_TIMEOUT.max(3 * election_timeout);
+        let leader = self.follow_leader(&node, 2 * election_timeout, timeout);
+        tokio::join!(leader, self.follow_progress(&node, &watches, timeout.max(6 * election_timeout)));
+    }
+
+    async fn follow_leader(&self, node: &NodeHandle<Store>, missed_after: Duration, lost_after: Duration) {
+        let mut observed = node.observe();
+        while observed.wait_for(|seen| seen.leader.is_none()).await.is_ok() {
+            let reports = async {
+                sleep(missed_after).await;
+                self.update(|condition| condition.misses_leader = true);
+                sleep(lost_after - missed_after).await;
+                self.update(|condition| condition.has_lost_leader = true);
+                std::future::pending().await
+            };
+            tokio::select! {
+                biased;
+                is_running = async { observed.wait_for(|seen| seen.leader.is_some()).await.is_ok() } => if !is_running {
+                    return;
+                },
+                () = reports => {}
+            }
+            self.update(|condition| (condition.misses_leader, condition.has_lost_leader) = (false, false));
+        }
+    }
+
+    async fn follow_progress(&self, node: &NodeHandle<Store>, watches: &Watches, timeout: Duration) {
+        let (mut before, mut current_at) = (LogIndex::ZERO, Instant::now());
+        while let Some(status) = node.status().await {
+            let has_applied = std::mem::replace(&mut before, status.applied.index) < before;
+            let is_needed = watches.count() > 0 || self.now().is_stuck;
+            // Without a leader, `follow_leader` reports the problem.
+            let is_leaderless = status.raft.leader.is_none();
+            // If no entry was applied, either the cluster is idle or this node is stuck. A linearizable read
+            // distinguishes the two, because it does not succeed on a stuck node.
+            let limit = (current_at + timeout).max(Instant::now() + CHECK);
+            let read = async { timeout_at(limit, node.read(Consistency::Linearizable, |_| ())).await };
+            if has_applied || is_leaderless || !is_needed || matches!(read.await, Ok(Ok(()))) {
+                current_at = Instant::now();
+            }
+            self.update(|condition| condition.is_stuck = current_at.elapsed() >= timeout);
+            sleep(CHECK).await;
+        }
+    }
+}

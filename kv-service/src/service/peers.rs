@@ -1,0 +1,192 @@
+//! The requests of other nodes: forwarded requests of their clients, and requests for the status.
+//!
+//! These requests arrive at the peer port, so the limits for clients do not apply. The node trusts the user that
+//! a member names, as it trusts the member's entries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::command::UserId;
+use kv_client::protocol::{
+    self, BadRequest, Body, ChangeRefusal, NodeStatus, Reason, Refusal, decode_head, encode_head,
+};
+use kv_client::{Client, Options};
+use raft_core::node::Submitted;
+use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::reply::{Answered, CallId, Demand, Outlet, Reply};
+use super::{Caller, Request, Service, Share, Terms, own_credentials};
+use crate::calls::{CallError, Handler, Message, Responder, Verdict};
+
+/// The time limit for the status of another node.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The head of a request. The order of the variants is part of the protocol. The head of each answer is a
+/// [`protocol::Reply`].
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum PeerRequest {
+    /// Any node may request the status.
+    Status,
+    /// The request of a client. The tail is its command.
+    Forward { deadline_ms: u32, user: UserId, wants_whole_results: bool, body: Body },
+    /// Renews leases. The tail of the answer is a list of [`Renewed`](super::Renewed).
+    Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
+}
+
+impl PeerRequest {
+    pub(super) fn encode(&self, tail: Bytes) -> Message {
+        Message { head: encode_head(self).into(), tail }
+    }
+}
+
+/// Decodes the answer of another node.
+pub(super) fn decode_answer(Message { head, tail }: Message) -> Option<Answered> {
+    let protocol::Reply { revision, term, index, result, .. } = decode_head(&head).ok()?;
+    Some(Answered { revision, term, index, result, data: tail })
+}
+
+/// Sends the answer to one request of another node.
+struct Peer {
+    responder: Responder,
+    deadline: Instant,
+    /// Whether a successful answer names the entry of the request.
+    has_entry: bool,
+}
+
+impl Outlet for Peer {
+    fn demand(&self, _: CallId) -> Demand {
+        if self.responder.is_closed() || self.deadline <= Instant::now() {
+            Demand::Over
+        } else {
+            Demand::Wanted
+        }
+    }
+
+    fn answer(&self, _: CallId, Answered { revision, term, index, result, data }: Answered) {
+        let verdict = match &result {
+            Ok(_) if self.has_entry => {
+                Verdict::Done { committed: Some(EntryId::new(Term(term), LogIndex(index))) }
+            }
+            Err(Refusal::Unknown(_)) => Verdict::Unknown,
+            Err(refusal) if is_temporary(refusal) => Verdict::Retry,
+            _ => Verdict::Done { committed: None },
+        };
+        let head = encode_head(&protocol::Reply { id: 0, revision, term, index, result });
+        self.responder.send(verdict, Message { head: head.into(), tail: data });
+    }
+
+    /// Does nothing, because the calling node answers its client at the time limit.
+    fn set_late_refusal(&self, _: CallId, _: Refusal) {}
+}
+
+/// Whether the request had no effect, and can succeed a little later or at the next leader.
+pub(super) const fn is_temporary(refusal: &Refusal) -> bool {
+    matches!(
+        refusal,
+        Refusal::NotLeader { .. }
+            | Refusal::NoLeader
+            | Refusal::Busy
+            | Refusal::NotApplied(_)
+            | Refusal::MembersUnchanged(ChangeRefusal::TooEarly | ChangeRefusal::InProgress { .. })
+    )
+}
+
+impl Handler for Service {
+    fn call(
+        self: &Arc<Self>,
+        cluster: Option<ClusterId>,
+        request: Message,
+        responder: Responder,
+    ) -> Submitted {
+        let (service, began) = (Arc::clone(self), Instant::now());
+        let is_member = cluster.is_some() && cluster == self.cluster_id();
+        let reply =
+            |deadline, has_entry| Reply::new(Arc::new(Peer { responder, deadline, has_entry }), CallId(0));
+        match decode_head(&request.head) {
+            Ok(PeerRequest::Status) => {
+                let reply = reply(began + STATUS_TIMEOUT, false);
+                tokio::spawn(async move { reply.send(service.answer_status().await) });
+            }
+            Ok(PeerRequest::Forward { deadline_ms, user, wants_whole_results, body }) if is_member => {
+                let (deadline, has_entry) = (began + self.time_limit(deadline_ms), has_entry(&body));
+                let caller = Caller { user, wants_whole_results, ..Caller::default() };
+                match Request::new(
+                    body,
+                    request.tail,
+                    Terms { began, deadline, caller, share: Share::none() },
+                ) {
+                    Ok(request) => {
+                        let reply = reply(deadline, has_entry && request.needs_leader());
+                        return self.perform(request, reply);
+                    }
+                    Err(error) => reply(deadline, false)
+                        .send(self.refused(Refusal::BadRequest(BadRequest::Command(error)))),
+                }
+            }
+            Ok(PeerRequest::Renew { deadline_ms, user, leases }) if is_member => {
+                let deadline = began + self.time_limit(deadline_ms);
+                let reply = reply(deadline, false);
+                tokio::spawn(
+                    async move { reply.send(service.answer_renewals(&leases, user, deadline).await) },
+                );
+            }
+            Ok(_) => reply(began, false).send(self.refused(Refusal::NotApplied(Reason::NoMember))),
+            Err(_) => {
+                let bad = BadRequest::Undecodable { protocol: protocol::ProtocolRange::OURS };
+                reply(began, false).send(self.refused(Refusal::BadRequest(bad)));
+            }
+        }
+        Submitted::done()
+    }
+}
+
+/// Whether the leader appends an entry for this request, and answers with its index.
+pub(super) const fn has_entry(body: &Body) -> bool {
+    matches!(body, Body::Write { .. } | Body::ChangeAccess(_))
+}
+
+impl Service {
+    /// Requests the status of a member. Returns `None` if the member does not answer within a second.
+    pub(crate) async fn status_of(&self, peer_address: &str, client_address: &str) -> Option<NodeStatus> {
+        match self.ask_peer(peer_address).await {
+            Err(CallError::OldPeer) => {
+                self.ask_old_peer(client_address, own_credentials(&self.parts.shared.access)).await
+            }
+            status => status.ok()?,
+        }
+    }
+
+    /// Requests the status of a node that is not a member yet. Returns `None` if no node answers at this address.
+    pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
+        match self.ask_peer(peer_address).await {
+            Err(CallError::OldPeer) => {
+                let greeting =
+                    raft_net::greet(&*self.parts.connector, peer_address, self.local(), STATUS_TIMEOUT);
+                // The request has no credentials, because a non-member must not learn this node's token.
+                self.ask_old_peer(&greeting.await.ok()?.hello.body.client_address, None).await
+            }
+            status => status.ok()?,
+        }
+    }
+
+    async fn ask_peer(&self, address: &str) -> Result<Option<NodeStatus>, CallError> {
+        let request = PeerRequest::Status.encode(Bytes::new());
+        let answer = self.parts.forwarder.calls.call(address, None, request, sleep(STATUS_TIMEOUT)).await?;
+        Ok(decode_answer(answer.message).and_then(|answered| NodeStatus::decode(&answered.data).ok()))
+    }
+
+    /// Requests the status at the client port of a program that has only peer protocol 1.
+    async fn ask_old_peer(
+        &self,
+        address: &str,
+        credentials: Option<protocol::Credentials>,
+    ) -> Option<NodeStatus> {
+        let (options, connector) =
+            (Options { credentials, ..Options::default() }, Arc::clone(&self.parts.connector));
+        let client = Client::with_connector([address], options, connector).ok()?;
+        client.with_deadline(STATUS_TIMEOUT).status(address).await.ok()
+    }
+}

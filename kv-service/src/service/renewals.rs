@@ -1,0 +1,213 @@
+//! Renews leases. All leases of a batch share one request to the leader and one round of heartbeats.
+//!
+//! Invariant (confirmed renewal): the leader answers a renewal only after a quorum has confirmed its leadership
+//! since the renewal arrived. So the next leader begins after each answered renewal.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::command::{AccessError, Command, Outcome, UserId};
+use kv_client::protocol::{Answer, Body, Reason, Refusal, decode_head, encode_head};
+use raft_core::node::Consistency;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::forward::{Route, millis_until};
+use super::peers::{PeerRequest, is_temporary};
+use super::reply::{Answered, Reply};
+use super::{Service, Shared};
+use crate::calls::forward::Repeat;
+use crate::leases::Renewal;
+use crate::metrics::Kind;
+use crate::store::Store;
+
+/// The maximum number of leases in a batch. The leader renews them in one iteration of its loop.
+pub(crate) const RENEWED_AT_ONCE: usize = 2048;
+
+/// The pause before the next attempt to renew a lease.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// The result of renewing one lease. The order of the variants is part of the peer protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Renewed {
+    Done {
+        ttl_ms: u64,
+    },
+    /// The lease does not exist.
+    Unknown,
+    Denied(AccessError),
+}
+
+/// The results of a batch, in the order of its leases.
+pub(crate) struct Renewals {
+    pub(crate) results: Vec<Renewed>,
+    pub(crate) revision: u64,
+    pub(crate) term: u64,
+}
+
+impl Service {
+    /// Renews at most [`RENEWED_AT_ONCE`] leases, on any node. Continues after a change of the leader.
+    ///
+    /// # Errors
+    /// No leader has answered before `deadline`.
+    pub(crate) async fn renew(
+        self: &Arc<Self>,
+        leases: &[u64],
+        user: UserId,
+        deadline: Instant,
+    ) -> Result<Renewals, Refusal> {
+        let began = Instant::now();
+        loop {
+            let route = match self.follows() {
+                true => {
+                    let request = PeerRequest::Renew {
+                        deadline_ms: millis_until(deadline),
+                        user,
+                        leases: leases.to_vec(),
+                    };
+                    self.ask_leader(request.encode(Bytes::new()), Repeat::IsHarmless, deadline).await
+                }
+                false => Route::Here,
+            };
+            let Answered { revision, term, result, data, .. } = match route {
+                Route::Answered(answered) => answered,
+                Route::Here => self.answer_renewals(leases, user, deadline).await,
+                Route::OldLeader => self.renew_at_old_leader(leases, user, deadline).await,
+            };
+            match result {
+                Err(refusal)
+                    if (is_temporary(&refusal) || refusal.may_be_applied()) && Instant::now() < deadline =>
+                {
+                    sleep(PAUSE).await;
+                }
+                result => {
+                    leases
+                        .iter()
+                        .for_each(|_| self.requests.answered(Kind::RenewLease, began, result.as_ref().err()));
+                    result?;
+                    let results =
+                        decode_head(&data).ok().filter(|results: &Vec<_>| results.len() == leases.len());
+                    let results = results.ok_or(Refusal::Unknown(Reason::LeadershipLost))?;
+                    return Ok(Renewals { results, revision, term });
+                }
+            }
+        }
+    }
+
+    /// Answers the renewal of one lease, on the leader.
+    pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, user: UserId, deadline: Instant, reply: Reply) {
+        let service = Arc::clone(self);
+        tokio::spawn(async move {
+            let answer =
+                service.renew_here(&[lease], user, deadline).await.and_then(|results| match results[0] {
+                    Renewed::Done { ttl_ms } => Ok(Answer::LeaseRenewed { ttl_ms }),
+                    Renewed::Unknown => Ok(Answer::Applied(Outcome::LeaseUnknown { lease })),
+                    Renewed::Denied(error) => Err(Refusal::Access(error)),
+                });
+            reply.send(service.answered(answer, Bytes::new()));
+        });
+    }
+
+    /// Answers the renewal of a batch, on the leader.
+    pub(super) async fn answer_renewals(&self, leases: &[u64], user: UserId, deadline: Instant) -> Answered {
+        self.encode_renewals(self.renew_here(leases, user, deadline).await)
+    }
+
+    fn encode_renewals(&self, results: Result<Vec<Renewed>, Refusal>) -> Answered {
+        match results {
+            Ok(results) => self.answered(Ok(Answer::Leases), encode_head(&results).into()),
+            Err(refusal) => self.refused(refusal),
+        }
+    }
+
+    async fn renew_here(
+        &self,
+        leases: &[u64],
+        user: UserId,
+        deadline: Instant,
+    ) -> Result<Vec<Renewed>, Refusal> {
+        let mut results = vec![Renewed::Unknown; leases.len()];
+        let mut left: Vec<_> = leases.iter().copied().enumerate().collect();
+        while !left.is_empty() {
+            let late = |_elapsed| Refusal::Unknown(Reason::DeadlinePassed);
+            left =
+                timeout_at(deadline, self.try_renewals(left, user, &mut results)).await.map_err(late)??;
+        }
+        Ok(results)
+    }
+
+    /// Makes one attempt for `leases`, which are pairs of a position in `results` and an id. Returns the leases that
+    /// need another attempt.
+    async fn try_renewals(
+        &self,
+        leases: Vec<(usize, u64)>,
+        user: UserId,
+        results: &mut [Renewed],
+    ) -> Result<Vec<(usize, u64)>, Refusal> {
+        let term = self.own_term()?;
+        let (Shared { clock, leases: times, .. }, asked) = (self.parts.shared.clone(), leases.clone());
+        let renew = move |store: &Store| {
+            let one =
+                |&(_, lease)| store.may_renew(user, lease).map(|()| times.renew(term, &clock, lease, store));
+            (asked.iter().map(one).collect::<Vec<_>>(), store.stats())
+        };
+        let renewed = self.parts.node.read(Consistency::Linearizable, renew).await;
+        let (renewals, stats) = renewed.map_err(|error| self.read_refusal(error))?;
+        self.seen.note(stats.revision, stats.applied_index);
+        if self.own_term()? != term {
+            return Ok(leases);
+        }
+        let (mut left, mut deadlines) = (Vec::new(), Vec::new());
+        for ((at, lease), renewal) in leases.into_iter().zip(renewals) {
+            match renewal {
+                Ok(Renewal::Done { ttl_ms }) => results[at] = Renewed::Done { ttl_ms },
+                Ok(Renewal::Unknown) => results[at] = Renewed::Unknown,
+                Err(error) => results[at] = Renewed::Denied(error),
+                Ok(Renewal::Waits) => left.push((at, lease)),
+                Ok(Renewal::IsRecorded(removal)) => {
+                    left.push((at, lease));
+                    deadlines.push(removal);
+                }
+            }
+        }
+        if !deadlines.is_empty() {
+            let removal = Command::SetDeadlines { term: term.0, deadlines };
+            let removed = self.parts.shared.clock.propose(&self.parts.node, term, &removal).await;
+            removed.map_err(|error| self.write_refusal(error))?;
+        } else if !left.is_empty() {
+            sleep(PAUSE).await;
+        }
+        Ok(left)
+    }
+
+    /// An old leader renews one lease for each request, so the requests run concurrently.
+    async fn renew_at_old_leader(
+        self: &Arc<Self>,
+        leases: &[u64],
+        user: UserId,
+        deadline: Instant,
+    ) -> Answered {
+        let renew = |(at, &lease): (usize, &u64)| {
+            let service = Arc::clone(self);
+            async move {
+                (
+                    at,
+                    service
+                        .forward_to_old_leader(user, &Body::RenewLease { lease }, &Bytes::new(), deadline)
+                        .await,
+                )
+            }
+        };
+        let mut answers = leases.iter().enumerate().map(renew).collect::<JoinSet<_>>().join_all().await;
+        answers.sort_by_key(|(at, _)| *at);
+        let result = |(_, answered): (_, Answered)| match answered.result {
+            Ok(Answer::LeaseRenewed { ttl_ms }) => Ok(Renewed::Done { ttl_ms }),
+            Ok(_) => Ok(Renewed::Unknown),
+            Err(Refusal::Access(error)) => Ok(Renewed::Denied(error)),
+            Err(refusal) => Err(refusal),
+        };
+        self.encode_renewals(answers.into_iter().map(result).collect())
+    }
+}

@@ -1,0 +1,50 @@
+//! Decodes the payload of a log entry.
+//!
+//! From cluster version 2 on, the envelope has one flag, `WHOLE_RESULTS`. [`Envelope`] cannot get a field
+//! for it (ADR 0020), so this module sets and reads the flag.
+
+use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope};
+
+/// The position of the flags in an encoded envelope.
+const FLAGS_AT: usize = 1;
+
+/// The client needs each range of a transaction in one piece, and accepts long results.
+const WHOLE_RESULTS: u8 = 1;
+
+/// The lowest cluster version that knows the flags.
+pub(crate) const VERSION_2: u32 = 2;
+
+/// A decoded entry.
+pub(crate) struct Entry<'a> {
+    pub(crate) envelope: Envelope,
+    pub(crate) wants_whole_results: bool,
+    pub(crate) command: Command<'a>,
+}
+
+impl<'a> Entry<'a> {
+    pub(crate) fn parse(payload: &'a [u8]) -> Result<Self, CommandError> {
+        let (envelope, wants_whole_results, command) = split(payload)?;
+        Ok(Self { envelope, wants_whole_results, command: Command::parse(command)? })
+    }
+}
+
+/// Returns the envelope, whether it has the flag, and the encoded command.
+pub(super) fn split(payload: &[u8]) -> Result<(Envelope, bool, &[u8]), CommandError> {
+    match payload.split_first_chunk::<ENVELOPE_BYTES>() {
+        Some((flagged, command)) if flagged[FLAGS_AT] == WHOLE_RESULTS => {
+            let mut plain = *flagged;
+            plain[FLAGS_AT] = 0;
+            Ok((Envelope::split(&plain)?.0, true, command))
+        }
+        _ => Envelope::split(payload).map(|(envelope, command)| (envelope, false, command)),
+    }
+}
+
+/// Encodes an envelope with its flag.
+pub(crate) fn encode_envelope(envelope: &Envelope, wants_whole_results: bool) -> [u8; ENVELOPE_BYTES] {
+    let mut bytes = envelope.to_bytes();
+    if wants_whole_results {
+        bytes[FLAGS_AT] = WHOLE_RESULTS;
+    }
+    bytes
+}

@@ -1,0 +1,93 @@
+//! Compacts the history, and decides which revisions clients can still read and watch.
+//!
+//! A compaction at revision N refuses reads before N. As in etcd, a watch from N still gets the changes of
+//! N. So the *history* of changes starts after N - 1, one revision before the oldest readable one.
+//!
+//! A watch from an earlier revision may have missed nothing. If the compacted revisions from its start on
+//! have deleted no key, each of their changes shows in the revision of a key that still exists. So a watch
+//! whose keys are all older than its start can continue.
+
+use kv_client::command::KeyRange;
+
+use super::Keys;
+use super::changes::Changes;
+use super::tree::Tree;
+
+/// The maximum number of keys that the check of a compacted watch visits, so that the check is quick.
+const QUICK_KEYS: usize = 1000;
+
+/// The limits of the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) struct Horizon {
+    /// The oldest revision that can be read.
+    pub(in crate::store) oldest: u64,
+    /// A watch from this revision or from an earlier one is always refused.
+    pub(in crate::store) forgotten: u64,
+}
+
+impl Horizon {
+    /// The limits after a compaction in cluster version 1, which also removes the changes of `oldest`.
+    pub(in crate::store) const fn of_version_1(oldest: u64) -> Self {
+        Self { oldest, forgotten: if oldest > super::FIRST_REVISION { oldest } else { 0 } }
+    }
+}
+
+impl Keys {
+    /// The oldest revision that can be read.
+    pub(in crate::store) const fn oldest_revision(&self) -> u64 {
+        self.horizon.oldest
+    }
+
+    /// The history contains the changes after this revision.
+    pub(in crate::store) const fn history_start(&self) -> u64 {
+        self.changes.oldest()
+    }
+
+    /// The oldest revision from which every watch can start.
+    pub(in crate::store) const fn oldest_watchable(&self) -> u64 {
+        let Horizon { oldest, forgotten } = self.horizon;
+        if forgotten < oldest { oldest } else { oldest + 1 }
+    }
+
+    /// Whether the history has all changes of `range` from `revision` on.
+    pub(in crate::store) fn has_changes_from(&self, revision: u64, range: KeyRange<'_>) -> bool {
+        let is_older = |version: &super::Version| version.revision() < revision;
+        revision >= self.oldest_watchable()
+            || (revision > self.horizon.forgotten
+                && self.count_with_deleted(range) <= QUICK_KEYS
+                && self.range(range, &[], self.history_start()).all(is_older))
+    }
+
+    /// Makes `revision` the oldest readable revision, and removes its changes too.
+    pub(in crate::store) const fn compact_through(&mut self, revision: u64) {
+        self.changes.compact(revision);
+        self.horizon = Horizon::of_version_1(revision);
+    }
+
+    /// Makes `revision` the oldest readable revision, and keeps its changes. Refuses all watches from earlier
+    /// revisions, as etcd does.
+    pub(in crate::store) const fn compact_before(&mut self, revision: u64) {
+        self.changes.compact(revision - 1);
+        self.horizon = Horizon { oldest: revision, forgotten: revision - 1 };
+    }
+
+    /// Like [`compact_before`](Self::compact_before), but allows the watches that have missed nothing.
+    /// `revision` can be the next revision. The store then creates it without changes, so that no change remains.
+    pub(in crate::store) fn trim_before(&mut self, revision: u64) {
+        let forgotten = self.horizon.forgotten.max(self.changes.last_deletion(revision - 1));
+        let is_next = revision > self.revision();
+        if is_next {
+            self.changes.commit_empty();
+        }
+        self.changes.compact(if is_next { revision } else { revision - 1 });
+        self.horizon = Horizon { oldest: revision, forgotten };
+    }
+
+    /// Removes the whole history. `horizon.oldest` becomes the current revision, and must be higher than the
+    /// previous one.
+    pub(in crate::store) fn skip_to(&mut self, horizon: Horizon) {
+        self.gone = Tree::default();
+        self.changes = Changes::new(horizon.oldest);
+        self.horizon = horizon;
+    }
+}

@@ -1,0 +1,88 @@
+//! The behaviour that depends on the cluster version 2.
+
+use kv_client::command::{
+    Command, Delete, Envelope, KeyRange, Keys, MAX_RESULT_BYTES, Operation, Outcome, UserId,
+};
+use kv_client::protocol::WatchQuery;
+use raft_core::block::EntryKind;
+
+use super::{Entry, apply, apply_entry, one, put, restored, snapshot, store_of_version_2};
+use crate::store::{Applied, Store, encode_envelope};
+
+fn apply_as(store: &mut Store, user: UserId, wants_whole_results: bool, command: &Command<'_>) -> Applied {
+    let mut payload =
+        encode_envelope(&Envelope { user, ..Envelope::default() }, wants_whole_results).to_vec();
+    command.encode(&mut payload).unwrap();
+    apply_entry(store, Entry { kind: EntryKind::Normal, payload })
+}
+
+/// The number of changes that a watch of `key` gets from `revision` on, or `None` if the store refuses it.
+fn changes(store: &Store, key: &[u8], revision: u64) -> Option<u32> {
+    let count = |store: &Store| Some(store.changes(&WatchQuery { revision, ..WatchQuery::key(key) })?.count);
+    assert_eq!(
+        count(store),
+        count(&restored(&snapshot(store))),
+        "a snapshot keeps the limits of the history"
+    );
+    count(store)
+}
+
+#[test]
+fn a_compaction_keeps_the_deletion_of_its_own_revision_from_version_2_on() {
+    for (mut store, expected) in [(Store::new(), None), (store_of_version_2(), Some(1))] {
+        apply(&mut store, &put(b"a", b"1"));
+        apply(&mut store, &one(Operation::delete(b"a")));
+        assert_eq!(apply(&mut store, &Command::Compact { revision: 3 }), Outcome::Done);
+        assert_eq!([changes(&store, b"a", 2), changes(&store, b"a", 3)], [None, expected]);
+    }
+}
+
+#[test]
+fn an_automatic_compaction_refuses_only_the_watches_that_may_have_missed_a_change() {
+    let mut store = store_of_version_2();
+    for key in [b"a", b"b", b"c", b"c"] {
+        apply(&mut store, &put(key, b""));
+    }
+    apply_as(&mut store, UserId::CLUSTER, false, &Command::Compact { revision: 5 });
+    assert_eq!(
+        [changes(&store, b"a", 3), changes(&store, b"b", 3), changes(&store, b"b", 4)],
+        [Some(0), None, Some(0)]
+    );
+    apply(&mut store, &one(Operation::delete(b"a")));
+    apply(&mut store, &put(b"c", b""));
+    apply_as(&mut store, UserId::CLUSTER, false, &Command::Compact { revision: 7 });
+    assert_eq!([changes(&store, b"a", 6), changes(&store, b"a", 7)], [None, Some(0)]);
+}
+
+#[test]
+fn a_write_returns_all_its_results_or_changes_nothing() {
+    let (mut store, value) = (store_of_version_2(), vec![7; MAX_RESULT_BYTES / 4]);
+    for key in [b"a", b"b", b"c", b"d", b"e"] {
+        apply(&mut store, &put(key, &value));
+    }
+    let delete = one(Operation::Delete(Delete {
+        keys: Keys::Range(KeyRange { start: b"a", end: b"z" }),
+        previous: true,
+    }));
+    let refused = apply_as(&mut store, UserId::NONE, false, &delete);
+    assert!(matches!(refused.outcome, Outcome::CopiesTooMuch { .. }), "{:?}", refused.outcome);
+    assert_eq!((store.stats().keys, store.stats().revision), (5, 6));
+    let whole = apply_as(&mut store, UserId::NONE, true, &delete);
+    assert_eq!((whole.outcome, store.stats().keys), (Outcome::Ran { succeeded: true, dropped: false }, 0));
+    assert!(whole.results.len() > 5 * value.len());
+}
+
+#[test]
+fn each_new_cluster_from_the_same_data_starts_after_the_numbers_of_the_earlier_ones() {
+    let mut lost = store_of_version_2();
+    apply(&mut lost, &put(b"a", b"1"));
+    let [first, second] = [(); 2].map(|()| {
+        let mut store = lost.clone();
+        std::thread::sleep(std::time::Duration::from_millis(2));
+        store.start_new_cluster(2);
+        assert_eq!(changes(&store, b"a", 3), None);
+        store.stats()
+    });
+    assert!(first.revision > 1_000_000_000 && first.applied_index.0 > 1_000_000_000);
+    assert!(second.revision > first.revision + 1000 && second.applied_index > first.applied_index);
+}
