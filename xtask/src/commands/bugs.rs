@@ -36,12 +36,15 @@ pub(crate) struct Args {
     /// Begin with the seeds that noticed the bugs when docs/seeded-bugs.md was made
     #[arg(long)]
     quick: bool,
+    /// Plant the bugs of kv-service instead, and simulate whole nodes
+    #[arg(long, conflicts_with_all = ["quick", "table"])]
+    service: bool,
 }
 
 impl Args {
     /// The arguments with which `cargo xtask test` checks all seeded bugs.
     pub(crate) const fn all() -> Self {
-        Self { only: Vec::new(), seeds: SEEDS, table: None, quick: true }
+        Self { only: Vec::new(), seeds: SEEDS, table: None, quick: true, service: false }
     }
 }
 
@@ -78,7 +81,7 @@ impl Fate<'_> {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
-    let copy = Copy::build()?;
+    let copy = if args.service { Copy::build_service()? } else { Copy::build()? };
     let bugs: Vec<&Planted> = match args.only.is_empty() {
         true => copy.bugs.iter().collect(),
         false => args.only.iter().map(|name| copy.bug(name)).collect::<Result<_>>()?,
@@ -90,6 +93,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         first.into_iter().chain(iter::once(0..args.seeds)).collect()
     })?;
     let missed: Vec<_> = fates.iter().filter(|fate| !fate.is_noticed()).collect();
+    if args.service {
+        print!("{}", describe(&fates));
+    }
     if let Some(path) = &args.table {
         let table = format!("{INTRODUCTION}{}", describe(&fates));
         std::fs::write(path, table).with_context(|| format!("cannot write {}", path.display()))?;
@@ -141,12 +147,11 @@ fn hunt_all<'a>(copy: &Copy, bugs: &[&'a Planted], plan: Plan<'_>) -> Result<Vec
 
 fn hunt<'a>(copy: &Copy, planted: &'a Planted, plan: Vec<Range<u64>>) -> Result<Fate<'a>> {
     let mut noticed = None;
-    for Range { start, end } in plan {
-        let mut simulator = copy.program("sim", planted);
-        let found = simulator.args(["--seeds", &format!("{start}..{end}"), "--first-failure"]).output();
+    for seeds in plan {
+        let found = copy.simulator(planted, seeds).output();
         let found = String::from_utf8(found.context("cannot start the simulator")?.stdout)?;
-        // The simulator prints `NAME after COUNT seeds`, or nothing.
-        noticed = found.trim().split_once(" after ").and_then(|(check, count)| {
+        noticed = found.lines().find_map(|line| {
+            let (check, count) = line.trim().split_once(" after ")?;
             Some((check.to_owned(), count.split_whitespace().next()?.parse().ok()?))
         });
         if noticed.is_some() {

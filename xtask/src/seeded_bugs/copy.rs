@@ -3,12 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, anyhow};
 
-use super::{Bug, CRATES, Edit, Fault, catalogue, parse, plant};
+use super::{Bug, CRATES, Edit, Fault, SERVICE, catalogue, parse, plant};
 use crate::{command, workspace};
 
 /// The environment variable with the name of the enabled bug.
@@ -35,12 +37,7 @@ impl Copy {
     /// An edit of a catalogue does not match the source, or the copy cannot be written or built.
     pub(crate) fn build() -> Result<Self> {
         let root = workspace::root();
-        let mut bugs = Vec::new();
-        for home in CRATES {
-            let text = read(&root.join(catalogue(home)))?;
-            let found = parse(&text).map_err(|fault| wrong(home, &fault))?;
-            bugs.extend(found.into_iter().map(|bug| Planted { home, bug }));
-        }
+        let bugs = read_catalogues(&CRATES)?;
         let target = workspace::metadata(root)?.target_directory;
         let folder = target.join("seeded-bugs");
 
@@ -76,6 +73,74 @@ impl Copy {
         Ok(Self { bugs, programs: folder })
     }
 
+    /// Copies kv-service to the target folder, inserts its bugs, and builds its unit tests. The other crates are
+    /// links to the originals, so cargo reuses their builds.
+    ///
+    /// # Errors
+    /// The errors of [`build`](Self::build).
+    pub(crate) fn build_service() -> Result<Self> {
+        let (root, bugs) = (workspace::root(), read_catalogues(&[SERVICE])?);
+        let metadata = workspace::metadata(root)?;
+        let folder = metadata.target_directory.join("seeded-service");
+        let (original, copy) = (root.join(SERVICE), folder.join(SERVICE));
+        copy_crate(SERVICE, &original, &copy, &edits_by_file(SERVICE, &bugs))?;
+        write(&copy.join("src/seeded.rs"), &chooser(&bugs))?;
+        let manifest = read(&original.join("Cargo.toml"))?;
+        write(
+            &copy.join("Cargo.toml"),
+            &manifest.replace("\nversion.workspace = true", "\nversion = \"0.0.0+seeded\""),
+        )?;
+        write(&folder.join("Cargo.lock"), &read(&root.join("Cargo.lock"))?)?;
+        // The workspace must not require the version of the original.
+        let manifest = read(&root.join("Cargo.toml"))?;
+        write(
+            &folder.join("Cargo.toml"),
+            &manifest.lines().filter(|line| !line.starts_with(SERVICE)).collect::<Vec<_>>().join("\n"),
+        )?;
+        let others =
+            metadata.packages.iter().map(|package| package.name.as_str()).filter(|name| *name != SERVICE);
+        for name in
+            others.chain(["kv-service/tests", "README.md", "docs"]).filter(|name| !folder.join(name).exists())
+        {
+            symlink(root.join(name), folder.join(name))
+                .with_context(|| format!("cannot link {name} in {}", folder.display()))?;
+        }
+
+        let mut build = command::cargo([
+            "test",
+            "--no-run",
+            "--workspace",
+            "--all-features",
+            "--lib",
+            "--message-format=json-render-diagnostics",
+        ]);
+        build
+            .arg("--manifest-path")
+            .arg(folder.join("Cargo.toml"))
+            .env("CARGO_TARGET_DIR", &metadata.target_directory);
+        let messages = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?.stdout;
+        let mut messages =
+            serde_json::Deserializer::from_slice(&messages).into_iter::<serde_json::Value>().flatten();
+        let tests = messages
+            .find(|message| message["target"]["name"] == "kv_service" && message["executable"].is_string());
+        let tests =
+            tests.with_context(|| format!("cannot build {}: see the errors above", copy.display()))?;
+        fs::copy(tests["executable"].as_str().unwrap_or_default(), folder.join("tests"))
+            .context("cannot copy the tests")?;
+        Ok(Self { bugs, programs: folder })
+    }
+
+    /// The command that simulates `seeds` with a bug. It prints `RULE after COUNT seeds` if a check fails.
+    pub(crate) fn simulator(&self, planted: &Planted, Range { start, end }: Range<u64>) -> Command {
+        let is_service = planted.home == SERVICE;
+        let mut command = self.program(if is_service { "tests" } else { "sim" }, planted);
+        match is_service {
+            true => command.arg("whole_nodes_keep").env("KV_SEEDS", format!("{start}..{end}")),
+            false => command.args(["--seeds", &format!("{start}..{end}"), "--first-failure"]),
+        };
+        command
+    }
+
     /// The bug called `name`.
     ///
     /// # Errors
@@ -97,6 +162,16 @@ impl Copy {
         }
         command
     }
+}
+
+fn read_catalogues(crates: &[&'static str]) -> Result<Vec<Planted>> {
+    let mut bugs = Vec::new();
+    for &home in crates {
+        let text = read(&workspace::root().join(catalogue(home)))?;
+        let found = parse(&text).map_err(|fault| wrong(home, &fault))?;
+        bugs.extend(found.into_iter().map(|bug| Planted { home, bug }));
+    }
+    Ok(bugs)
 }
 
 fn wrong(home: &str, fault: &Fault) -> anyhow::Error {

@@ -1,0 +1,123 @@
+//! Simulates clusters of whole nodes and their clients from a seed.
+//!
+//! Each node is the `Daemon` of `kvd`, with its service, both fronts, the leader's tasks, the transport, the log and
+//! the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
+//! commits, and the clients compare each answer with it.
+//!
+//! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. With `KV_LOG=debug`, a single seed prints its log.
+//!
+//! The module needs `--cfg tokio_unstable`, which `.cargo/config.toml` sets, to seed tokio's random numbers.
+
+mod clients;
+mod faults;
+mod ledger;
+mod machine;
+mod network;
+mod node;
+mod scenario;
+mod world;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::num::NonZero;
+use std::ops::Range;
+use std::panic;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, Once};
+use std::thread;
+
+use ledger::{Summary, Violation};
+use scenario::{SCENARIOS, Scenario};
+use world::World;
+
+use crate::simulated::seeds;
+
+/// The number of seeds in an ordinary test run.
+const SLICE: u64 = 10 * SCENARIOS.len() as u64;
+
+thread_local! {
+    /// The first panic of the current run. tokio catches the panics of tasks, so only a hook sees them all.
+    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+fn run(seed: u64) -> Result<Summary, Violation> {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            PANIC.with_borrow_mut(|first| _ = first.get_or_insert(info.to_string()));
+            print(info);
+        }));
+    });
+    let result = panic::catch_unwind(|| World::new(seed).run());
+    PANIC.take().map_or_else(|| result.unwrap(), |detail| Err(Violation { rule: "Panic", detail }))
+}
+
+/// Runs seeds on all cores until one fails. Returns the results by their seed.
+fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Result<Summary, Violation>> {
+    let (next, results) = (AtomicU64::new(seeds.start), Mutex::new(BTreeMap::new()));
+    let work = || {
+        while let seed = next.fetch_add(1, Ordering::Relaxed)
+            && seed < seeds.end
+        {
+            let result = run(seed);
+            if result.is_err() {
+                next.store(seeds.end, Ordering::Relaxed);
+            }
+            results.lock().unwrap().insert(seed, result);
+        }
+    };
+    thread::scope(|scope| {
+        (0..thread::available_parallelism().map_or(1, NonZero::get)).for_each(|_| drop(scope.spawn(work)))
+    });
+    results.into_inner().unwrap()
+}
+
+#[test]
+fn whole_nodes_keep_the_guarantees_of_etcd_under_faults() {
+    if let Ok(filter) = std::env::var("KV_LOG") {
+        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_test_writer().init();
+    }
+    let (seeds, mut counts) = (seeds(SLICE), BTreeMap::<&str, u64>::new());
+    for (seed, result) in run_all(seeds.clone()) {
+        let summary = result.unwrap_or_else(|Violation { rule, detail }| {
+            // `cargo xtask bugs` reads this line.
+            println!("\n{rule} after {} seeds", seed - seeds.start + 1);
+            panic!("{}: {detail}\nrepeat it with KV_SEEDS={seed}..{}", Scenario::of(seed).name, seed + 1);
+        });
+        summary.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+    }
+    println!("{} seeds: {counts:#?}", seeds.end - seeds.start);
+    if seeds.end - seeds.start >= SLICE {
+        let expected = [
+            "writes",
+            "reads",
+            "native writes",
+            "native changes",
+            "events",
+            "fragments",
+            "progress reports",
+            "compacted watches",
+            "renewals",
+            "expired leases",
+            "locks",
+            "installed snapshots",
+            "removed members",
+            "members that require a login",
+        ];
+        let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(*name)).collect();
+        assert!(missing.is_empty(), "the simulation had no {missing:?}");
+    }
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    let seeds = seeds(SCENARIOS.len() as u64);
+    let (first, second) = (run_all(seeds.clone()), run_all(seeds));
+    for (seed, summary) in &first {
+        assert_eq!(summary.as_ref().unwrap(), second[seed].as_ref().unwrap(), "seed {seed}");
+    }
+    let mut traces: Vec<_> = first.values().flatten().map(|summary| summary.trace).collect();
+    traces.dedup();
+    assert_eq!(traces.len(), first.len(), "different seeds give different runs");
+}

@@ -1,0 +1,71 @@
+//! The clients that change the cluster, and the client that checks all members at the end.
+
+use kv_client::etcd::etcdserverpb::request_op::Request::RequestRange;
+use kv_client::etcd::etcdserverpb::*;
+use prost::Message;
+
+use super::keys::{range, transaction};
+use super::{Client, INVALID_ARGUMENT, UNAVAILABLE};
+use crate::whole_node::ledger::require;
+
+impl Client {
+    /// Repeats a call until the cluster answers it or refuses it.
+    async fn insist<A: Message + Default>(&mut self, path: &str, request: &impl Message) {
+        while self.call::<_, A>(path, request).await.is_err_and(|code| code == UNAVAILABLE) {
+            self.pause(200).await;
+        }
+    }
+
+    pub(super) async fn remove_member(&mut self) {
+        self.pause(10_000).await;
+        let node = self.any_node();
+        self.ledger.borrow_mut().removed = Some(node);
+        let request = MemberRemoveRequest { id: node as u64 + 1 };
+        while self.has_time() {
+            if self
+                .call::<_, MemberRemoveResponse>("etcdserverpb.Cluster/MemberRemove", &request)
+                .await
+                .is_ok()
+            {
+                return self.ledger.borrow_mut().count("removed members");
+            }
+            self.pause(500).await;
+        }
+    }
+
+    pub(super) async fn enable_authentication(&mut self) {
+        for _ in 0..self.dice.below(40) {
+            self.use_keys().await;
+            self.pause(100).await;
+        }
+        let root = || "root".to_owned();
+        let add = AuthUserAddRequest { name: root(), password: root(), ..AuthUserAddRequest::default() };
+        self.insist::<AuthUserAddResponse>("etcdserverpb.Auth/UserAdd", &add).await;
+        let grant = AuthUserGrantRoleRequest { user: root(), role: root() };
+        self.insist::<AuthUserGrantRoleResponse>("etcdserverpb.Auth/UserGrantRole", &grant).await;
+        self.ledger.borrow_mut().is_protected = true;
+        self.insist::<AuthEnableResponse>("etcdserverpb.Auth/AuthEnable", &AuthEnableRequest {}).await;
+    }
+
+    pub(super) async fn audit(&mut self) {
+        let (count, removed) = (self.ledger.borrow().loads.len(), self.ledger.borrow().removed);
+        for node in (0..count).filter(|node| Some(*node) != removed) {
+            let mut result = Err(UNAVAILABLE);
+            while result == Err(UNAVAILABLE) {
+                self.pause(100).await;
+                result = self.transact(node, &transaction([RequestRange(range("k/", 0))])).await;
+            }
+            let mut ledger = self.ledger.borrow_mut();
+            let expected = if ledger.is_protected { Err(INVALID_ARGUMENT) } else { Ok(()) };
+            require!(
+                ledger,
+                result == expected,
+                "MembersAgree",
+                "node {node} answers {result:?} (expected {expected:?})"
+            );
+            if ledger.is_protected {
+                ledger.count("members that require a login");
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Begins and ends the faults of a scenario.
+
+use std::time::Duration;
+
+use raft_core::RoleName;
+
+use super::network::{HOSTS, NODES};
+use super::world::World;
+
+/// The maximum number of faults at the same time.
+const MOST_ACTIVE: usize = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Kill,
+    LosePower,
+    LoseAllPower,
+    /// An orderly stop, and a new start.
+    Restart,
+    Pause,
+    /// The node and the other nodes cannot reach each other. Clients still reach all nodes.
+    Isolate,
+    /// The bytes from the node to one other node do not arrive.
+    CutOneWay,
+    /// Some connections of the node are reset.
+    Reset,
+    HangDisk,
+    FillDisk,
+    /// One client receives nothing.
+    SlowClient,
+    /// The leader hands over.
+    Transfer,
+    /// The node takes a snapshot.
+    Snapshot,
+}
+
+/// A fault that has begun.
+pub(super) struct Active {
+    fault: Fault,
+    nodes: Vec<usize>,
+    links: Vec<(usize, usize)>,
+    pub(super) ends_at: Duration,
+}
+
+impl World {
+    /// Begins a random fault of the scenario, unless it conflicts with the active faults.
+    pub(super) fn begin_fault(&mut self) {
+        let (fault, count) = (self.dice.pick(self.scenario.faults), self.nodes.len());
+        let leads = |node: &usize| {
+            self.nodes[*node].handle().is_some_and(|node| node.observe().borrow().role == RoleName::Leader)
+        };
+        let leader = (0..count).find(leads).filter(|_| fault == Fault::Transfer || self.dice.chance(400));
+        let node = leader.unwrap_or_else(|| self.dice.place(count));
+        let nodes: Vec<_> = if fault == Fault::LoseAllPower { (0..count).collect() } else { vec![node] };
+        let conflicts = |active: &Active| active.nodes.iter().any(|node| nodes.contains(node));
+        if self.active.len() >= MOST_ACTIVE || self.active.iter().any(conflicts) {
+            return;
+        }
+        let both_ways = |hosts| {
+            nodes
+                .iter()
+                .flat_map(|&node| (0..hosts).flat_map(move |host| [(node, host), (host, node)]))
+                .collect()
+        };
+        let links: Vec<_> = match fault {
+            // The other hosts notice a power failure only when the machine is back.
+            Fault::LosePower | Fault::LoseAllPower => both_ways(HOSTS),
+            Fault::Isolate => both_ways(NODES),
+            Fault::CutOneWay => vec![(node, (node + 1 + self.dice.place(count - 1)) % count)],
+            Fault::SlowClient => {
+                let client = NODES + self.dice.place(self.scenario.clients.len());
+                (0..count).map(|node| (node, client)).collect()
+            }
+            _ => Vec::new(),
+        };
+        self.network.block(&links, true);
+        tracing::info!(?fault, ?nodes, now = ?self.now, "fault begins");
+        self.ledger.borrow_mut().count("faults");
+        match fault {
+            Fault::Kill => self.nodes[node].kill(),
+            Fault::LosePower | Fault::LoseAllPower => {
+                nodes.iter().for_each(|&node| self.nodes[node].lose_power(&mut self.dice))
+            }
+            Fault::Restart => self.nodes[node].stop(),
+            Fault::Pause => self.nodes[node].is_paused = true,
+            Fault::Reset => self.network.reset(node),
+            Fault::HangDisk => self.nodes[node].disk_hangs = true,
+            Fault::FillDisk => self.nodes[node].fs.fill_up(),
+            Fault::Transfer => {
+                return self.nodes[node].operate(async |node| _ = node.transfer_leadership(None).await);
+            }
+            Fault::Snapshot => return self.nodes[node].operate(async |node| node.trigger_snapshot().await),
+            Fault::Isolate | Fault::CutOneWay | Fault::SlowClient => {}
+        }
+        let longest = if fault == Fault::Reset { 1 } else { self.dice.pick(&[300, 2000, 6000]) };
+        let ends_at = self.now + Duration::from_millis(self.dice.below(longest));
+        self.active.push(Active { fault, nodes, links, ends_at });
+    }
+
+    pub(super) fn end_fault(&mut self, Active { fault, nodes, links, .. }: Active) {
+        tracing::info!(?fault, ?nodes, now = ?self.now, "fault ends");
+        self.network.block(&links, false);
+        for number in nodes {
+            let node = &mut self.nodes[number];
+            (node.is_paused, node.disk_hangs) = (false, false);
+            node.fs.set_capacity(None);
+            if matches!(fault, Fault::Kill | Fault::LosePower | Fault::LoseAllPower | Fault::Restart) {
+                node.start(&self.network, self.dice.next_u64(), self.now);
+            }
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Records what the cluster has committed, and the first violation of a guarantee.
+//!
+//! The ledger applies each entry to a store of its own as soon as any node has applied the entry. It keeps the keys
+//! of every revision. So a client can check each answer when the answer arrives.
+
+mod leases;
+mod transactions;
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::etcd::mvccpb::event::EventType;
+use kv_client::etcd::mvccpb::{Event, KeyValue};
+use raft_core::block::Block;
+use raft_core::state_machine::StateMachine;
+use raft_core::testing::hash::TraceHash;
+use raft_core::types::LogIndex;
+
+use crate::store::Store;
+
+/// Records a violation of `$rule` unless the condition holds.
+macro_rules! require {
+    ($ledger:expr, $holds:expr, $rule:expr, $($detail:tt)+) => {
+        if !$holds {
+            $ledger.violate($rule, format!($($detail)+));
+        }
+    };
+}
+pub(super) use require;
+
+/// The keys of one revision.
+type Keys = BTreeMap<Bytes, KeyValue>;
+
+#[derive(Clone, Debug)]
+pub(super) struct Violation {
+    pub(super) rule: &'static str,
+    pub(super) detail: String,
+}
+
+/// What has happened in a run.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Summary {
+    /// A hash of the network's traffic, and of all changes with their times.
+    pub(super) trace: u64,
+    pub(super) counts: BTreeMap<&'static str, u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Faults,
+    /// The faults are over, and the clients finish their work.
+    Calm,
+    /// Only the watches still run, until they have all events through `revision`.
+    Over {
+        revision: i64,
+    },
+}
+
+pub(super) struct Ledger {
+    pub(super) now: Duration,
+    pub(super) phase: Phase,
+    /// The number of snapshots that each node has loaded.
+    pub(super) loads: Vec<u64>,
+    /// The node that a client removes from the cluster.
+    pub(super) removed: Option<usize>,
+    /// Whether a client enables authentication.
+    pub(super) is_protected: bool,
+    /// Whether planned changes of the leader are the only faults. Renewed leases must then survive.
+    pub(super) is_healthy: bool,
+    store: Store,
+    /// The keys and the events of each revision, from 0 on.
+    revisions: Vec<(Keys, Vec<Event>)>,
+    /// The revisions that a client's write has created.
+    claimed: BTreeSet<i64>,
+    /// The values that were written or refused. Clients write each value only once.
+    used_values: BTreeSet<Bytes>,
+    leases: leases::Leases,
+    trace: TraceHash,
+    counts: BTreeMap<&'static str, u64>,
+    violation: OnceCell<Violation>,
+}
+
+impl Ledger {
+    pub(super) fn new(nodes: usize, is_healthy: bool) -> Self {
+        let (claimed, used_values, leases, trace, counts, violation) = Default::default();
+        Self {
+            now: Duration::ZERO,
+            phase: Phase::Faults,
+            loads: vec![0; nodes],
+            removed: None,
+            is_protected: false,
+            is_healthy,
+            store: Store::new(),
+            revisions: vec![Default::default(); 2],
+            claimed,
+            used_values,
+            leases,
+            trace,
+            counts,
+            violation,
+        }
+    }
+
+    pub(super) fn violate(&self, rule: &'static str, detail: String) {
+        self.violation
+            .get_or_init(|| Violation { rule, detail: format!("at {:?}: {detail:.3000}", self.now) });
+    }
+
+    pub(super) fn result(&self) -> Result<(), Violation> {
+        self.violation.get().cloned().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    pub(super) fn summary(&self, traffic: u64) -> Summary {
+        Summary { trace: self.trace.value() ^ traffic, counts: self.counts.clone() }
+    }
+
+    pub(super) fn next_index(&self) -> LogIndex {
+        self.store.stats().applied_index.next()
+    }
+
+    pub(super) const fn revision(&self) -> i64 {
+        self.revisions.len() as i64 - 1
+    }
+
+    /// The revision of the last compaction.
+    pub(super) fn compacted(&self) -> i64 {
+        self.store.stats().oldest_revision.cast_signed()
+    }
+
+    /// The keys at `revision` that begin with `prefix`.
+    pub(super) fn keys<'a>(&'a self, revision: i64, prefix: &'a [u8]) -> impl Iterator<Item = &'a KeyValue> {
+        self.revisions[revision as usize].0.values().filter(move |pair| pair.key.starts_with(prefix))
+    }
+
+    /// The events from the revision `first` through `last` whose keys begin with `prefix`.
+    pub(super) fn events<'a>(
+        &'a self,
+        first: i64,
+        last: i64,
+        prefix: &'a [u8],
+    ) -> impl Iterator<Item = &'a Event> {
+        let revisions = self.revisions.iter().take(last.max(0) as usize + 1).skip(first as usize);
+        revisions
+            .flat_map(|(_, events)| events)
+            .filter(move |event| event.kv.as_ref().unwrap().key.starts_with(prefix))
+    }
+
+    /// Applies the next entry.
+    pub(super) fn commit(&mut self, entry: &Block) {
+        self.store.apply(std::slice::from_ref(entry), &mut Vec::new()).unwrap();
+        self.update_leases();
+        let revision = self.store.stats().revision.cast_signed();
+        if revision == self.revision() {
+            return;
+        }
+        require!(
+            self,
+            revision == self.revision() + 1,
+            "Revisions",
+            "revision {revision} follows {}",
+            self.revision()
+        );
+        let before = &self.revisions[revision as usize - 1].0;
+        let pair = |found: kv_client::command::KeyValue<'_>| match before.get(found.key) {
+            Some(same) if same.mod_revision == found.meta.mod_revision.cast_signed() => same.clone(),
+            _ => KeyValue {
+                key: Bytes::copy_from_slice(found.key),
+                value: Bytes::copy_from_slice(found.value),
+                create_revision: found.meta.create_revision.cast_signed(),
+                mod_revision: found.meta.mod_revision.cast_signed(),
+                version: found.meta.version.cast_signed(),
+                lease: found.meta.lease.cast_signed(),
+            },
+        };
+        let keys: Keys = self.store.keys().map(pair).map(|pair| (pair.key.clone(), pair)).collect();
+        let events = difference(before, &keys, revision);
+        for event in &events {
+            let KeyValue { key, value, .. } = event.kv.as_ref().unwrap();
+            self.trace.add_all([
+                self.now.as_millis() as u64,
+                xxhash_rust::xxh3::xxh3_64(key),
+                xxhash_rust::xxh3::xxh3_64(value),
+            ]);
+            require!(
+                self,
+                value.is_empty() || self.used_values.insert(value.clone()),
+                "AtMostOnce",
+                "{key:?} gets the repeated or refused value {value:?}"
+            );
+            if event.r#type() == EventType::Delete {
+                self.deleted(key);
+            }
+        }
+        self.revisions.push((keys, events));
+    }
+}
+
+/// Returns the events that turn the keys `before` into the keys `after`, in the order of their keys.
+fn difference(before: &Keys, after: &Keys, revision: i64) -> Vec<Event> {
+    let keys: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    let event = |key: &Bytes| {
+        let deletion = || KeyValue { key: key.clone(), mod_revision: revision, ..KeyValue::default() };
+        let r#type = if after.contains_key(key) { EventType::Put } else { EventType::Delete }.into();
+        Event {
+            r#type,
+            kv: Some(after.get(key).cloned().unwrap_or_else(deletion)),
+            prev_kv: before.get(key).cloned(),
+        }
+    };
+    let written = |keys: &Keys, key| keys.get(key).map(|pair| pair.mod_revision);
+    keys.into_iter().filter(|key| written(before, *key) != written(after, *key)).map(event).collect()
+}

@@ -1,0 +1,116 @@
+//! Checks strict serializability.
+//!
+//! The revision of an answer is its place in the serial order. That place must come after all revisions that were
+//! committed before the call began. A small model of etcd must give the same answer and the same keys at that place.
+
+use bytes::Bytes;
+use kv_client::etcd::etcdserverpb::compare::TargetUnion;
+use kv_client::etcd::etcdserverpb::request_op::Request;
+use kv_client::etcd::etcdserverpb::response_op::Response;
+use kv_client::etcd::etcdserverpb::{TxnRequest, TxnResponse};
+use kv_client::etcd::mvccpb::KeyValue;
+
+use super::{Keys, Ledger, require};
+
+/// Whether the comparisons were true, and the pairs that each operation returns.
+type Results = (bool, Vec<Vec<KeyValue>>);
+
+impl Ledger {
+    /// Checks the answer to a transaction that began at the revision `began`.
+    pub(in crate::whole_node) fn check_transaction(
+        &mut self,
+        began: i64,
+        request: &TxnRequest,
+        response: TxnResponse,
+    ) {
+        let revision = response.header.unwrap_or_default().revision;
+        if !(began.max(1)..=self.revision()).contains(&revision) {
+            return self.violate(
+                "RealTimeOrder",
+                format!("a call from revision {began} on has revision {revision}: {request:?}"),
+            );
+        }
+        let pairs = |response| match response {
+            Some(Response::ResponseRange(range)) => range.kvs,
+            Some(Response::ResponsePut(put)) => Vec::from_iter(put.prev_kv),
+            Some(Response::ResponseDeleteRange(delete)) => delete.prev_kvs,
+            other => panic!("unexpected {other:?}"),
+        };
+        let found =
+            (response.succeeded, response.responses.into_iter().map(|one| pairs(one.response)).collect());
+        let [before, after] = [revision - 1, revision].map(|revision| &self.revisions[revision as usize].0);
+        let explains = |keys: &Keys, next| {
+            let mut keys = keys.clone();
+            self.evaluate(&mut keys, request, next) == found && keys == *after
+        };
+        if explains(after, revision + 1) {
+            return self.count("reads");
+        }
+        let is_write = explains(before, revision);
+        require!(
+            self,
+            is_write,
+            "Serializable",
+            "revision {revision} does not explain {request:?} with {found:?}"
+        );
+        self.claim(began, revision);
+        self.count("writes");
+    }
+
+    /// Records that a write, which began at the revision `began`, has created `revision`.
+    pub(in crate::whole_node) fn claim(&mut self, began: i64, revision: i64) {
+        let is_new = revision > began && self.claimed.insert(revision);
+        require!(
+            self,
+            is_new,
+            "RealTimeOrder",
+            "a write from revision {began} on has the used revision {revision}"
+        );
+    }
+
+    /// Records that the cluster has refused to write `value`.
+    pub(in crate::whole_node) fn refuse(&mut self, value: Bytes) {
+        require!(
+            self,
+            self.used_values.insert(value.clone()),
+            "AtMostOnce",
+            "the refused value {value:?} was written"
+        );
+    }
+
+    /// Runs a transaction on `keys`. Its changes get the revision `next`.
+    fn evaluate(&self, keys: &mut Keys, request: &TxnRequest, next: i64) -> Results {
+        let succeeded = request.compare.iter().all(|compare| {
+            compare.target_union
+                == Some(TargetUnion::ModRevision(keys.get(&compare.key).map_or(0, |pair| pair.mod_revision)))
+        });
+        let select = |keys: &Keys, key: &Bytes, end: &Bytes| -> Vec<KeyValue> {
+            keys.values()
+                .filter(|pair| pair.key == key || (pair.key > key && pair.key < end))
+                .cloned()
+                .collect()
+        };
+        let operations = if succeeded { &request.success } else { &request.failure };
+        let results = operations.iter().map(|operation| match operation.request.as_ref().unwrap() {
+            Request::RequestRange(range) if range.revision > 0 => {
+                select(&self.revisions[range.revision as usize].0, &range.key, &range.range_end)
+            }
+            Request::RequestRange(range) => select(keys, &range.key, &range.range_end),
+            Request::RequestPut(put) => {
+                let (create_revision, version) =
+                    keys.get(&put.key).map_or((next, 0), |old| (old.create_revision, old.version));
+                let (key, value, lease) = (put.key.clone(), put.value.clone(), put.lease);
+                let pair =
+                    KeyValue { key, create_revision, mod_revision: next, version: version + 1, value, lease };
+                Vec::from_iter(keys.insert(put.key.clone(), pair))
+            }
+            Request::RequestDeleteRange(delete) => {
+                let deleted = select(keys, &delete.key, &delete.range_end);
+                deleted.iter().for_each(|pair| drop(keys.remove(&pair.key)));
+                deleted
+            }
+            Request::RequestTxn(_) => unreachable!("the clients send no nested transactions"),
+        });
+        (succeeded, results.collect())
+    }
+}

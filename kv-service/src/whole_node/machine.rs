@@ -1,0 +1,75 @@
+//! A simulated machine: a tokio runtime that runs only when the simulation calls it, with its own paused clock.
+//!
+//! Invariant (one thread at a time): a job waits on the only blocking thread while the async tasks run, and the
+//! other blocking jobs run while the async tasks do not. So the operating system's scheduler has no influence.
+
+use std::mem;
+use std::sync::Arc;
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime, RngSeed};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::advance;
+
+/// The step in which simulated time advances.
+pub(super) const TICK: Duration = Duration::from_millis(10);
+
+/// Dropping a machine ends all its tasks at once, like a killed process.
+pub(super) struct Machine {
+    /// Dropping this sender ends the job that occupies the blocking thread. It must be dropped before the runtime.
+    gate: Option<Sender<()>>,
+    runtime: LocalRuntime,
+    idle: Arc<Notify>,
+    now: Duration,
+}
+
+impl Machine {
+    pub(super) fn new(seed: u64, now: Duration) -> Self {
+        let idle = Arc::new(Notify::new());
+        let parks = Arc::clone(&idle);
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .max_blocking_threads(1)
+            .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
+            .on_thread_park(move || parks.notify_waiters())
+            .build_local(LocalOptions::default())
+            .unwrap();
+        let mut machine = Self { gate: None, runtime, idle, now };
+        machine.run_blocking_jobs();
+        machine
+    }
+
+    pub(super) fn spawn<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
+        self.runtime.spawn_local(task)
+    }
+
+    /// Advances the clock to `now`, and runs the tasks until all of them wait.
+    pub(super) fn run(&mut self, now: Duration) {
+        loop {
+            let elapsed = now - mem::replace(&mut self.now, now);
+            self.runtime.block_on(async {
+                advance(elapsed).await;
+                self.idle.notified().await;
+            });
+            if self.runtime.metrics().blocking_queue_depth() == 0 {
+                return;
+            }
+            self.run_blocking_jobs();
+        }
+    }
+
+    /// Runs the queued blocking jobs, and occupies their thread again. While a blocking job exists, tokio does not
+    /// advance the clock by itself.
+    fn run_blocking_jobs(&mut self) {
+        let ((gate, closed), (started, has_started)) = (channel::<()>(), channel::<()>());
+        self.runtime.spawn_blocking(move || {
+            drop(started);
+            closed.recv().unwrap_err();
+        });
+        self.gate = Some(gate);
+        has_started.recv().unwrap_err();
+    }
+}

@@ -1,0 +1,278 @@
+//! A simulated network with the behaviour of TCP: bytes arrive in order, late, or not until a blocked link works
+//! again. A writer waits if its reader is slow.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::{Bytes, BytesMut};
+use raft_core::testing::dice::Dice;
+use raft_core::testing::hash::TraceHash;
+use raft_net::connector::{Accepted, BoxStream, Connector, Listener};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::machine::TICK;
+
+/// The maximum number of nodes. The hosts from this number on are clients.
+pub(super) const NODES: usize = 5;
+pub(super) const HOSTS: usize = 24;
+
+/// The number of unread bytes in one direction at which a writer waits.
+const WINDOW_BYTES: usize = 64 << 10;
+
+/// Clones share the same network.
+#[derive(Clone)]
+pub(super) struct Network(Arc<Mutex<State>>);
+
+struct State {
+    now: Duration,
+    dice: Dice,
+    /// The longest delay of a link that works.
+    latency: Duration,
+    /// The number of faults that block the link from one host to another.
+    blocks: [[u8; HOSTS]; HOSTS],
+    listeners: BTreeMap<String, (usize, mpsc::UnboundedSender<Accepted>)>,
+    /// Each end of a connection writes to the pipe with its number. A connection that was reset is missing.
+    connections: BTreeMap<u64, [Pipe; 2]>,
+    last_id: u64,
+    trace: TraceHash,
+}
+
+/// One direction of a connection.
+#[derive(Default)]
+struct Pipe {
+    from: usize,
+    to: usize,
+    /// The bytes on their way, with their time of arrival. No bytes mean the end of the stream.
+    sent: VecDeque<(Duration, Bytes)>,
+    arrived: BytesMut,
+    unread: usize,
+    has_ended: bool,
+    has_no_reader: bool,
+    reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+pub(super) fn client_address(node: usize) -> String {
+    format!("n{node}:7101")
+}
+
+pub(super) fn peer_address(node: usize) -> String {
+    format!("n{node}:7201")
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    waker.take().into_iter().for_each(Waker::wake);
+}
+
+impl Network {
+    pub(super) fn new(dice: Dice, latency: Duration) -> Self {
+        let (listeners, connections, trace) = Default::default();
+        let blocks = [[0; HOSTS]; HOSTS];
+        Self(Arc::new(Mutex::new(State {
+            now: Duration::ZERO,
+            dice,
+            latency,
+            blocks,
+            listeners,
+            connections,
+            last_id: 0,
+            trace,
+        })))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A hash of the time, the connection and the length of each write.
+    pub(super) fn trace(&self) -> u64 {
+        self.state().trace.value()
+    }
+
+    pub(super) fn connector(&self, host: usize) -> Arc<dyn Connector> {
+        Arc::new(Dialer { network: self.clone(), host })
+    }
+
+    pub(super) fn listen(&self, host: usize, address: String) -> Box<dyn Listener> {
+        let (sender, accepted) = mpsc::unbounded_channel();
+        let replaced = self.state().listeners.insert(address, (host, sender));
+        drop(replaced);
+        Box::new(Port(accepted))
+    }
+
+    /// Adds a block to each link, or removes one.
+    pub(super) fn block(&self, links: &[(usize, usize)], is_blocked: bool) {
+        let blocks = &mut self.state().blocks;
+        for &(from, to) in links {
+            blocks[from][to] = if is_blocked { blocks[from][to] + 1 } else { blocks[from][to] - 1 };
+        }
+    }
+
+    /// Resets about half of the connections of a host. The bytes on their way are lost.
+    pub(super) fn reset(&self, host: usize) {
+        let State { connections, dice, .. } = &mut *self.state();
+        connections.retain(|_, pipes| {
+            let stays = !pipes.iter().any(|pipe| pipe.from == host) || dice.chance(500);
+            for pipe in pipes.iter_mut().filter(|_| !stays) {
+                wake(&mut pipe.reader);
+                wake(&mut pipe.writer);
+            }
+            stays
+        });
+    }
+
+    /// Delivers the bytes that arrive until `now`.
+    pub(super) fn deliver(&self, now: Duration) {
+        let state = &mut *self.state();
+        state.now = now;
+        for pipes in state.connections.values_mut() {
+            for side in 0..2 {
+                let pipe = &mut pipes[side];
+                if pipe.sent.is_empty() || state.blocks[pipe.from][pipe.to] > 0 {
+                    continue;
+                }
+                while let Some((_, bytes)) = pipe.sent.pop_front_if(|(due, _)| *due <= now) {
+                    pipe.has_ended |= bytes.is_empty();
+                    pipe.arrived.extend_from_slice(&bytes);
+                    wake(&mut pipe.reader);
+                }
+                if pipe.has_ended {
+                    wake(&mut pipes[1 - side].writer);
+                }
+            }
+        }
+    }
+}
+
+struct Dialer {
+    network: Network,
+    host: usize,
+}
+
+#[async_trait]
+impl Connector for Dialer {
+    async fn connect(&self, address: &str) -> io::Result<BoxStream> {
+        loop {
+            sleep(TICK).await;
+            let (id, listener) = {
+                let (mut state, from) = (self.network.state(), self.host);
+                let (to, listener) =
+                    state.listeners.get(address).cloned().ok_or(io::ErrorKind::ConnectionRefused)?;
+                if state.blocks[from][to] > 0 || state.blocks[to][from] > 0 {
+                    continue;
+                }
+                state.last_id += 1;
+                let id = state.last_id;
+                state.connections.insert(
+                    id,
+                    [(from, to), (to, from)].map(|(from, to)| Pipe { from, to, ..Pipe::default() }),
+                );
+                (id, listener)
+            };
+            let [own, other] = [0, 1].map(|side| End { network: self.network.clone(), id, side });
+            listener
+                .send(Accepted::new(other, format!("h{}:{id}", self.host)))
+                .map_err(|_| io::ErrorKind::ConnectionRefused)?;
+            return Ok(Box::new(own));
+        }
+    }
+}
+
+struct Port(mpsc::UnboundedReceiver<Accepted>);
+
+#[async_trait]
+impl Listener for Port {
+    async fn accept(&mut self) -> io::Result<Accepted> {
+        self.0.recv().await.ok_or_else(|| io::ErrorKind::AddrInUse.into())
+    }
+}
+
+/// One end of a connection.
+struct End {
+    network: Network,
+    id: u64,
+    side: usize,
+}
+
+impl End {
+    fn send(&self, state: &mut State, bytes: &[u8]) {
+        state.trace.add_all([state.now.as_millis() as u64, self.id, bytes.len() as u64]);
+        let due = state.now + state.dice.between(Duration::ZERO, state.latency);
+        if let Some(pipes) = state.connections.get_mut(&self.id) {
+            pipes[self.side].unread += bytes.len();
+            pipes[self.side].sent.push_back((due, Bytes::copy_from_slice(bytes)));
+        }
+    }
+}
+
+impl AsyncRead for End {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut state = self.network.state();
+        let pipe = &mut state
+            .connections
+            .get_mut(&self.id)
+            .ok_or(io::Error::from(io::ErrorKind::ConnectionReset))?[1 - self.side];
+        if pipe.arrived.is_empty() && !pipe.has_ended {
+            pipe.reader = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        let count = buffer.remaining().min(pipe.arrived.len());
+        buffer.put_slice(&pipe.arrived.split_to(count));
+        pipe.unread -= count;
+        wake(&mut pipe.writer);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for End {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let mut state = self.network.state();
+        let pipes =
+            state.connections.get_mut(&self.id).ok_or(io::Error::from(io::ErrorKind::ConnectionReset))?;
+        if pipes[self.side].has_no_reader && pipes[1 - self.side].has_ended {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        }
+        let count = bytes.len().min(WINDOW_BYTES - pipes[self.side].unread);
+        if count > 0 {
+            self.send(&mut state, &bytes[..count]);
+        } else if !bytes.is_empty() {
+            pipes[self.side].writer = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.send(&mut self.network.state(), &[]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for End {
+    fn drop(&mut self) {
+        // A runtime drops its tasks in an order that depends on other runtimes. So the end of the stream takes no
+        // random delay, and is not part of the trace.
+        let state = &mut *self.network.state();
+        let Some(pipes) = state.connections.get_mut(&self.id) else { return };
+        pipes[self.side].sent.push_back((state.now, Bytes::new()));
+        pipes[1 - self.side].has_no_reader = true;
+        if pipes[self.side].has_no_reader {
+            state.connections.remove(&self.id);
+        }
+    }
+}

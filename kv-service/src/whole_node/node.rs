@@ -1,0 +1,281 @@
+//! One simulated node: its disk, and its process while it runs.
+
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::mem;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use raft_core::block::Block;
+use raft_core::fs::Fs;
+use raft_core::node::{Clock, NodeHandle};
+use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer, SnapshotView};
+use raft_core::storage::{LogStore, ReadRequest, SnapshotStore, Write};
+use raft_core::testing::SimFs;
+use raft_core::testing::dice::Dice;
+use raft_core::testing::sim_fs::PowerLoss;
+use raft_core::types::{LogIndex, NodeId};
+use raft_log::SegmentedLog;
+use raft_snapshot::SnapshotFiles;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+
+use super::ledger::{Ledger, require};
+use super::machine::Machine;
+use super::network::Network;
+use crate::config::Config;
+use crate::daemon::{Daemon, Ports, RunError};
+use crate::data_folder::{DataFolder, FolderError, LOG};
+use crate::replica::Host;
+use crate::store::Store;
+
+pub(super) struct Node {
+    number: usize,
+    config: Config,
+    pub(super) fs: SimFs,
+    process: Option<Process>,
+    pub(super) is_paused: bool,
+    pub(super) disk_hangs: bool,
+}
+
+struct Process {
+    machine: Machine,
+    stores: Stores,
+    handle: Rc<OnceCell<NodeHandle<Store>>>,
+    stop: Rc<Notify>,
+    main: JoinHandle<Result<(), RunError>>,
+}
+
+/// The log and the snapshots. They do their work when the simulation calls them, instead of on threads.
+#[derive(Clone, Default)]
+struct Stores(Arc<Mutex<Disk>>);
+
+#[derive(Default)]
+struct Disk {
+    open: Option<(SegmentedLog<SimFs>, SnapshotFiles<SimFs>)>,
+    /// The newest entry that the node has put at each index, until the ledger has this index.
+    entries: BTreeMap<LogIndex, Block>,
+    has_work: bool,
+    /// The number of snapshots that the node has begun to load since the last step.
+    loads: u64,
+}
+
+struct SimHost {
+    fs: SimFs,
+    stores: Stores,
+    seed: u64,
+}
+
+impl Node {
+    /// Creates the folder in advance, because the node would choose a random id.
+    pub(super) fn new(number: usize, config: Config, seed: u64) -> Self {
+        let fs = SimFs::new(seed);
+        fs.create_dir_all(&config.dir).unwrap();
+        raft_log::create(
+            &config.dir.join(LOG),
+            fs.clone(),
+            &config.log,
+            NodeId::new(number as u64 + 1).unwrap(),
+        )
+        .unwrap();
+        fs.settle();
+        Self { number, config, fs, process: None, is_paused: false, disk_hangs: false }
+    }
+
+    pub(super) fn handle(&self) -> Option<&NodeHandle<Store>> {
+        self.process.as_ref()?.handle.get()
+    }
+
+    /// Starts a new process. The previous one is killed if it still runs.
+    pub(super) fn start(&mut self, network: &Network, seed: u64, now: Duration) {
+        self.kill();
+        let (config, stores) = (self.config.clone(), Stores::default());
+        let log = raft_log::inspect(&config.dir.join(LOG), self.fs.clone()).unwrap();
+        log.entries().flatten().flatten().for_each(|block| stores.disk().record(&block));
+        let ports = Ports {
+            client: network.listen(self.number, config.client_listen.to_string()),
+            peer: network.listen(self.number, config.peer_listen.to_string()),
+            network: crate::network::Network::over(network.connector(self.number)),
+        };
+        let (machine, host) =
+            (Machine::new(seed, now), SimHost { fs: self.fs.clone(), stores: stores.clone(), seed });
+        let (handle, stop) = (Rc::<OnceCell<_>>::default(), Rc::<Notify>::default());
+        let (started, stops) = (Rc::clone(&handle), Rc::clone(&stop));
+        let main = machine.spawn(async move {
+            let daemon = Daemon::start(&host, config, ports).await?;
+            started.get_or_init(|| daemon.node.clone());
+            daemon.serve(stops.notified()).await
+        });
+        self.process = Some(Process { machine, stores, handle, stop, main });
+    }
+
+    /// Makes the process stop, as SIGTERM does.
+    pub(super) fn stop(&self) {
+        self.process.iter().for_each(|process| process.stop.notify_one());
+    }
+
+    pub(super) fn kill(&mut self) {
+        self.fs = self.fs.kill();
+        self.process = None;
+    }
+
+    /// Ends the process with a power failure, in the middle of the disk's work if there is any.
+    pub(super) fn lose_power(&mut self, dice: &mut Dice) {
+        if let Some(process) = &self.process {
+            self.fs.crash_during(self.fs.operations() + dice.below(4));
+            process.stores.disk().work(true);
+        }
+        self.fs = self.fs.power_loss(PowerLoss::Torn(dice.next_u64()));
+        self.process = None;
+    }
+
+    /// Runs a request of the operator on the node.
+    pub(super) fn operate(&self, request: impl AsyncFnOnce(NodeHandle<Store>) + 'static) {
+        if let Some((process, handle)) = self.process.as_ref().zip(self.handle().cloned()) {
+            process.machine.spawn(async move { request(handle).await });
+        }
+    }
+
+    /// Runs the node until `now`, and passes the entries that it has applied to the ledger.
+    pub(super) fn step(&mut self, now: Duration, dice: &mut Dice, ledger: &mut Ledger) {
+        let Some(Process { machine, stores, handle, main, .. }) =
+            self.process.as_mut().filter(|_| !self.is_paused)
+        else {
+            return;
+        };
+        let _span = tracing::info_span!("node", number = self.number, ?now).entered();
+        if !self.disk_hangs && dice.chance(800) {
+            stores.disk().work(dice.chance(100));
+        }
+        machine.run(now);
+        let mut disk = stores.disk();
+        while let Some(Ok(())) =
+            handle.get().and_then(|handle| handle.wait_applied(ledger.next_index()).now_or_never())
+        {
+            ledger.commit(&disk.entries[&ledger.next_index()]);
+        }
+        while disk.entries.first_key_value().is_some_and(|(index, _)| *index < ledger.next_index()) {
+            disk.entries.pop_first();
+        }
+        for _ in 0..mem::take(&mut disk.loads) {
+            ledger.loads[self.number] += 1;
+            if handle.get().is_some_and(|handle| handle.observe().borrow().leader.is_some()) {
+                ledger.count("installed snapshots");
+            }
+        }
+        drop(disk);
+        if main.is_finished() {
+            let ended = main.now_or_never().unwrap().unwrap();
+            require!(ledger, ended.is_ok(), "NodeRuns", "node {} has failed: {ended:?}", self.number);
+            self.kill();
+        }
+    }
+}
+
+impl Disk {
+    fn record(&mut self, block: &Block) {
+        let indexes = (block.first_index().0..=block.last_index().0).map(LogIndex);
+        self.entries.extend(indexes.map(|index| (index, block.slice(index, index))));
+    }
+
+    /// Does the queued work. If `has_time` is true, also does the work that has no deadline.
+    fn work(&mut self, has_time: bool) {
+        let Some((log, snapshots)) = &mut self.open else { return };
+        if mem::take(&mut self.has_work) || has_time {
+            self.has_work = log.step() | snapshots.step();
+        }
+        if has_time {
+            log.prepare();
+        }
+    }
+}
+
+impl Stores {
+    fn disk(&self) -> MutexGuard<'_, Disk> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with<R>(&self, call: impl FnOnce(&mut SegmentedLog<SimFs>, &mut SnapshotFiles<SimFs>) -> R) -> R {
+        let mut disk = self.disk();
+        disk.has_work = true;
+        let (log, snapshots) = disk.open.as_mut().unwrap();
+        call(log, snapshots)
+    }
+}
+
+impl Host for SimHost {
+    type Fs = SimFs;
+    type Log = Stores;
+    type Snapshots = Stores;
+
+    fn lock(&self, dir: &Path) -> Result<DataFolder<SimFs>, FolderError> {
+        DataFolder::lock_on(self.fs.clone(), dir)
+    }
+
+    fn run(&self, log: SegmentedLog<SimFs>, snapshots: SnapshotFiles<SimFs>) -> io::Result<(Stores, Stores)> {
+        self.stores.disk().open = Some((log, snapshots));
+        Ok((self.stores.clone(), self.stores.clone()))
+    }
+
+    fn clock(&self) -> Clock {
+        Clock::of_runtime()
+    }
+
+    fn seed(&self) -> u64 {
+        self.seed
+    }
+}
+
+impl LogStore for Stores {
+    fn submit(&mut self, write: Write) {
+        write.append.iter().for_each(|block| self.disk().record(block));
+        self.with(|log, _| log.submit(write));
+    }
+
+    fn read(&mut self, request: ReadRequest) {
+        self.with(|log, _| log.read(request));
+    }
+
+    fn compact(&mut self, through: LogIndex) {
+        self.with(|log, _| log.compact(through));
+    }
+
+    fn written_bytes(&self) -> u64 {
+        self.with(|log, _| log.written_bytes())
+    }
+}
+
+impl SnapshotStore for Stores {
+    fn latest(&self) -> Option<SnapshotInfo> {
+        self.with(|_, snapshots| snapshots.latest())
+    }
+
+    fn create(&mut self, meta: SnapshotMeta, view: Box<dyn SnapshotView>) {
+        self.with(|_, snapshots| snapshots.create(meta, view));
+    }
+
+    fn source(&self) -> Option<(SnapshotInfo, Box<dyn ChunkSource>)> {
+        self.with(|_, snapshots| snapshots.source())
+    }
+
+    fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink> {
+        self.with(|_, snapshots| snapshots.sink(offer))
+    }
+
+    fn publish(&mut self, info: SnapshotInfo) {
+        self.with(|_, snapshots| snapshots.publish(info));
+    }
+
+    fn reader(&self) -> Option<(SnapshotMeta, Box<dyn Read + Send>)> {
+        self.disk().loads += 1;
+        self.with(|_, snapshots| snapshots.reader())
+    }
+
+    fn fatal_error(&self) -> Option<raft_core::storage::StoreError> {
+        self.with(|_, snapshots| snapshots.fatal_error())
+    }
+}

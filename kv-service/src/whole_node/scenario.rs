@@ -1,0 +1,100 @@
+//! The scenarios. A seed selects a scenario, and determines everything in it.
+//!
+//! A number in a name is a bug of etcd, from the list in etcd's `tests/robustness/README.md`. The scenario has the
+//! faults and the clients with which that bug occurs. The bug #20271 concerns the pages of etcd's database file. A
+//! node has no such file, so that scenario interrupts the installation of snapshots instead.
+
+use super::clients::Role::{self, *};
+use super::faults::Fault::{self, *};
+
+pub(super) struct Scenario {
+    pub(super) name: &'static str,
+    /// The possible numbers of nodes.
+    pub(super) nodes: &'static [usize],
+    pub(super) faults: &'static [Fault],
+    pub(super) clients: &'static [Role],
+}
+
+const ALL_FAULTS: &[Fault] = &[
+    Kill,
+    LosePower,
+    LoseAllPower,
+    Restart,
+    Pause,
+    Isolate,
+    CutOneWay,
+    Reset,
+    HangDisk,
+    FillDisk,
+    SlowClient,
+    Transfer,
+    Snapshot,
+];
+
+const fn of_three(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
+    Scenario { name, nodes: &[3], faults, clients }
+}
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        name: "all faults and clients",
+        nodes: &[3, 3, 5],
+        faults: ALL_FAULTS,
+        clients: &[Keys, Native, Watch, Renew, Lock, Lock, Compact],
+    },
+    of_three("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
+    of_three("leases under changing leaders", &[Transfer], &[Renew, Abandon]),
+    of_three("leases on isolated leaders", &[Isolate, Pause, Reset], &[Renew, Renew]),
+    of_three("locks under all faults", ALL_FAULTS, &[Lock, Lock, Lock, Compact]),
+    of_three("locks on paused nodes", &[Pause, SlowClient, Transfer], &[Lock, Lock, Lock]),
+    of_three("native clients", ALL_FAULTS, &[Native, Native, Compact]),
+    of_three("long revisions and slow clients", &[SlowClient, Reset, Transfer], &[Bulk, Watch, Compact]),
+    Scenario {
+        name: "a removed member",
+        nodes: &[3, 4],
+        faults: &[Pause, Reset, Transfer, Kill],
+        clients: &[Keys, Watch, Watch, Renew, Remove],
+    },
+    of_three("#13766 crashes under load", &[Kill, LosePower, LoseAllPower], &[Keys, Keys, Keys, Watch]),
+    Scenario {
+        name: "#14370 crashes of a single node",
+        nodes: &[1],
+        faults: &[Kill, LosePower, HangDisk],
+        clients: &[Keys, Keys, Native, Watch, Lock],
+    },
+    of_three(
+        "#14571 a member learns of authentication from a snapshot",
+        &[Isolate, Snapshot, Kill],
+        &[Protect],
+    ),
+    of_three("#14685 crashes during defragmentation", &[LosePower, Snapshot], &[Keys, Compact, Watch]),
+    of_three(
+        "#15220 progress reports, #20221 watches of future revisions",
+        &[HangDisk, Isolate, Reset],
+        &[Keys, Watch, Watch],
+    ),
+    of_three(
+        "#15271 watches after a partition",
+        &[Isolate, CutOneWay, Snapshot],
+        &[Keys, Keys, Watch, Watch],
+    ),
+    of_three("#17247 repeated events, #17529 starved streams", &[SlowClient, Reset], &[Keys, Bulk, Watch]),
+    of_three("#17780 crashes during compaction", &[LosePower, LoseAllPower, Kill], &[Keys, Compact, Watch]),
+    of_three(
+        "#18089 #19179 compaction at a deletion, #18667 compacted reads in writes",
+        &[Reset, Transfer],
+        &[Keys, Compact, Watch, Watch],
+    ),
+    of_three(
+        "#18055 two snapshots in a row, #20271 crashes during their installation",
+        &[Isolate, Pause, Snapshot, HangDisk, LosePower],
+        &[Keys, Keys, Watch],
+    ),
+    of_three("#20418 reads on paused nodes", &[Pause, HangDisk, Isolate, Reset], &[Keys, Keys, Keys]),
+];
+
+impl Scenario {
+    pub(super) const fn of(seed: u64) -> &'static Self {
+        &SCENARIOS[seed as usize % SCENARIOS.len()]
+    }
+}

@@ -1,0 +1,148 @@
+//! One run of the simulation. It has three phases: the cluster forms, the clients work under faults, and the clients
+//! finish without faults.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use raft_core::testing::dice::Dice;
+use tokio::task::JoinHandle;
+
+use super::clients::{self, Role};
+use super::faults::{Active, Fault};
+use super::ledger::{Ledger, Phase, Summary, Violation, require};
+use super::machine::{Machine, TICK};
+use super::network::{NODES, Network, client_address, peer_address};
+use super::node::Node;
+use super::scenario::Scenario;
+use crate::config::Config;
+
+/// The length of the phase with faults.
+const FAULTS_FOR: Duration = Duration::from_secs(16);
+
+/// The time limit for each of the other phases.
+const PATIENCE: Duration = Duration::from_secs(40);
+
+/// The time after a fault in which the cluster may still have no working leader.
+const RECOVERY: Duration = Duration::from_secs(2);
+
+pub(super) struct World {
+    pub(super) scenario: &'static Scenario,
+    pub(super) now: Duration,
+    pub(super) dice: Dice,
+    pub(super) network: Network,
+    pub(super) nodes: Vec<Node>,
+    pub(super) active: Vec<Active>,
+    pub(super) ledger: Rc<RefCell<Ledger>>,
+    /// The machine of all clients.
+    clients: Machine,
+    recovered_at: Duration,
+}
+
+/// Returns options with which snapshots, compactions and new log segments are frequent.
+fn config(node: usize, count: usize, mut dice: Dice) -> Config {
+    let address = |text: String| text.parse().unwrap();
+    let (client, peer, join) =
+        (address(client_address(node)), address(peer_address(node)), (0..count).map(peer_address));
+    let mut config = Config::new(format!("n{node}"), "/simulated/node", client, peer, join.map(address));
+    config.log.segment_bytes = 128 << 10;
+    config.snapshots.alignment = 16;
+    config.snapshots.every_bytes = dice.pick(&[64 << 10, 1 << 20]);
+    config.raft.retained_entries = dice.pick(&[2, 16, 1000]);
+    config.limits.history_bytes = dice.pick(&[4 << 10, 256 << 20, 256 << 20]);
+    config.limits.history_age = dice.pick(&[Duration::from_secs(2), Duration::MAX, Duration::MAX]);
+    config
+}
+
+impl World {
+    pub(super) fn new(seed: u64) -> Self {
+        kv_client::disable_jitter();
+        let (scenario, mut dice, now) = (Scenario::of(seed), Dice::new(seed, 0), Duration::ZERO);
+        let (count, latency) = (dice.pick(scenario.nodes), dice.pick(&[1, 1, 3]) * TICK);
+        let network = Network::new(Dice::new(seed, 1), latency);
+        let mut nodes: Vec<_> = (0..count)
+            .map(|node| Node::new(node, config(node, count, Dice::new(seed, 2)), dice.next_u64()))
+            .collect();
+        nodes.iter_mut().for_each(|node| node.start(&network, dice.next_u64(), now));
+        let ledger = Rc::new(RefCell::new(Ledger::new(count, scenario.faults == [Fault::Transfer])));
+        let clients = Machine::new(dice.next_u64(), now);
+        Self { scenario, now, dice, network, nodes, active: Vec::new(), ledger, clients, recovered_at: now }
+    }
+
+    pub(super) fn run(mut self) -> Result<Summary, Violation> {
+        self.run_until("the cluster forms", |world| world.leader_term().is_some())?;
+        let roles = self.scenario.clients;
+        let start = |(number, role): (usize, &Role)| (*role, self.start_client(NODES + number, *role));
+        let clients: Vec<_> = roles.iter().enumerate().map(start).collect();
+        let (calm_at, mut fault_at) = (self.now + FAULTS_FOR, self.now);
+        while self.now < calm_at {
+            if self.now >= fault_at {
+                self.begin_fault();
+                fault_at = self.now + self.dice.between(Duration::from_millis(300), Duration::from_secs(2));
+            }
+            self.step()?;
+        }
+        self.active.iter_mut().for_each(|active| active.ends_at = calm_at);
+        self.ledger.borrow_mut().phase = Phase::Calm;
+        let writers = || clients.iter().filter(|(role, _)| *role != Role::Watch);
+        self.run_until("the clients finish", |_| writers().all(|(_, task)| task.is_finished()))?;
+        let audit = self.start_client(NODES, Role::Audit);
+        self.run_until("all members answer", |_| audit.is_finished())?;
+        let revision = self.ledger.borrow().revision();
+        self.ledger.borrow_mut().phase = Phase::Over { revision };
+        self.run_until("the watches deliver all events", |_| {
+            clients.iter().all(|(_, task)| task.is_finished())
+        })?;
+        Ok(self.ledger.borrow().summary(self.network.trace()))
+    }
+
+    fn start_client(&mut self, host: usize, role: Role) -> JoinHandle<()> {
+        let dice = Dice::new(self.dice.next_u64(), 0);
+        self.clients.spawn(clients::run(
+            role,
+            host,
+            self.network.connector(host),
+            Rc::clone(&self.ledger),
+            dice,
+        ))
+    }
+
+    fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Result<(), Violation> {
+        let deadline = self.now + PATIENCE;
+        while !is_reached(self) {
+            require!(
+                self.ledger.borrow(),
+                self.now < deadline,
+                "Progress",
+                "expected that {goal} within {PATIENCE:?}"
+            );
+            self.step()?;
+        }
+        Ok(())
+    }
+
+    /// The highest term in which a running node leads.
+    fn leader_term(&self) -> Option<u64> {
+        let observed = self.nodes.iter().filter_map(|node| Some(node.handle()?.observe()));
+        observed.filter(|seen| seen.borrow().own_term_committed).map(|seen| seen.borrow().term.0).max()
+    }
+
+    fn step(&mut self) -> Result<(), Violation> {
+        self.now += TICK;
+        let now = self.now;
+        if !self.active.is_empty() {
+            self.recovered_at = now + RECOVERY;
+        }
+        while let Some(at) = self.active.iter().position(|active| active.ends_at <= now) {
+            let active = self.active.remove(at);
+            self.end_fault(active);
+        }
+        self.network.deliver(now);
+        let mut ledger = self.ledger.borrow_mut();
+        ledger.tick(now, self.leader_term(), now >= self.recovered_at);
+        self.nodes.iter_mut().for_each(|node| node.step(now, &mut self.dice, &mut ledger));
+        drop(ledger);
+        self.clients.run(now);
+        self.ledger.borrow().result()
+    }
+}
