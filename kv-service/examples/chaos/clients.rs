@@ -1,15 +1,17 @@
 //! The clients of the chaos test, and the state that they share.
 //!
 //! Each submodule implements one kind of client: `callers` read and write keys, `owners` renew leases,
-//! `contenders` compete for a lock, and `watchers` watch for changes.
+//! `contenders` compete for a lock, and `watchers` watch for changes. These use the native protocol. The
+//! module `grpc` has the same four kinds for etcd's API.
 
 mod callers;
 mod contenders;
+mod grpc;
 mod owners;
 mod watchers;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -20,7 +22,7 @@ use raft_core::rng::Rng;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-use crate::record::{Call, Outcome, Record, Source, Watched};
+use crate::record::{Call, Outcome, Protocol, Record, Source, Watched};
 use callers::Caller;
 use owners::Owner;
 
@@ -49,7 +51,7 @@ pub(crate) struct Shared {
     pub(crate) changes: AtomicU64,
     /// The highest revision that any client has seen in an answer.
     pub(crate) revision: AtomicU64,
-    /// The revision through which each watcher has received all changes.
+    /// The revision through which each watcher has received all changes. The native watchers come first.
     watched: Vec<AtomicU64>,
     /// The last revision of the run, which all watchers must receive. The value is 0 until the last
     /// write of the run has ended.
@@ -58,15 +60,17 @@ pub(crate) struct Shared {
     /// The number of clients created so far. Every second client gets the option `endpoints_only`.
     clients: AtomicU64,
     stopped: AtomicBool,
+    /// The wrong answers that the record cannot represent.
+    violations: Mutex<Vec<String>>,
 }
 
 impl Shared {
     pub(crate) fn new(addresses: Vec<String>) -> Self {
-        let zeros = || addresses.iter().map(|_| AtomicU64::new(0)).collect();
+        let zeros = |count| (0..count).map(|_| AtomicU64::new(0)).collect();
         Self {
             began: Instant::now(),
-            starts: zeros(),
-            watched: zeros(),
+            starts: zeros(addresses.len()),
+            watched: zeros(addresses.len() + grpc::WATCHERS),
             addresses,
             changes: AtomicU64::new(0),
             revision: AtomicU64::new(1),
@@ -74,6 +78,7 @@ impl Shared {
             next_id: AtomicU64::new(1),
             clients: AtomicU64::new(0),
             stopped: AtomicBool::new(false),
+            violations: Mutex::default(),
         }
     }
 
@@ -93,6 +98,15 @@ impl Shared {
     /// Returns the revision through which all watchers have received all changes.
     pub(crate) fn watched(&self) -> u64 {
         self.watched.iter().map(|seen| seen.load(SeqCst)).min().unwrap_or(u64::MAX)
+    }
+
+    fn violation(&self, what: String) {
+        self.violations.lock().expect("no client panics with this lock").push(what);
+    }
+
+    /// Returns the violations that the clients have noticed by themselves.
+    pub(crate) fn violations(&self) -> Vec<String> {
+        self.violations.lock().expect("no client panics with this lock").clone()
     }
 
     /// Returns a unique number to write, so that a stored value identifies the call that wrote it.
@@ -121,6 +135,7 @@ pub(crate) struct Clients {
 
 impl Clients {
     /// Starts `callers` clients that read and write, and the clients that use leases, the lock and watches.
+    /// Also starts the gRPC clients.
     pub(crate) fn start(runtime: &Handle, callers: usize, seed: u64, shared: &Arc<Shared>) -> Self {
         let rng = |number: usize| Rng::new(seed ^ ((number as u64 + 1) << 32));
         let mut active = Vec::new();
@@ -139,16 +154,19 @@ impl Clients {
         }
         let watch = |home| runtime.spawn(watchers::run(home, Arc::clone(shared)));
         let watchers = (0..shared.addresses.len()).map(watch).collect();
-        Self { active, watchers, shared: Arc::clone(shared) }
+        let mut clients = Self { active, watchers, shared: Arc::clone(shared) };
+        clients.start_grpc(runtime, seed);
+        clients
     }
 
     /// Waits until all clients except the watchers have ended. Returns their records.
     pub(crate) async fn stopped(&mut self) -> Result<Record> {
         let mut record = Record::default();
         for client in self.active.drain(..) {
-            let Record { calls, leases, .. } = client.await?;
+            let Record { calls, leases, holds, .. } = client.await?;
             record.calls.extend(calls);
             record.leases.extend(leases);
+            record.holds.extend(holds);
         }
         Ok(record)
     }
@@ -219,8 +237,8 @@ impl Recorder {
             }
             Err(error) => Outcome::Unknown(error.to_string()),
         };
-        let min_revision = options.min_revision;
-        let call = Call { caller: self.number, command, source, min_revision, began, ended, outcome };
+        let (caller, protocol, min_revision) = (self.number, Protocol::Native, options.min_revision);
+        let call = Call { caller, protocol, command, source, min_revision, began, ended, outcome };
         self.shared.changes.fetch_add(call.has_changed().into(), SeqCst);
         self.calls.push(call);
         let Outcome::Answered { revision, result, .. } = &self.calls.last()?.outcome else { return None };

@@ -2,11 +2,14 @@
 //! `Record`, which holds everything that the clients observed.
 
 mod calls;
+mod grpc;
 mod leases;
 mod locks;
 #[cfg(test)]
 mod tests;
 mod watches;
+
+pub(crate) use grpc::GrpcCounts;
 
 use crate::record::Record;
 

@@ -30,12 +30,13 @@ use clients::Clients;
 use cluster::{Cluster, NODES, name};
 use fault::Fault;
 use history::Historian;
+use judge::GrpcCounts;
 use nemesis::Nemesis;
 use report::Report;
 
 /// Runs a cluster of real processes under faults, while clients read, write, watch, renew leases
-/// and take a lock. Checks that the cluster serves again after each fault, and that all answers to
-/// clients are correct.
+/// and take a lock, over the native protocol and over etcd's gRPC API. Checks that the cluster serves
+/// again after each fault, and that all answers to clients are correct.
 ///
 /// Exit status: 0 no violation, 1 a violation, 2 wrong usage, or the run itself failed.
 #[derive(Clone, Debug, Parser)]
@@ -55,7 +56,7 @@ struct Args {
     /// Size of the file system of each node in MiB, for the faults of disks
     #[arg(long, value_name = "MIB", default_value_t = 128)]
     disk: u64,
-    /// Number of clients that read and write
+    /// Number of native clients that read and write
     #[arg(long, value_name = "COUNT", default_value_t = 15)]
     callers: usize,
     /// Folder for the report, and for the data and logs of the nodes. The next run replaces all
@@ -142,6 +143,8 @@ fn torment(args: &Args, runtime: &Runtime, cluster: Cluster) -> Result<Report> {
         }
         Err(error) => cluster.violation(&format!("the history cannot be read after the run: {error}"))?,
     }
+    cluster.violations.extend(shared.violations());
+    cluster.violations.extend(GrpcCounts::of(&record).violations());
     cluster.finish()?;
     let (violations, events) = (cluster.violations, cluster.events);
     Ok(Report { command: args.command(), length, record, faults, events, violations })

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
+use bytes::Bytes;
 use kv_client::Update;
 use kv_client::command::{
-    Command, Comparison, Delete, Keys, Operation, Put, Query, RangeQuery, Target, Transaction,
-    TransactionResult,
+    Command, Comparison, Delete, Keys, Operation, OperationResult, Put, Query, RangeQuery, Target,
+    Transaction, TransactionResult,
 };
 use kv_client::model::{Model, Versioned};
 
@@ -25,16 +26,25 @@ pub(crate) type History = Vec<Changes>;
 pub(crate) struct Record {
     pub(crate) calls: Vec<Call>,
     pub(crate) leases: Vec<Lease>,
+    pub(crate) holds: Vec<Hold>,
     pub(crate) watched: Vec<Watched>,
     pub(crate) history: History,
     /// The oldest revision that the store contains at the end of the run.
     pub(crate) oldest: u64,
 }
 
+/// The protocol of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Native,
+    Grpc,
+}
+
 /// A call with its outcome. All times are measured from the start of the run.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) caller: usize,
+    pub(crate) protocol: Protocol,
     /// The encoded transaction. A read is a transaction with one operation.
     pub(crate) command: Vec<u8>,
     pub(crate) source: Source,
@@ -74,10 +84,13 @@ pub(crate) enum Outcome {
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     pub(crate) owner: usize,
+    pub(crate) protocol: Protocol,
     pub(crate) id: u64,
     pub(crate) ttl: Duration,
     /// The time at which the owner requested the lease, or began the last successful renewal.
     pub(crate) renewed: Duration,
+    /// The number of successful renewals.
+    pub(crate) renewals: usize,
     /// The time at which the owner began to revoke the lease, if it did so.
     pub(crate) revoked: Option<Duration>,
     /// The time at which the store answered that the lease does not exist, if it did so.
@@ -86,9 +99,26 @@ pub(crate) struct Lease {
     pub(crate) left: Duration,
 }
 
+/// A successful call of `Lock` or `Campaign` over gRPC, and the release of the lock.
+#[derive(Clone, Debug)]
+pub(crate) struct Hold {
+    pub(crate) holder: usize,
+    pub(crate) is_campaign: bool,
+    pub(crate) key: Bytes,
+    /// The time at which the successful call began.
+    pub(crate) began: Duration,
+    /// The revision in the answer.
+    pub(crate) won: u64,
+    /// The time at which the holder began to call `Unlock`, if it did so.
+    pub(crate) unlocking: Option<Duration>,
+    /// The revision in the answer to `Unlock`, if there was one.
+    pub(crate) unlocked: Option<u64>,
+}
+
 /// All updates and errors that a watcher has received.
 #[derive(Clone, Debug)]
 pub(crate) struct Watched {
+    pub(crate) protocol: Protocol,
     /// The node to which the watcher connects first.
     pub(crate) home: usize,
     pub(crate) prefix: &'static str,
@@ -98,6 +128,10 @@ pub(crate) struct Watched {
 #[derive(Clone, Debug)]
 pub(crate) enum Received {
     Update(Update),
+    /// The node has reported that the watcher has all changes through this revision.
+    Progress {
+        revision: u64,
+    },
     /// The watch has failed, because the next revision that it needed was compacted. The watcher
     /// continued at the revision `first`.
     Compacted {
@@ -125,8 +159,12 @@ impl Call {
     /// Whether the answer shows that the call has changed the store.
     pub(crate) fn has_changed(&self) -> bool {
         let Outcome::Answered { result, .. } = &self.outcome else { return false };
-        let is_change = |operation: &Operation<'_>| !matches!(operation, Operation::Read(_));
-        self.transaction().branch(result.succeeded).iter().any(is_change)
+        let deletes_nothing =
+            |at| matches!(result.results.get(at), Some(OperationResult::Deleted { count: 0, .. }));
+        let is_change = |(at, operation): (usize, &Operation<'_>)| {
+            !matches!(operation, Operation::Read(_)) && !deletes_nothing(at)
+        };
+        self.transaction().branch(result.succeeded).iter().enumerate().any(is_change)
     }
 
     /// Returns the revision that a read requests, or 0 if the read requests the newest revision.
@@ -167,11 +205,20 @@ pub(crate) fn describe(changes: &Changes) -> String {
     changes.iter().map(change).collect::<Vec<_>>().join(", ")
 }
 
+impl Display for Protocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Native => "native",
+            Self::Grpc => "gRPC",
+        })
+    }
+}
+
 impl Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { caller, began, ended, outcome, .. } = self;
+        let Self { caller, protocol, began, ended, outcome, .. } = self;
         let (began, ended) = (began.as_secs_f64(), ended.as_secs_f64());
-        write!(f, "[{began:.4} to {ended:.4} s, caller {caller}] ")?;
+        write!(f, "[{began:.4} to {ended:.4} s, {protocol} caller {caller}] ")?;
         if let Source::Process { node, .. } = self.source {
             write!(f, "from n{}: ", node + 1)?;
         }
@@ -195,8 +242,11 @@ impl Display for Call {
 
 impl Display for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { owner, id, ttl, renewed, revoked, missing, left } = self;
-        write!(f, "lease {id:x} of client {owner}, time to live {ttl:?}, last renewed at {renewed:.4?}")?;
+        let Self { owner, protocol, id, ttl, renewed, revoked, missing, left, .. } = self;
+        write!(
+            f,
+            "lease {id:x} of {protocol} client {owner}, time to live {ttl:?}, last renewed at {renewed:.4?}"
+        )?;
         for (what, time) in [("revoked", revoked), ("missing", missing)] {
             if let Some(time) = time {
                 write!(f, ", {what} at {time:.4?}")?;

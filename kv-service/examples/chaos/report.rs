@@ -9,8 +9,9 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 
 use crate::clients::GUARDED;
+use crate::judge::GrpcCounts;
 use crate::nemesis::Injected;
-use crate::record::{Call, Outcome, Record};
+use crate::record::{Call, Outcome, Received, Record};
 
 const STYLE: &str = "\
 :root{color-scheme:light dark;--line:light-dark(#d0d7de,#3d444d);--good:light-dark(#1a7f37,#3fb950);\
@@ -46,7 +47,7 @@ impl Report {
             let calls: String = self.record.calls.iter().map(|call| format!("{call}\n")).collect();
             fs::write(dir.join("calls.txt"), calls).context("calls.txt")?;
         }
-        println!("{}\n{}", self.verdict(), self.figures());
+        println!("{}\n{}\n{}", self.verdict(), self.figures(), GrpcCounts::of(&self.record));
         for (outage, fault) in self.outages().iter().take(3) {
             println!("  {} ms without a write: {}", outage.as_millis(), fault.what);
         }
@@ -66,7 +67,8 @@ impl Report {
     fn figures(&self) -> String {
         let (answered, seconds) = (self.answered().count(), self.length.as_secs_f64());
         let Record { calls, leases, watched, history, .. } = &self.record;
-        let received: usize = watched.iter().map(|watched| watched.received.len()).sum();
+        let received = watched.iter().flat_map(|watched| &watched.received);
+        let received = received.filter(|(_, received)| matches!(received, Received::Update(_))).count();
         let guarded = history.iter().filter(|changes| changes.contains_key(GUARDED)).count();
         format!(
             "{} faults in {seconds:.0} s; {} calls, {answered} of them successful, {:.0} a second; \
@@ -88,8 +90,10 @@ impl Report {
         let class = if self.violations.is_empty() { "good" } else { "bad" };
         let mut page = format!(
             "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
-             <title>{verdict}</title><style>{STYLE}</style><h1 class=\"{class}\">{verdict}</h1><p>{}</p><p><code>{}</code></p>",
+             <title>{verdict}</title><style>{STYLE}</style><h1 class=\"{class}\">{verdict}</h1><p>{}</p>\
+             <p>{}</p><p><code>{}</code></p>",
             self.figures(),
+            GrpcCounts::of(&self.record),
             self.command
         );
         for violation in &self.violations {

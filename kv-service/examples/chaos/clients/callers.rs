@@ -14,11 +14,11 @@ use crate::record::Record;
 
 /// The number of keys of each type. A key's first letter is its type: `r` for a register (overwritten by
 /// puts), `l` for a list (appended to), `c` for a counter, and `a` for an account (used in transfers).
-const KEYS_OF_A_TYPE: u64 = 5;
+pub(super) const KEYS_OF_A_TYPE: u64 = 5;
 /// The number of changes after which a list is deleted.
 const MAX_LIST_CHANGES: u64 = 40;
 /// The longest pause between two calls, in microseconds.
-const MAX_PAUSE: u64 = 10_000;
+pub(super) const MAX_PAUSE: u64 = 10_000;
 
 /// A client that makes random calls.
 pub(super) struct Caller {
@@ -130,6 +130,6 @@ impl Caller {
     }
 }
 
-fn range(start: &str, end: &str) -> RangeQuery {
+pub(super) fn range(start: &str, end: &str) -> RangeQuery {
     RangeQuery { start: start.into(), end: end.into(), ..RangeQuery::default() }
 }

@@ -19,9 +19,9 @@ use crate::record::{Call, Record};
 const TTL: Duration = Duration::from_secs(1);
 /// The time for which a contender waits for the lock.
 const WAIT: Duration = Duration::from_secs(20);
-const MAX_WRITES: u64 = 8;
+pub(super) const MAX_WRITES: u64 = 8;
 /// The longest pause between two writes of a holder, in milliseconds.
-const MAX_PAUSE: u64 = 100;
+pub(super) const MAX_PAUSE: u64 = 100;
 
 /// Takes the lock repeatedly until the run is stopped.
 pub(super) fn run(number: usize, mut rng: Rng, shared: &Arc<Shared>) -> Record {

@@ -9,7 +9,7 @@ use raft_core::rng::Rng;
 use tokio::time::sleep;
 
 use super::Recorder;
-use crate::record::{Lease, Record};
+use crate::record::{Lease, Protocol, Record};
 
 /// Each lease gets one of these values as its time to live (TTL), in milliseconds.
 const TTLS: [u64; 3] = [1000, 2000, 4000];
@@ -46,8 +46,17 @@ impl Owner {
         let ttl = Duration::from_millis(TTLS[self.rng.below(3) as usize]);
         let renewed = self.recorder.shared.now();
         let id = self.recorder.client.grant_lease(0, ttl).await.ok()?.value;
-        let owner = self.recorder.number;
-        let mut lease = Lease { owner, id, ttl, renewed, left: renewed, revoked: None, missing: None };
+        let mut lease = Lease {
+            owner: self.recorder.number,
+            protocol: Protocol::Native,
+            id,
+            ttl,
+            renewed,
+            renewals: 0,
+            left: renewed,
+            revoked: None,
+            missing: None,
+        };
         self.set_keys(id).await;
         for _ in 0..self.rng.below(MAX_RENEWALS) {
             // The pause is 20% to 60% of the TTL. After half of the TTL without a renewal, the leader writes
@@ -72,7 +81,7 @@ impl Owner {
         let began = self.recorder.shared.now();
         let client = self.recorder.client.clone().with_deadline(lease.ttl);
         match client.renew_lease(lease.id).await {
-            Ok(_ttl) => lease.renewed = began,
+            Ok(_ttl) => (lease.renewed, lease.renewals) = (began, lease.renewals + 1),
             Err(Error::Rejected(_)) => lease.missing = Some(self.recorder.shared.now()),
             // After any other error, the lease may still exist, so the next renewal may succeed.
             Err(_) => {}

@@ -9,22 +9,22 @@ use tokio::time::timeout;
 
 use super::{PATIENCE, Shared, compacted};
 use crate::cluster::NODES;
-use crate::record::{Received, Watched};
+use crate::record::{Protocol, Received, Watched};
 
 /// The prefix that each watcher watches, indexed by the node to which the watcher connects first.
 const PREFIXES: [&str; NODES] = ["", "l", "", "r", ""];
-/// The keys that the last write of the run sets. Each watcher watches at least one of these keys.
+/// The keys that the last write of the run sets. Each native watcher watches at least one of these keys.
 pub(super) const LAST_KEYS: [&[u8]; 2] = [b"l-last", b"r-last"];
 /// How long a watcher waits for a change before it checks whether the run has ended.
-const CHECK: Duration = Duration::from_millis(200);
+pub(super) const CHECK: Duration = Duration::from_millis(200);
 /// The time limit for a watcher to receive the last change of the run.
-const LIMIT: Duration = Duration::from_secs(30);
+pub(super) const LIMIT: Duration = Duration::from_secs(30);
 
 /// Receives all changes of a prefix, from the first revision to the last revision of the run.
 pub(super) async fn run(home: usize, shared: Arc<Shared>) -> Watched {
     let client = shared.client(home, PATIENCE);
     let prefix = PREFIXES[home];
-    let mut watched = Watched { home, prefix, received: Vec::new() };
+    let mut watched = Watched { protocol: Protocol::Native, home, prefix, received: Vec::new() };
     let mut watch = client.watch_prefix(prefix).since(2);
     let mut ends_at = None;
     loop {

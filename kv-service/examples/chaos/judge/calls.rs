@@ -18,12 +18,13 @@
 //! their answers.
 //!
 //! With the exceptions below, exactly one call has created each revision. If no acknowledged write has
-//! created a revision, a write with an unknown outcome must have created it. Every write uses a unique value,
-//! so at most one call matches the changes at that revision. The judge matches each write with an unknown
-//! outcome to at most one revision. It never matches a write that was reported as not applied.
+//! created a revision, a write with an unknown outcome must have created it. Every put uses a unique value,
+//! so only equal deletes can match the changes at the same revision. The judge matches each write with an
+//! unknown outcome to at most one revision. It never matches a write that was reported as not applied.
 //!
 //! Some revisions are not created by a recorded call: the end of a lease deletes keys, and each client that
-//! queues for the lock creates a key.
+//! queues for the lock creates a key. The gRPC calls for locks also write that key again, and delete it. The
+//! module `locks` checks that they never delete the key of a holder.
 //!
 //! Serializable reads may be stale. For them, rule 2 (real-time order) applies only among reads that the same
 //! node answered without a restart in between.
@@ -36,14 +37,14 @@ use kv_client::model::{Lease, Model, Versioned};
 
 use super::MAX_VIOLATIONS;
 use crate::clients::LOCK;
-use crate::record::{Call, Changes, History, Outcome, Pairs, Record, Source, describe, pairs, patch};
+use crate::record::{Call, Changes, Outcome, Pairs, Protocol, Record, Source, describe, pairs, patch};
 
 const EXISTING: Lease = Lease { ttl_ms: 0, granted: 0, deadline: 0 };
 
 /// Returns the violations. The check takes about 10 µs per recorded call.
-pub(super) fn judge(Record { calls, history, .. }: &Record) -> Vec<String> {
+pub(super) fn judge(record: &Record) -> Vec<String> {
     let mut sources: BTreeMap<Source, Vec<&Call>> = BTreeMap::new();
-    for call in calls {
+    for call in &record.calls {
         sources.entry(call.source).or_default().push(call);
     }
     let mut violations = Vec::new();
@@ -52,7 +53,7 @@ pub(super) fn judge(Record { calls, history, .. }: &Record) -> Vec<String> {
         violations.extend(calls.iter().filter_map(|call| returned.contradiction(call)));
     }
     let linearizable = sources.remove(&Source::Cluster).unwrap_or_default();
-    violations.extend(replay(calls, history, Returned::of(&linearizable)));
+    violations.extend(replay(record, Returned::of(&linearizable)));
     violations
 }
 
@@ -93,7 +94,7 @@ impl<'a> Returned<'a> {
 }
 
 /// Executes the calls in the order of their revisions.
-fn replay(calls: &[Call], history: &History, returned: Returned<'_>) -> Vec<String> {
+fn replay(Record { calls, leases, history, .. }: &Record, returned: Returned<'_>) -> Vec<String> {
     let (mut writers, mut readers) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
     for call in calls {
         let Some(revision) = call.revision() else { continue };
@@ -104,8 +105,11 @@ fn replay(calls: &[Call], history: &History, returned: Returned<'_>) -> Vec<Stri
         }
     }
     let is_unknown = |call: &&Call| matches!(call.outcome, Outcome::Unknown(_));
-    let unknown = calls.iter().filter(is_unknown).collect();
-    let mut replay = Replay { keys: Pairs::new(), calls, returned, unknown };
+    let mut unknown: Vec<_> = calls.iter().filter(is_unknown).collect();
+    unknown.sort_by_key(|call| call.began);
+    let grpc_leases =
+        leases.iter().filter(|lease| lease.protocol == Protocol::Grpc).map(|lease| lease.id).collect();
+    let mut replay = Replay { keys: Pairs::new(), calls, returned, unknown, grpc_leases };
     let mut violations = Vec::new();
     for (revision, changes) in (1..).zip(history) {
         if revision > 1 {
@@ -132,8 +136,10 @@ struct Replay<'a> {
     keys: Pairs,
     calls: &'a [Call],
     returned: Returned<'a>,
-    /// The writes with an unknown outcome that the judge has not yet matched to a revision.
+    /// The writes with an unknown outcome that the judge has not yet matched to a revision, in the order in
+    /// which they began. The search for a match starts with the latest one, which is the most likely.
     unknown: Vec<&'a Call>,
+    grpc_leases: BTreeSet<u64>,
 }
 
 impl Replay<'_> {
@@ -161,20 +167,34 @@ impl Replay<'_> {
     /// Finds the cause of a revision that no acknowledged write has created. Valid causes are the end of a
     /// lease, the key of a client that queues for the lock, and a write with an unknown outcome.
     fn explain(&mut self, revision: u64, before: &Pairs, changes: &Changes) -> Result<(), String> {
-        if leases_have_ended(before, changes) || is_candidate(changes) {
+        if leases_have_ended(before, changes)
+            || is_candidate(changes)
+            || self.is_grpc_candidate(revision, before, changes)
+        {
             return Ok(());
         }
-        let Self { keys, calls, returned, unknown } = self;
+        let Self { keys, calls, returned, unknown, .. } = self;
         let explains = |call: &Call| execute(revision - 1, before, call).1 == *keys;
         let had_begun =
             |call: &Call| returned.before(call.began).is_none_or(|(highest, _)| highest < revision);
-        if let Some(at) = unknown.iter().position(|call| had_begun(call) && explains(call)) {
-            unknown.swap_remove(at);
+        if let Some(at) = unknown.iter().rposition(|call| had_begun(call) && explains(call)) {
+            unknown.remove(at);
             return Ok(());
         }
         let (changes, culprit) = (describe(changes), calls.iter().find(|call| explains(call)));
         let culprit = culprit.map_or_else(String::new, |call| format!(". This call would make it:\n{call}"));
         Err(format!("revision {revision} has a change that must not exist ({changes}){culprit}"))
+    }
+
+    /// Whether the only change deletes the key with which a gRPC client queues for the lock, or writes that
+    /// key again. The key must keep its lease and its place in the queue.
+    fn is_grpc_candidate(&self, revision: u64, before: &Pairs, changes: &Changes) -> bool {
+        let Some((key, new)) = changes.first_key_value().filter(|_| changes.len() == 1) else { return false };
+        let Some((old, _)) = before.get(key) else { return false };
+        let rewritten = KeyMeta { mod_revision: revision, version: old.version + 1, ..*old };
+        self.grpc_leases.contains(&old.lease)
+            && key == format!("{LOCK}/{:x}", old.lease).as_bytes()
+            && new.as_ref().is_none_or(|(meta, _)| *meta == rewritten)
     }
 
     /// Verifies the answer to a call that has changed nothing.

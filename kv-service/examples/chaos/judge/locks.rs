@@ -4,11 +4,15 @@
 //! *candidate* is a client that has created a key to queue for the lock. At each revision, the candidate with
 //! the lowest create revision holds the lock. A *fenced* write is conditional on a candidate's key. If a
 //! fenced write succeeds, that candidate must have held the lock at the write's revision.
+//!
+//! The answers to the gRPC calls `Lock` and `Campaign` contain a revision, at which the caller must hold the
+//! lock. After that revision, only the caller's `Unlock` or the end of its lease may delete its key.
 
 use kv_client::command::{Keys, Transaction};
 
+use super::calls::Returned;
 use crate::clients::LOCK;
-use crate::record::{Call, History, Outcome, Record, text};
+use crate::record::{Call, History, Hold, Outcome, Record, Source, text};
 
 /// A candidate for the lock, with the revisions between which its key existed.
 struct Candidate<'a> {
@@ -21,7 +25,41 @@ struct Candidate<'a> {
 
 pub(super) fn judge(record: &Record) -> Vec<String> {
     let candidates = candidates(&record.history);
-    record.calls.iter().filter_map(|call| check(call, &candidates).err()).collect()
+    let calls: Vec<_> = record.calls.iter().filter(|call| call.source == Source::Cluster).collect();
+    let returned = Returned::of(&calls);
+    let holds = record.holds.iter().filter_map(|hold| {
+        let what = check_hold(hold, &candidates, &record.history, &returned).err()?;
+        let call = if hold.is_campaign { "Campaign" } else { "Lock" };
+        Some(format!("{what}\n{call} of gRPC client {}: {hold:?}", hold.holder))
+    });
+    holds.chain(record.calls.iter().filter_map(|call| check(call, &candidates).err())).collect()
+}
+
+fn check_hold(
+    hold: &Hold,
+    candidates: &[Candidate<'_>],
+    history: &History,
+    returned: &Returned<'_>,
+) -> Result<(), String> {
+    let Hold { won, .. } = *hold;
+    let known_at = |time| returned.before(time).map_or(0, |(revision, _)| revision);
+    if won < known_at(hold.began) {
+        return Err(format!("a client got the lock at revision {won}, which was old when its call began"));
+    }
+    let holder = candidates.iter().find(|candidate| candidate.token <= won && won < candidate.end);
+    let Some(&Candidate { end, .. }) = holder.filter(|holder| holder.key == hold.key) else {
+        let holder = holder.map_or_else(|| "no client".to_owned(), |holder| text(holder.key));
+        return Err(format!("a client got the lock at revision {won}, but the holder was {holder}"));
+    };
+    if hold.unlocked.is_some_and(|unlocked| unlocked < end) {
+        return Err("the key of a holder still existed after its Unlock".to_owned());
+    }
+    // The lease of a gRPC contender has a second key, so its end deletes more than one key.
+    let is_deleted_alone = history.get(end as usize - 1).is_some_and(|changes| changes.len() == 1);
+    if is_deleted_alone && hold.unlocking.is_none_or(|unlocking| end <= known_at(unlocking)) {
+        return Err(format!("revision {end} deletes the key of a holder that had not released the lock"));
+    }
+    Ok(())
 }
 
 /// Returns all candidates in the order of their fencing tokens.

@@ -1,6 +1,7 @@
 //! Tests that the judge accepts correct runs, and detects each kind of violation in a falsified record.
 
 mod calls;
+mod grpc;
 mod leases;
 mod locks;
 mod watches;
@@ -11,7 +12,7 @@ use kv_client::command::{Command, Operation, Outcome as Executed, Put, Transacti
 use kv_client::model::Model;
 
 use super::judge;
-use crate::record::{Call, Changes, Outcome, Record, Source, difference, pairs};
+use crate::record::{Call, Changes, Outcome, Protocol, Record, Source, difference, pairs};
 
 /// A synthetic recording of calls to a correct store. Each call takes one second, and begins one second after
 /// the end of the previous call.
@@ -53,6 +54,7 @@ impl Run {
         let began = Duration::from_secs(2 * self.record.calls.len() as u64);
         self.record.calls.push(Call {
             caller: 0,
+            protocol: Protocol::Native,
             command,
             source: Source::Cluster,
             min_revision: 0,

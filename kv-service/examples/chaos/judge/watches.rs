@@ -1,5 +1,6 @@
 //! Decides whether each watcher has received every change of its keys exactly once, in the correct
-//! order, and with the correct values.
+//! order, and with the correct values. A progress report must name an existing revision, must not go back,
+//! and must not skip a change.
 //!
 //! The judge compares each watcher with the history of the store. The module `calls` compares the answers to
 //! all other clients with the same history. If both checks pass, all clients have seen the same history.
@@ -14,8 +15,8 @@ use crate::record::{Changes, Received, Record, Watched, describe};
 pub(super) fn judge(record: &Record) -> Vec<String> {
     let violation = |watched: &Watched| {
         let (revision, what) = check(watched, record).err()?;
-        let Watched { home, prefix, .. } = watched;
-        let title = format!("the watch of {prefix:?} that began at {} {what}", name(*home));
+        let Watched { protocol, home, prefix, .. } = watched;
+        let title = format!("the {protocol} watch of {prefix:?} that began at {} {what}", name(*home));
         Some(format!("{title}\n{}", evidence(revision, record)))
     };
     record.watched.iter().filter_map(violation).collect()
@@ -33,6 +34,19 @@ fn check(watched: &Watched, record: &Record) -> Result<(), (u64, String)> {
     for (time, received) in &watched.received {
         let update = match received {
             Received::Update(update) => update,
+            Received::Progress { revision } => {
+                let missed = expected.peek().map(|(next, _)| *next).filter(|next| next <= revision);
+                let told = format!("was told of progress to revision {revision} {}", at(*time));
+                if let Some(missed) = missed {
+                    return Err((missed, format!("missed revision {missed}: it {told}")));
+                }
+                let newest = record.history.len() as u64;
+                if !(last..=newest).contains(revision) {
+                    return Err((*revision, format!("{told} (expected {last} to {newest})")));
+                }
+                last = *revision;
+                continue;
+            }
             Received::Compacted { first } => {
                 if *first > record.oldest + 1 {
                     return Err((
@@ -76,7 +90,7 @@ fn check(watched: &Watched, record: &Record) -> Result<(), (u64, String)> {
 fn evidence(revision: u64, record: &Record) -> String {
     let changes = usize::try_from(revision).ok().and_then(|at| record.history.get(at.checked_sub(1)?));
     let mut text = format!("history: {}", changes.map_or_else(|| "no such revision".to_owned(), describe));
-    for Watched { home, prefix, received } in &record.watched {
+    for Watched { protocol, home, prefix, received } in &record.watched {
         let updates = received.iter().filter_map(|(time, received)| match received {
             Received::Update(update) if update.revision == revision => Some((time, update)),
             _ => None,
@@ -84,7 +98,7 @@ fn evidence(revision: u64, record: &Record) -> String {
         let updates =
             updates.map(|(time, update)| format!("{} {}", describe(&changes_of(update)), at(*time)));
         let updates = updates.collect::<Vec<_>>().join("; ");
-        text += &format!("\nwatch of {prefix:?} from {}: {updates}", name(*home));
+        text += &format!("\n{protocol} watch of {prefix:?} from {}: {updates}", name(*home));
     }
     text
 }

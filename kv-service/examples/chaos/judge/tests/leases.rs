@@ -14,6 +14,8 @@ fn correct() -> Run {
     (3..43).for_each(|number: u64| run.put("r", &number.to_string()));
     run.record.leases.push(Lease {
         owner: 1,
+        protocol: Protocol::Native,
+        renewals: 1,
         id: ID,
         ttl: Duration::from_secs(2),
         renewed: Duration::from_secs(1),

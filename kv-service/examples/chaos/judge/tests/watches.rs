@@ -16,7 +16,7 @@ fn correct() -> Run {
         let history = (1..).zip(&run.record.history);
         let updates = history.filter_map(|(revision, changes)| update(revision, changes, prefix));
         let received = updates.map(|update| (Duration::from_secs(1), Received::Update(update))).collect();
-        run.record.watched.push(Watched { home, prefix, received });
+        run.record.watched.push(Watched { protocol: Protocol::Native, home, prefix, received });
     }
     run
 }
@@ -97,6 +97,30 @@ fn each_damage_of_a_watch_is_found() {
         ),
     ];
     check(correct, &cases);
+}
+
+/// Adds a progress report after the first update, which has revision 2.
+fn report(run: &mut Run, revision: u64) {
+    received(run).insert(1, (Duration::from_secs(1), Received::Progress { revision }));
+}
+
+#[test]
+fn each_false_progress_report_is_found() {
+    let reported = || {
+        let mut run = correct();
+        report(&mut run, 3);
+        run
+    };
+    let cases: [Case; 3] = [
+        ("a skipped change", |run| report(run, 4), "missed revision 4: it was told of progress"),
+        ("a step back", |run| report(run, 1), "progress to revision 1 at 1.0000 s (expected 2 to 5)"),
+        (
+            "a future revision",
+            |run| received(run).push((Duration::ZERO, Received::Progress { revision: 6 })),
+            "(expected 5 to 5)",
+        ),
+    ];
+    check(reported, &cases);
 }
 
 #[test]

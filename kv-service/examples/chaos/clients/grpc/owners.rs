@@ -1,0 +1,134 @@
+//! The gRPC clients that own leases. An owner renews a few leases on one stream for some time. Then the owner
+//! revokes each lease, or lets it expire.
+
+use std::time::Duration;
+
+use kv_client::command::{Operation, Put, Transaction};
+use kv_client::etcd::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+    LeaseRevokeResponse,
+};
+use tokio::time::{sleep, timeout};
+
+use super::Client;
+use super::endpoints::{Endpoints, Failure};
+use crate::clients::Shared;
+use crate::record::{Lease, Protocol, Record};
+
+/// A paused node can still perform an abandoned renewal, which extends the lease by this time. So this time
+/// is less than the judge's slack for late leases.
+const TTL: Duration = Duration::from_secs(2);
+/// The pause between two renewals, and the time limit for each answer.
+const RENEW_EVERY: Duration = Duration::from_millis(500);
+const MAX_LEASES: u64 = 3;
+/// The longest time for which an owner renews its leases, in milliseconds.
+const MAX_USE: u64 = 6000;
+/// The pause after a failed attempt to create a lease.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Creates and renews leases until the run is stopped.
+pub(super) async fn run(mut client: Client) -> Record {
+    let (mut all, mut streams) = (Vec::new(), Endpoints::new(&client.shared, client.rng.next_u64()));
+    while !client.shared.is_stopped() {
+        let mut leases = Vec::new();
+        for _ in 0..=client.rng.below(MAX_LEASES) {
+            leases.extend(client.grant(&mut all).await);
+        }
+        let time = Duration::from_millis(client.rng.below(MAX_USE));
+        _ = timeout(time, keep_alive(&mut streams, &mut leases, &client.shared)).await;
+        for lease in leases {
+            let revokes = client.rng.below(3) == 0;
+            all.push(client.leave(lease, revokes).await);
+        }
+    }
+    Record { calls: client.calls, leases: all, ..Record::default() }
+}
+
+impl Client {
+    /// Creates a lease with a key, whose deletion shows the judge when the lease has ended. If the lease may
+    /// lack this key, adds the lease to `abandoned` and returns `None`.
+    pub(super) async fn grant(&mut self, abandoned: &mut Vec<Lease>) -> Option<Lease> {
+        let (request, renewed) =
+            (LeaseGrantRequest { ttl: TTL.as_secs().cast_signed(), id: 0 }, self.shared.now());
+        let granted = self.endpoints.call("etcdserverpb.Lease/LeaseGrant", &request, TTL).await;
+        let Some(LeaseGrantResponse { id, .. }) = granted else {
+            sleep(PAUSE).await;
+            return None;
+        };
+        let lease = Lease {
+            owner: self.number,
+            protocol: Protocol::Grpc,
+            id: id.cast_unsigned(),
+            ttl: TTL,
+            renewed,
+            renewals: 0,
+            revoked: None,
+            missing: None,
+            left: renewed,
+        };
+        let (key, value) = (format!("o/{id:x}/0"), self.shared.next_id().to_string());
+        let put = Put {
+            key: key.as_bytes(),
+            value: Some(value.as_bytes()),
+            lease: Some(lease.id),
+            previous: false,
+        };
+        if self.transact(Transaction::of(Operation::Put(put))).await.is_some() {
+            return Some(lease);
+        }
+        abandoned.push(self.leave(lease, false).await);
+        None
+    }
+
+    /// Stops using a lease, and returns its record.
+    pub(super) async fn leave(&mut self, mut lease: Lease, revokes: bool) -> Lease {
+        if revokes {
+            lease.revoked = Some(self.shared.now());
+            let request = LeaseRevokeRequest { id: lease.id.cast_signed() };
+            // Errors are ignored, because a lease that is not revoked expires by itself.
+            let _: Option<LeaseRevokeResponse> =
+                self.endpoints.call("etcdserverpb.Lease/LeaseRevoke", &request, TTL).await;
+        }
+        Lease { left: self.shared.now(), ..lease }
+    }
+}
+
+/// Renews `leases` until all have ended. If a stream fails, continues at another node.
+pub(super) async fn keep_alive(endpoints: &mut Endpoints, leases: &mut [Lease], shared: &Shared) {
+    loop {
+        let Some(node) = endpoints.choose().await else { continue };
+        match renew_at(node, endpoints, leases, shared).await {
+            Ok(()) => return,
+            // The Go client opens a new stream after any error.
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn renew_at(
+    node: usize,
+    endpoints: &mut Endpoints,
+    leases: &mut [Lease],
+    shared: &Shared,
+) -> Result<(), Failure> {
+    let mut stream = endpoints.open(node, "etcdserverpb.Lease/LeaseKeepAlive", true);
+    loop {
+        let alive: Vec<_> = leases.iter_mut().filter(|lease| lease.missing.is_none()).collect();
+        if alive.is_empty() {
+            return Ok(());
+        }
+        let began = shared.now();
+        alive.iter().for_each(|lease| stream.send(&LeaseKeepAliveRequest { id: lease.id.cast_signed() }));
+        for lease in alive {
+            let answer: LeaseKeepAliveResponse = endpoints.next(node, &mut stream, RENEW_EVERY).await?;
+            match (answer.id.cast_unsigned() == lease.id, answer.ttl.cast_unsigned()) {
+                (true, 0) => lease.missing = Some(shared.now()),
+                (true, ttl) if ttl == TTL.as_secs() => {
+                    (lease.renewed, lease.renewals) = (began, lease.renewals + 1)
+                }
+                _ => shared.violation(format!("a renewal has a wrong answer: {answer:?}\n{lease}")),
+            }
+        }
+        sleep(RENEW_EVERY).await;
+    }
+}
