@@ -199,6 +199,11 @@ impl Node {
     /// Kills the node, and starts it with additional flags.
     pub(crate) fn restart_with(&mut self, flags: &[&str]) {
         self.kill();
+        self.start_with(flags);
+    }
+
+    /// Starts the node with additional flags.
+    pub(crate) fn start_with(&mut self, flags: &[&str]) {
         self.flags.extend(flags.iter().map(|&flag| flag.to_owned()));
         self.start();
     }
@@ -327,9 +332,11 @@ impl Node {
     }
 }
 
-/// Creates the command `kvd`, without the environment variables that would configure it.
+/// Creates the command `kvd`, without the environment variables that would configure it. The variable `KVD`
+/// selects another program, for example that of an earlier release.
 pub(crate) fn kvd() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvd"));
+    let mut command =
+        Command::new(std::env::var_os("KVD").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvd").into()));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("KV_")) {
         command.env_remove(name);
     }
@@ -368,7 +375,7 @@ pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> 
 
 /// Returns free ports on a loopback address that only this process uses. Other tests use other addresses, so
 /// their connections cannot take the ports of a node while it is stopped.
-fn free_addresses(count: usize) -> Vec<String> {
+pub(crate) fn free_addresses(count: usize) -> Vec<String> {
     static TAKEN: AtomicU8 = AtomicU8::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, high, low, TAKEN.fetch_add(1, Ordering::Relaxed));

@@ -131,3 +131,14 @@ fn a_misspelt_log_level_is_refused() {
         assert_eq!(code, Some(expected), "{text}");
     }
 }
+
+/// A limit by age would cancel idle watches and waiting locks when their clients reconnect.
+#[test]
+fn by_default_only_its_size_limits_the_history() {
+    let mut command = kvd();
+    command.arg("config");
+    let (code, text) = output(command);
+    assert_eq!(code, Some(0), "{text}");
+    assert_setting(&text, "history-age = \"unlimited\"", "default");
+    assert_setting(&text, "history-size = \"256MiB\"", "default");
+}

@@ -4,13 +4,17 @@
 mod access;
 mod client;
 mod cluster;
+mod compaction;
+mod forwarding;
 mod gateway;
 mod leases;
 mod limits;
 mod moving;
 mod queues;
+mod recovery;
 mod rude_clients;
 mod store;
+mod streams;
 mod watches;
 
 use client::{Failed, Grpc};
@@ -22,6 +26,13 @@ async fn start() -> (Cluster, Grpc) {
     let cluster = Cluster::start(3);
     let follower = cluster.follower().await;
     let grpc = Grpc::connect(&cluster.nodes[follower].client).await;
+    (cluster, grpc)
+}
+
+/// Starts a cluster of one node with additional flags. Returns it with a gRPC client.
+async fn start_alone(flags: &[&str]) -> (Cluster, Grpc) {
+    let cluster = Cluster::start_with(1, flags);
+    let grpc = Grpc::connect(&cluster.nodes[cluster.leader().await].client).await;
     (cluster, grpc)
 }
 

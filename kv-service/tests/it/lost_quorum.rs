@@ -11,7 +11,7 @@ use crate::load::Load;
 use crate::operator::Said;
 
 /// Runs `kvd recover` with an empty input, so that the command receives no confirmation.
-fn recover(node: &Node, flags: &[&str]) -> Said {
+pub(crate) fn recover(node: &Node, flags: &[&str]) -> Said {
     let began = Instant::now();
     let mut command = recovering(node, flags);
     Said::of(command.stdin(Stdio::null()).output().expect("kvd starts"), began.elapsed())

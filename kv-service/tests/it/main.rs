@@ -32,6 +32,7 @@ mod raw;
 mod reads;
 mod real_input;
 mod releases;
+mod replica;
 mod rolling;
 mod rude_callers;
 mod sessions;

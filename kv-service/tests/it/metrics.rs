@@ -20,7 +20,7 @@ async fn fetch(address: &str, path: &str) -> (String, String) {
 }
 
 /// Returns the value of each metric, keyed by its name with labels, such as `name{label="x"}`.
-async fn scrape(address: &str) -> HashMap<String, f64> {
+pub(crate) async fn scrape(address: &str) -> HashMap<String, f64> {
     let (head, body) = fetch(address, "/metrics").await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("openmetrics-text"), "{head}");
     assert!(body.ends_with("# EOF\n"));

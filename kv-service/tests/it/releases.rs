@@ -1,7 +1,8 @@
 //! Opens the data of earlier releases, and meets programs and data of other versions.
 //!
-//! The archives in `tests/fixtures` were written by the releases in their names. Their members have the fixed
-//! addresses `127.0.61.1` to `127.0.61.3`, so one test opens them, one after the other.
+//! The archives in `tests/fixtures` were written by the releases in their names, or have the format in their
+//! names. `make.sh` in that folder creates such archives. Their members have the fixed addresses `127.0.61.1` to
+//! `127.0.61.3`, so one test opens them, one after the other.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -11,11 +12,15 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use kv_client::FRAME_LIMITS;
-use kv_client::protocol::{HelloRefusal, PREAMBLE, ServerHello, Welcome, decode_head, encode_head};
+use kv_client::command::Secret;
+use kv_client::protocol::{
+    Credentials, HelloRefusal, PREAMBLE, ServerHello, Welcome, decode_head, encode_head,
+};
+use kv_client::{Client, FRAME_LIMITS, Options};
 use raft_net::frame::FrameDecoder;
 use raft_net::handshake::ProtocolRange;
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 use crate::cluster::{Cluster, PATIENCE, eventually, kvctl, kvd, touch};
 use crate::operator::Said;
@@ -117,7 +122,30 @@ impl Fixture {
         if let Some(revision) = self.text("old-revision") {
             let keys = self.kvctl(1, &format!("export --rev {}", revision.trim())).await;
             assert!(Some(keys) == self.text("expected-old.jsonl"), "{}: the history differs", self.name);
+            self.has_its_changes_from(revision.trim().parse().expect("a revision")).await;
         }
+    }
+
+    /// Checks that a watch gets the change of `revision`. A fixture with the file `compacted` has no earlier history.
+    async fn has_its_changes_from(&self, revision: u64) {
+        let login = |password: String| Credentials::Password {
+            user: "root".to_owned(),
+            password: Secret(password.trim().to_owned()),
+        };
+        let options = Options {
+            credentials: self.text("password").map(login),
+            deadline: PATIENCE,
+            connect_timeout: PATIENCE,
+            ..Options::default()
+        };
+        let client = Client::new([self.address(1, 7101)], options).expect("there is an endpoint");
+        let first = async |since| {
+            let mut watch = client.watch("history").since(since);
+            timeout(PATIENCE, watch.next()).await.expect("an answer in time").map(|update| update.revision)
+        };
+        assert_eq!(first(revision).await.expect("the history has the revision"), revision, "{}", self.name);
+        let earlier = first(revision - 1).await;
+        assert_eq!(earlier.is_err(), self.path("compacted").exists(), "{}: {earlier:?}", self.name);
     }
 }
 
@@ -135,7 +163,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
     let files =
         fs::read_dir(fixtures()).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
     let names: Vec<_> = files.filter(|name| name.ends_with(".tar.gz")).collect();
-    assert!(names.len() >= 5, "{names:?}");
+    assert!(names.len() >= 8, "{names:?}");
     for name in names {
         let mut fixture = Fixture::unpack(&name);
         if fixture.path("backup").exists() {
@@ -152,7 +180,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
 
         let is_format_0 = name.starts_with("cd7c1a0");
         assert_eq!(
-            (fixture.path("n1/format-0").exists(), fixture.path("n1/format-1").exists()),
+            (fixture.path("n1/format-0").exists(), fixture.path("n1/format-2").exists()),
             (is_format_0, true)
         );
         let stranger = raft_net::Local {
@@ -175,9 +203,8 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
 fn an_inspection_shows_data_of_format_0_and_changes_nothing() {
     let fixture = Fixture::unpack("cd7c1a0-snapshot.tar.gz");
     let before = folder::contents(&fixture.path("n1"));
-    let inspect = |arguments: &[&str]| {
-        run(kvd().arg("inspect").args(arguments).arg("--dir").arg(fixture.path("n1"))).succeeds().out
-    };
+    let inspect =
+        |arguments: &[&str]| run(kvd().arg("inspect").args(arguments).arg(fixture.path("n1"))).succeeds().out;
     let entries = inspect(&["log", "--entries"]);
     assert!(entries.contains("count/late") && !entries.contains("unknown"), "{entries}");
     assert!(inspect(&["snapshot", "--keys"]).contains("key/0001"));
@@ -194,8 +221,8 @@ async fn a_folder_of_a_newer_program_is_refused_and_stays_unchanged() {
     let before = folder::contents(&node.dir);
     let words = ["has format 99", "upgrade this program"];
     run(&mut node.command()).fails(1, &words);
-    for command in ["recover --yes", "inspect log", "inspect meta", "inspect snapshot"] {
-        run(kvd().args(command.split(' ')).arg("--dir").arg(&node.dir)).fails(1, &words);
+    for command in ["recover --yes --dir", "inspect log", "inspect meta", "inspect snapshot"] {
+        run(kvd().args(command.split(' ')).arg(&node.dir)).fails(1, &words);
     }
     assert!(folder::contents(&node.dir) == before);
 }

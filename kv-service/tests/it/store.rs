@@ -146,34 +146,33 @@ async fn a_range_of_several_pages_is_never_cut_or_reordered_silently() {
 }
 
 /// Starts one node with 20,000 keys. Returns it with its revision.
-async fn with_many_keys() -> (Cluster, u64) {
-    let (cluster, mut revision) = (Cluster::start(1), 0);
+async fn with_many_keys() -> Cluster {
+    let cluster = Cluster::start(1);
     let client = cluster.client();
     let keys: Vec<_> = (0..20_000).map(|number| number.to_string()).collect();
     for keys in keys.chunks(1000) {
         let then = keys.iter().map(|key| Operation::put(key.as_bytes(), b"value")).collect();
-        revision = client
-            .transaction(Transaction { then, ..Transaction::default() })
-            .await
-            .expect("the node runs")
-            .revision;
+        client.transaction(Transaction { then, ..Transaction::default() }).await.expect("the node runs");
     }
-    (cluster, revision)
+    cluster
 }
 
 #[tokio::test]
 async fn an_idle_cluster_frees_the_memory_of_compacted_revisions() {
-    let (cluster, revision) = with_many_keys().await;
+    let cluster = with_many_keys().await;
+    let history_bytes = async || cluster.nodes[0].serves().await.store.history_bytes;
+    // The changes of the compacted revision stay for watches, so that revision has only one short change.
+    let before = history_bytes().await;
+    let revision = cluster.client().put("last", "").await.unwrap().revision;
+    let last = history_bytes().await - before;
     cluster.client().compact(revision).await.unwrap();
-    eventually("an empty history", async || {
-        (cluster.nodes[0].status().await?.store.history_bytes == 0).then_some(())
-    })
-    .await;
+    eventually("a history with only the last change", async || (history_bytes().await == last).then_some(()))
+        .await;
 }
 
 #[tokio::test]
 async fn long_reads_wait_for_each_other_instead_of_starting_a_thread_each() {
-    let (cluster, _) = with_many_keys().await;
+    let cluster = with_many_keys().await;
     let threads = || std::fs::read_dir(format!("/proc/{}/task", cluster.nodes[0].pid())).unwrap().count();
     let (client, before) = (cluster.client(), threads());
     let order = Order { by: SortBy::ModRevision, descending: true };

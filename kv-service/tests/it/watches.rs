@@ -94,10 +94,10 @@ async fn a_watch_of_a_compacted_revision_fails_with_the_oldest_one() {
     let error = timeout(SOON, client.watch("k").since(3).next()).await.unwrap().unwrap_err();
     let Error::NotApplied(Cause::Refused(failure)) = &error else { panic!("{error}") };
     assert!(
-        matches!(failure.problem, Problem::Refused(Refusal::Compacted { wanted: 3, oldest: 5 })),
+        matches!(failure.problem, Problem::Refused(Refusal::Compacted { wanted: 3, oldest: 4 })),
         "{error}"
     );
-    assert_eq!(next(&mut client.watch("k").since(5)).await.revision, 5);
+    assert_eq!(next(&mut client.watch("k").since(4)).await.revision, 4);
 }
 
 #[tokio::test]

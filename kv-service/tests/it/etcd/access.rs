@@ -7,13 +7,16 @@ use kv_client::etcd::etcdserverpb::{
     AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthUserAddRequest,
     AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse,
     AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthenticateRequest, AuthenticateResponse,
-    PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseLeasesResponse, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, PutRequest, PutResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use serde_json::json;
 
 use super::client::{Failed, Grpc};
 use super::gateway::ask;
-use super::{failed, start};
+use super::leases::{TTL, keep_alive, lease, renew};
+use super::store::put_request;
+use super::{failed, start, start_alone};
 use crate::cluster::eventually;
 
 async fn add_user(grpc: &Grpc, name: &str, role: &str) {
@@ -106,4 +109,84 @@ async fn users_and_roles_work_as_in_etcd() {
     root.call::<_, AuthUserChangePasswordResponse>(path, request).await.unwrap();
     put(&root, "a1").await.unwrap();
     assert_eq!(watch.next().await.err(), Some(failed(14, "the user must log in again")));
+}
+
+/// Enables access control. Returns clients of `root`, and of a user who may use the keys in `app/`, and may only
+/// write the keys in `log/`.
+async fn restrict(grpc: &Grpc) -> (Grpc, Grpc) {
+    add_user(grpc, "root", "root").await;
+    let request = AuthRoleAddRequest { name: "app".to_owned() };
+    grpc.call::<_, AuthRoleAddResponse>("etcdserverpb.Auth/RoleAdd", request).await.expect("a new role");
+    for (kind, key, end) in
+        [(permission::Type::Readwrite, "app/", "app0"), (permission::Type::Write, "log/", "log0")]
+    {
+        let perm = Some(Permission { perm_type: kind.into(), key: key.into(), range_end: end.into() });
+        let (path, name) = ("etcdserverpb.Auth/RoleGrantPermission", "app".to_owned());
+        let request = AuthRoleGrantPermissionRequest { name, perm };
+        grpc.call::<_, AuthRoleGrantPermissionResponse>(path, request).await.expect("the role exists");
+    }
+    add_user(grpc, "ann", "app").await;
+    let path = "etcdserverpb.Auth/AuthEnable";
+    grpc.call::<_, AuthEnableResponse>(path, AuthEnableRequest {}).await.expect("root exists");
+    let log_in = async |name, password| log_in(grpc, name, password).await.expect("the right password");
+    (log_in("root", "root's").await, log_in("ann", "ann's").await)
+}
+
+async fn attach(grpc: &Grpc, key: &str, lease: i64) {
+    let request = PutRequest { lease, ..put_request(key, "1") };
+    grpc.call::<_, PutResponse>("etcdserverpb.KV/Put", request).await.expect("the user may write the key");
+}
+
+fn denied() -> Failed {
+    failed(7, "etcdserver: permission denied")
+}
+
+/// The checks share one cluster, because each new user and each login hashes a password, which takes long.
+#[tokio::test]
+async fn the_calls_for_leases_need_the_permissions_for_their_keys() {
+    let (_cluster, grpc) = start_alone(&["--request-timeout", "30s"]).await;
+    let (root, ann) = restrict(&grpc).await;
+    a_list_needs_the_permission_to_read_all_keys(&root, &ann).await;
+    a_renewal_needs_the_permission_to_write_every_key(&root, &ann).await;
+    the_time_to_live_without_keys_needs_no_permission_to_read(&ann).await;
+}
+
+async fn a_list_needs_the_permission_to_read_all_keys(root: &Grpc, ann: &Grpc) {
+    let count = async |user: &Grpc| {
+        let listed =
+            user.call::<_, LeaseLeasesResponse>("etcdserverpb.Lease/LeaseLeases", LeaseLeasesRequest {});
+        listed.await.map(|listed| listed.leases.len())
+    };
+    attach(ann, "app/own", lease(ann).await).await;
+    assert_eq!(count(ann).await, Ok(1));
+    attach(root, "secret", lease(root).await).await;
+    assert_eq!((count(ann).await, count(root).await), (Err(denied()), Ok(2)));
+}
+
+async fn a_renewal_needs_the_permission_to_write_every_key(root: &Grpc, ann: &Grpc) {
+    let (own, shared) = (lease(ann).await, lease(root).await);
+    for number in 0..150 {
+        attach(root, &format!("app/{number}"), shared).await;
+    }
+    let mut renewing = keep_alive(ann).await;
+    assert_eq!(renew(&mut renewing, shared).await, TTL);
+    attach(root, "secret", shared).await;
+
+    let mut new = keep_alive(ann).await;
+    new.send(&LeaseKeepAliveRequest { id: shared });
+    assert_eq!(new.next().await, Err(denied()));
+    // A stream that has renewed a lease continues, so that its other leases do not expire.
+    assert_eq!(renew(&mut renewing, shared).await, 0);
+    assert_eq!(renew(&mut renewing, own).await, TTL);
+}
+
+async fn the_time_to_live_without_keys_needs_no_permission_to_read(ann: &Grpc) {
+    let id = lease(ann).await;
+    attach(ann, "log/own", id).await;
+    let show = async |keys| -> Result<LeaseTimeToLiveResponse, Failed> {
+        ann.call("etcdserverpb.Lease/LeaseTimeToLive", LeaseTimeToLiveRequest { id, keys }).await
+    };
+    let shown = show(false).await.expect("the user needs no permission");
+    assert!(shown.granted_ttl == TTL && shown.ttl > 0 && shown.keys.is_empty(), "{shown:?}");
+    assert_eq!(show(true).await, Err(denied()));
 }

@@ -97,6 +97,17 @@ impl<Q: Message, A: Message + Default> Stream<Q, A> {
         self.0.send(request);
     }
 
+    /// Sends the requests in one piece, so that they arrive together even on a busy machine.
+    pub(super) fn send_all(&self, requests: impl IntoIterator<Item = Q>) {
+        let mut bytes = Vec::new();
+        for request in requests {
+            bytes.push(0);
+            bytes.extend(u32::try_from(request.encoded_len()).expect("a short request").to_be_bytes());
+            bytes.extend(request.encode_to_vec());
+        }
+        self.0.send_bytes(bytes.into());
+    }
+
     /// Waits for the next answer, or for the error with which the call ends.
     pub(super) async fn next(&mut self) -> Result<Option<A>, Failed> {
         timeout(PATIENCE, self.0.next()).await.expect("an answer in time").map_err(failed)

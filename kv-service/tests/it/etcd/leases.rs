@@ -6,8 +6,34 @@ use kv_client::etcd::etcdserverpb::{
     LeaseTimeToLiveResponse, PutRequest, PutResponse,
 };
 
+use super::client::Stream;
 use super::store::{put_request, range, range_request};
-use super::{eventually, failed, start};
+use super::{Grpc, eventually, failed, start};
+
+pub(super) type Renewing = Stream<LeaseKeepAliveRequest, LeaseKeepAliveResponse>;
+
+/// The time to live of the leases from [`lease`], in seconds. No test runs this long.
+pub(super) const TTL: i64 = 600;
+
+/// Creates a lease, and returns its id.
+pub(super) async fn lease(grpc: &Grpc) -> i64 {
+    let request = LeaseGrantRequest { id: 0, ttl: TTL };
+    let granted: LeaseGrantResponse =
+        grpc.call("etcdserverpb.Lease/LeaseGrant", request).await.expect("the node answers");
+    granted.id
+}
+
+pub(super) async fn keep_alive(grpc: &Grpc) -> Renewing {
+    grpc.stream("etcdserverpb.Lease/LeaseKeepAlive", &[]).await
+}
+
+/// Renews a lease, and returns its time to live.
+pub(super) async fn renew(stream: &mut Renewing, id: i64) -> i64 {
+    stream.send(&LeaseKeepAliveRequest { id });
+    let renewed = stream.expect().await;
+    assert_eq!(renewed.id, id);
+    renewed.ttl
+}
 
 #[tokio::test]
 async fn a_lease_lives_as_long_as_it_is_renewed() {

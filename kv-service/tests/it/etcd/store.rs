@@ -1,5 +1,6 @@
 //! Tests reads, writes and transactions of etcd clients.
 
+use kv_client::command::{Delete, KeyRange, Keys, Operation, Transaction};
 use kv_client::etcd::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kv_client::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv_client::etcd::etcdserverpb::request_op::Request;
@@ -9,6 +10,7 @@ use kv_client::etcd::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse,
 };
 use kv_client::etcd::mvccpb::KeyValue;
+use kv_client::{Error, Rejection};
 
 use super::{Failed, Grpc, failed, start};
 
@@ -21,6 +23,15 @@ pub(super) async fn put(grpc: &Grpc, key: &str, value: impl AsRef<[u8]>) -> i64 
     let put: PutResponse =
         grpc.call("etcdserverpb.KV/Put", put_request(key, value)).await.expect("the node answers");
     put.header.expect("the node answers").revision
+}
+
+/// Deletes the keys from `key` to `end` (exclusive). Returns the revision.
+pub(super) async fn delete(grpc: &Grpc, key: &str, end: &str) -> i64 {
+    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let request = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let deleted: DeleteRangeResponse =
+        grpc.call("etcdserverpb.KV/DeleteRange", request).await.expect("the node answers");
+    deleted.header.expect("the node answers").revision
 }
 
 /// Creates a request for the keys from `key` to `end` (exclusive).
@@ -219,4 +230,30 @@ async fn the_count_of_a_long_range_belongs_to_the_revision_of_its_keys() {
         () = writes => unreachable!("the reads end first"),
         () = reads => {}
     }
+}
+
+#[tokio::test]
+async fn a_write_with_long_results_returns_all_of_them_or_changes_nothing() {
+    let (cluster, grpc) = start().await;
+    let value = vec![b'v'; 1_000_000];
+    for key in ["a1", "a2", "a3", "a4", "b1", "b2", "b3", "b4"] {
+        put(&grpc, key, &value).await;
+    }
+    let are_whole = |pairs: &[KeyValue]| pairs.len() == 4 && pairs.iter().all(|pair| pair.value == value);
+    let request = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: true };
+    let deleted: DeleteRangeResponse = grpc.call("etcdserverpb.KV/DeleteRange", request).await.unwrap();
+    assert!(deleted.deleted == 4 && are_whole(&deleted.prev_kvs));
+
+    // A reply of the native protocol cannot hold these results.
+    let keys = Keys::Range(KeyRange { start: b"b", end: b"c" });
+    let native = Transaction::of(Operation::Delete(Delete { keys, previous: true }));
+    let refused = cluster.client().transaction(native).await.map(drop);
+    assert!(matches!(refused, Err(Error::Rejected(Rejection::CopiesTooMuch { .. }))), "{refused:?}");
+
+    let success =
+        [Request::RequestPut(put_request("c", "1")), Request::RequestRange(range_request("b", "c"))];
+    let request = TxnRequest { success: success.map(operation).into(), ..TxnRequest::default() };
+    let done = transaction(&grpc, request).await.unwrap();
+    let Some(Response::ResponseRange(read)) = &done.responses[1].response else { panic!("no range") };
+    assert!(!read.more && are_whole(&read.kvs));
 }

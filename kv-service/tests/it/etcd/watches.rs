@@ -11,25 +11,39 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::etcd::mvccpb::event::EventType;
 
 use super::client::Stream;
-use super::store::{put, put_request};
-use super::{Grpc, eventually, start};
+use super::store::{delete, put, put_request};
+use super::{Grpc, eventually, start, start_alone};
 
-type Watching = Stream<WatchRequest, WatchResponse>;
+pub(super) type Watching = Stream<WatchRequest, WatchResponse>;
 
-async fn open(grpc: &Grpc) -> Watching {
+pub(super) async fn open(grpc: &Grpc) -> Watching {
     grpc.stream("etcdserverpb.Watch/Watch", &[("hasleader", "true")]).await
 }
 
-fn send(stream: &Watching, request: RequestUnion) {
+pub(super) fn send(stream: &Watching, request: RequestUnion) {
     stream.send(&WatchRequest { request_union: Some(request) });
 }
 
-fn create(key: &str, end: &str) -> WatchCreateRequest {
+pub(super) fn create(key: &str, end: &str) -> WatchCreateRequest {
     let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
     WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() }
 }
 
-fn values(response: &WatchResponse) -> Vec<&str> {
+/// Creates a watch, and waits until the node has accepted it.
+pub(super) async fn add(stream: &mut Watching, request: WatchCreateRequest) {
+    send(stream, RequestUnion::CreateRequest(request));
+    let created = stream.expect().await;
+    assert!(created.created && !created.canceled, "{created:?}");
+}
+
+/// Opens a stream with one watch of `key`, which needs no leader.
+pub(super) async fn watch_from(grpc: &Grpc, key: &str, start_revision: i64) -> Watching {
+    let mut stream = grpc.stream("etcdserverpb.Watch/Watch", &[]).await;
+    add(&mut stream, WatchCreateRequest { start_revision, ..create(key, "") }).await;
+    stream
+}
+
+pub(super) fn values(response: &WatchResponse) -> Vec<&str> {
     let pairs = response.events.iter().map(|event| event.kv.as_ref().expect("each change has a text"));
     pairs.map(|pair| str::from_utf8(&pair.value).expect("each change has a text")).collect()
 }
@@ -132,10 +146,14 @@ async fn a_watch_can_start_at_any_revision() {
     send(&stream, at(first));
     assert!(stream.expect().await.created);
     let canceled = stream.expect().await;
-    assert!(canceled.canceled, "{canceled:?}");
+    assert!(canceled.canceled && canceled.compact_revision == first + 2, "{canceled:?}");
     send(&stream, at(canceled.compact_revision));
     assert!(stream.expect().await.created);
-    assert_eq!(values(&stream.expect().await), ["4"], "the watch continues at the revision in the response");
+    assert_eq!(
+        values(&stream.expect().await),
+        ["3", "4"],
+        "the watch continues at the revision in the response"
+    );
 }
 
 #[tokio::test]
@@ -200,4 +218,86 @@ async fn watches_of_one_stream_receive_a_revision_that_is_larger_than_the_limit_
         let next = stream.expect().await;
         counts[usize::try_from(next.watch_id).unwrap()] += next.events.len();
     }
+}
+
+#[tokio::test]
+async fn a_large_deletion_cancels_no_watch_even_if_the_memory_for_watches_is_in_use() {
+    const WATCHES: usize = 8;
+    const KEYS: usize = 4;
+    const BATCH: usize = 500;
+    let (_cluster, grpc) = start_alone(&[]).await;
+    for number in 0..KEYS {
+        put(&grpc, &format!("key{number}"), vec![b'v'; 500_000]).await;
+    }
+    let mut stream = open(&grpc).await;
+    for _ in 0..WATCHES {
+        add(&mut stream, create("key", "\0")).await;
+    }
+    // Watches of a long key use up that memory quickly.
+    let idle =
+        WatchRequest { request_union: Some(RequestUnion::CreateRequest(create(&"i".repeat(4000), ""))) };
+    let (mut filling, mut is_full) = (open(&grpc).await, false);
+    for _ in 0..40 {
+        filling.send_all(vec![idle.clone(); BATCH]);
+        for _ in 0..BATCH {
+            is_full |= filling.expect().await.canceled;
+        }
+        if is_full {
+            break;
+        }
+    }
+    assert!(is_full, "the node limits the memory for watches");
+    delete(&grpc, "key", "\0").await;
+    let mut counts = [0; WATCHES];
+    for _ in 0..WATCHES {
+        let next = stream.expect().await;
+        assert!(!next.canceled, "{}", next.cancel_reason);
+        counts[usize::try_from(next.watch_id).unwrap()] += next.events.len();
+    }
+    assert_eq!(counts, [KEYS; WATCHES]);
+}
+
+/// While etcd's Go client collects the fragments of one watch, it discards the responses of all other watches.
+#[tokio::test]
+async fn a_cancellation_between_fragments_lets_no_other_watch_interrupt_them() {
+    const KEYS: usize = 80;
+    let (_cluster, grpc) = start_alone(&[]).await;
+    for number in 0..KEYS {
+        put(&grpc, &format!("big/{number}"), vec![b'v'; 500_000]).await;
+    }
+    let mut stream = open(&grpc).await;
+    add(&mut stream, WatchCreateRequest { watch_id: 1, fragment: true, ..create("big/", "big0") }).await;
+    add(&mut stream, WatchCreateRequest { watch_id: 2, ..create("small", "") }).await;
+    delete(&grpc, "big/", "big0").await;
+    let mut last = stream.expect().await;
+    assert!(last.fragment);
+    put(&grpc, "small", "1").await;
+
+    let (mut deleted, mut small, mut has_asked, mut is_canceled) = (0, 0, false, false);
+    while small == 0 || !is_canceled {
+        // By now, the second watch waits for its turn. The buffers cannot hold the remaining fragments.
+        if deleted >= KEYS / 4 && !std::mem::replace(&mut has_asked, true) {
+            send(&stream, RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 1 }));
+        }
+        let next = stream.expect().await;
+        assert!(!last.fragment || next.watch_id == 1, "another watch answers after a fragment");
+        *(if next.watch_id == 1 { &mut deleted } else { &mut small }) += next.events.len();
+        is_canceled |= next.canceled && next.watch_id == 1;
+        last = next;
+    }
+}
+
+/// A client that resumes at a lagging member starts after the revision of that member. It would resume after the
+/// revision of a report, so an earlier revision would repeat changes.
+#[tokio::test]
+async fn a_node_reports_no_progress_before_the_start_of_a_watch() {
+    let (_cluster, grpc) = start_alone(&[]).await;
+    let seen = put(&grpc, "key", "old").await + 50;
+    let mut stream = watch_from(&grpc, "key", seen + 1).await;
+    send(&stream, RequestUnion::ProgressRequest(WatchProgressRequest {}));
+    while put(&grpc, "other", "1").await <= seen {}
+    let report = stream.expect().await;
+    assert!(report.watch_id == -1 && report.header.unwrap().revision >= seen, "{report:?} after {seen}");
+    put(&grpc, "key", "new").await;
+    assert_eq!(values(&stream.expect().await), ["new"]);
 }

@@ -1,0 +1,54 @@
+//! Tests that followers do not need the leader's client port.
+
+use std::net::TcpListener;
+
+use kv_client::protocol::{ProtocolRange, ServerHello};
+
+use super::gateway::ask;
+use super::leases::{TTL, keep_alive, lease, renew};
+use super::store::put;
+use super::{Cluster, Grpc, eventually};
+use crate::raw;
+
+async fn writes_and_renews(address: &str) {
+    let grpc = Grpc::connect(address).await;
+    put(&grpc, "key", "value").await;
+    let id = lease(&grpc).await;
+    assert_eq!(renew(&mut keep_alive(&grpc).await, id).await, TTL);
+}
+
+#[tokio::test]
+async fn followers_serve_their_clients_while_the_leader_accepts_no_more_clients() {
+    const MOST: usize = 8;
+    let cluster = Cluster::start_with(3, &["--max-clients", &MOST.to_string()]);
+    let leader = cluster.leader().await;
+    let connect = || {
+        let (client, hello) = raw::Client::introduce(&cluster.nodes[leader].client, ProtocolRange::OURS);
+        matches!(hello, ServerHello::Welcome(_)).then_some(client)
+    };
+    let mut idle = Vec::new();
+    while idle.len() < MOST {
+        idle.push(eventually("a free place", async || connect()).await);
+    }
+    assert!(connect().is_none(), "the leader is at its limit");
+    for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+        writes_and_renews(&cluster.nodes[follower].client).await;
+    }
+}
+
+#[tokio::test]
+async fn followers_serve_their_clients_although_the_advertised_client_addresses_do_not_answer() {
+    let mut cluster = Cluster::plan(3, &[]);
+    let silent = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    for (node, port) in cluster.nodes.iter_mut().zip(&silent) {
+        node.start_with(&["--advertise-client", &port.local_addr().unwrap().to_string()]);
+    }
+    for node in &cluster.nodes {
+        node.serves().await;
+        eventually("a ready node", async || {
+            (ask(&node.client, "/readyz", None).await.0 == 200).then_some(())
+        })
+        .await;
+        writes_and_renews(&node.client).await;
+    }
+}
