@@ -145,7 +145,7 @@ async fn a_range_of_several_pages_is_never_cut_or_reordered_silently() {
     assert!(scan.next().await.unwrap().is_none());
 }
 
-/// Starts one node with 20,000 keys. Returns it with its revision.
+/// Starts one node with 20,000 keys.
 async fn with_many_keys() -> Cluster {
     let cluster = Cluster::start(1);
     let client = cluster.client();
