@@ -19,7 +19,7 @@ use raft_core::types::{ClusterId, EntryId, NodeId};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use caller::{CallError, Calls};
-pub(crate) use server::{Handler, Responder, serve};
+pub(crate) use server::{Handler, Origin, Responder, serve};
 
 const PING: u64 = 0;
 

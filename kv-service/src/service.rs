@@ -17,6 +17,7 @@ mod forward;
 mod health;
 mod leases;
 mod login;
+mod long_writes;
 mod peers;
 mod reads;
 mod renewals;
@@ -57,6 +58,7 @@ pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
 use login::own_credentials;
 pub(crate) use login::{token, user_of};
+use long_writes::LongWrites;
 use reads::{Read, Subject};
 pub(crate) use renewals::{RENEWED_AT_ONCE, Renewed};
 pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
@@ -116,6 +118,7 @@ pub(crate) struct Service {
     pub(crate) downloads: Arc<Semaphore>,
     /// The memory for long JSON responses of watches that the node sends in one piece, in bytes.
     pub(crate) long_responses: Semaphore,
+    pub(crate) long_writes: LongWrites,
 }
 
 /// The parts of a node that a [`Service`] uses.
@@ -184,6 +187,7 @@ impl Service {
             copies: Arc::new(Semaphore::new(COPIES_AT_ONCE)),
             searches: Semaphore::new(SEARCHES_AT_ONCE),
             long_responses: Semaphore::new(LONG_RESPONSE_BYTES),
+            long_writes: LongWrites::new(),
             downloads: Arc::new(Semaphore::new(DOWNLOADS_AT_ONCE)),
         }
     }

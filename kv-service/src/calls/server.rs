@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
-use raft_core::node::Submitted;
+use raft_core::node::{Observation, Submitted};
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::PeerStream;
 use raft_net::connector::BoxStream;
@@ -18,16 +18,27 @@ use super::{AnswerStart, Message, PING, RequestStart, Verdict};
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
 const MOST_STREAMS: usize = 64;
 
+/// The node that sends a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    node: NodeId,
+    cluster: Option<ClusterId>,
+}
+
+impl Origin {
+    /// Whether the node is a member of the observed cluster. A removed member must get no answers to its writes,
+    /// because it would take them as contact with a leader.
+    pub(crate) fn is_member(self, seen: &Observation) -> bool {
+        let is_listed =
+            seen.configuration.as_ref().is_some_and(|members| members.member(self.node).is_some());
+        is_listed && self.cluster.is_some() && self.cluster == seen.cluster_id
+    }
+}
+
 /// Executes the requests of other nodes.
 pub(crate) trait Handler: Send + Sync + 'static {
-    /// Starts a request. `cluster` is the cluster to which the caller belongs. The stream waits for the returned
-    /// future before it takes the next request.
-    fn call(
-        self: &Arc<Self>,
-        cluster: Option<ClusterId>,
-        request: Message,
-        responder: Responder,
-    ) -> Submitted;
+    /// Starts a request. The stream waits for the returned future before it takes the next request.
+    fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted;
 }
 
 /// Answers one request.
@@ -66,14 +77,18 @@ pub(crate) async fn serve(mut streams: mpsc::Receiver<PeerStream>, handler: Arc<
         }
         let id = caller.id;
         let task = tasks.spawn(async move {
-            let Err(error) = serve_stream(stream, &handler).await;
+            let Err(error) = serve_stream(id, stream, &handler).await;
             tracing::debug!(%caller, %error, "the stream of a peer's calls ended");
         });
         callers.push_back((id, task));
     }
 }
 
-async fn serve_stream(stream: BoxStream, handler: &Arc<impl Handler>) -> io::Result<Infallible> {
+async fn serve_stream(
+    node: NodeId,
+    stream: BoxStream,
+    handler: &Arc<impl Handler>,
+) -> io::Result<Infallible> {
     let mut wire = Wire::new(stream, REQUEST_LIMITS, ANSWER_LIMITS);
     let (sender, mut answers) = mpsc::unbounded_channel();
     loop {
@@ -86,7 +101,7 @@ async fn serve_stream(stream: BoxStream, handler: &Arc<impl Handler>) -> io::Res
             let responder = Responder { id, answers: sender.clone() };
             match id {
                 PING => responder.send(Verdict::Retry, Message::default()),
-                _ => handler.call(cluster, request, responder).await,
+                _ => handler.call(Origin { node, cluster }, request, responder).await,
             }
         }
     }

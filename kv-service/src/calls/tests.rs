@@ -33,7 +33,7 @@ fn message(text: &'static str) -> Message {
 struct Echo(Mutex<Vec<Responder>>);
 
 impl Handler for Echo {
-    fn call(self: &Arc<Self>, _: Option<ClusterId>, request: Message, responder: Responder) -> Submitted {
+    fn call(self: &Arc<Self>, _: Origin, request: Message, responder: Responder) -> Submitted {
         match &request.head[..] {
             b"hold" => self.0.lock().unwrap().push(responder),
             _ => responder.send(Verdict::Done { committed: None }, request),

@@ -4,7 +4,9 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{Command, OperationResult, Outcome, Query, Transaction, TransactionResult, UserId};
+use kv_client::command::{
+    Command, Operation, OperationResult, Outcome, Query, Transaction, TransactionResult, UserId,
+};
 use kv_client::etcd::etcdserverpb::ResponseHeader;
 use kv_client::protocol::{Answer, Body, Consistency, Reason, Refusal};
 use tokio::time::{Instant, timeout_at};
@@ -52,7 +54,7 @@ impl Call {
     /// Like [`ask`](Self::ask), but with the permissions of `user`.
     pub(super) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
         loop {
-            let answered = self.send(user, body.clone(), Bytes::new())?.await;
+            let answered = self.send(user, body.clone(), Bytes::new(), false)?.await;
             if !self.must_wait(&answered) {
                 return self.served(answered);
             }
@@ -88,11 +90,21 @@ impl Call {
 
     /// Applies a command to the store. Returns the outcome of the command.
     pub(super) async fn apply(&mut self, command: &Command<'_>) -> Result<Served<Outcome>, Status> {
+        self.apply_with(command, false).await
+    }
+
+    async fn apply_with(
+        &mut self,
+        command: &Command<'_>,
+        wants_whole_results: bool,
+    ) -> Result<Served<Outcome>, Status> {
         let mut bytes = Vec::with_capacity(128);
         command.encode(&mut bytes).map_err(|error| errors::command(&error))?;
         let bytes = Bytes::from(bytes);
         let answered = loop {
-            let answered = self.send(self.api.user, Body::Write { tag: None }, bytes.clone())?.await;
+            let answered = self
+                .send(self.api.user, Body::Write { tag: None }, bytes.clone(), wants_whole_results)?
+                .await;
             if !self.must_wait(&answered) {
                 break answered;
             }
@@ -110,8 +122,19 @@ impl Call {
         &mut self,
         transaction: Transaction<'_>,
     ) -> Result<Served<TransactionResult>, Status> {
+        let may_have_pages = has_long_range(&transaction) && !transaction.is_read_only();
         let command = Command::Transaction(transaction);
-        let Served { answer, data, header } = self.apply(&command).await?;
+        let short = if may_have_pages { None } else { Some(self.apply(&command).await?) };
+        // A write whose results are too long has changed nothing, so it can run again with the higher limit.
+        let Served { answer, data, header } =
+            match short.filter(|short| !matches!(short.answer, Outcome::CopiesTooMuch { .. })) {
+                Some(served) => served,
+                None => {
+                    let permit = timeout_at(self.deadline, self.api.service.long_writes.permit()).await;
+                    let _permit = permit.map_err(|_elapsed| errors::too_many_requests())?;
+                    self.apply_with(&command, true).await?
+                }
+            };
         let Command::Transaction(transaction) = &command else { unreachable!("it was just created") };
         match answer {
             Outcome::Ran { succeeded, dropped: false } => {
@@ -128,9 +151,10 @@ impl Call {
         user: UserId,
         body: Body,
         command: Bytes,
+        wants_whole_results: bool,
     ) -> Result<impl Future<Output = Answered> + use<>, Status> {
         let share = mem::replace(&mut self.share, Share::none());
-        let caller = Caller { user, forwards: true, needs_revision_now: true, wants_whole_results: true };
+        let caller = Caller { user, forwards: true, needs_revision_now: true, wants_whole_results };
         let terms = Terms { began: Instant::now(), deadline: self.deadline, caller, share };
         let request = Request::new(body, command, terms).map_err(|error| errors::command(&error))?;
         Ok(self.api.service.call(request, &self.api.unsent))
@@ -187,6 +211,15 @@ impl Api {
         let member_id = self.service.local().node_id.get();
         ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: term }
     }
+}
+
+/// Whether the transaction reads a range that the store could divide into pages.
+fn has_long_range(transaction: &Transaction<'_>) -> bool {
+    transaction.then.iter().chain(&transaction.or_else).any(|operation| match operation {
+        Operation::Read(Query::Range(range)) => range.limit != 1,
+        Operation::Transaction(nested) => has_long_range(nested),
+        _ => false,
+    })
 }
 
 /// The error for a transaction whose results are too long for one answer.

@@ -60,7 +60,7 @@ impl Exchange {
             Ok(answer) => {
                 let mut bytes = Vec::new();
                 encoding.write(&answer, &mut bytes);
-                encoding.whole(api.unsent.count(bytes))
+                encoding.whole(api.unsent.count(api.service.long_writes.count(bytes)))
             }
             Err(status) => encoding.failed(&status),
         }

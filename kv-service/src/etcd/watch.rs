@@ -13,6 +13,7 @@ mod watcher;
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +35,9 @@ use super::{Api, errors};
 use crate::service::{Inbox, Share};
 use crate::store::Store;
 
-/// The pause before the node checks again whether it can send a requested progress report.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(10);
+/// The pause before the node checks again whether it can send a requested progress report. The pause grows with
+/// the age of the request, because a watch of a future revision can delay the report for any time.
+const PROGRESS_PAUSE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(1);
 
 /// The pause before the node repeats a failed read.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -72,8 +74,8 @@ struct Stream {
 struct Open {
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
-    /// If the client waits for a progress report: the revision of the node when the request arrived.
-    wants_progress: Option<u64>,
+    /// If the client waits for a progress report: the revision of the node when the request arrived, and that time.
+    wants_progress: Option<(u64, Instant)>,
 }
 
 /// Serves a stream of watches until the client closes the stream.
@@ -88,6 +90,10 @@ pub(super) async fn serve(
     let mut confirming: Option<Pin<Box<dyn Future<Output = Batch> + Send>>> = None;
     loop {
         stream.answer_progress_request();
+        let pause = stream
+            .open
+            .wants_progress
+            .map(|(_, since)| since.elapsed().clamp(*PROGRESS_PAUSE.start(), *PROGRESS_PAUSE.end()));
         if confirming.is_none() && !waiting.is_empty() {
             confirming = Some(Box::pin(confirm(
                 Arc::clone(&stream.api),
@@ -111,7 +117,7 @@ pub(super) async fn serve(
                 stream.report_idle_watches();
             }
             () = async { stream.inbox.filled().await; stream.answers.room().await } => stream.deliver().await?,
-            () = sleep(PROGRESS_PAUSE), if stream.open.wants_progress.is_some() => {}
+            () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
     }
 }
@@ -247,7 +253,7 @@ impl Stream {
     /// Sends the requested progress report if one revision is true for all watches. A stream without watches gets no
     /// report, as in etcd.
     fn answer_progress_request(&mut self) {
-        let Some(wanted) = self.open.wants_progress else { return };
+        let Some((wanted, _)) = self.open.wants_progress else { return };
         let watchers = || self.open.watchers.values();
         if let Some(revision) = watchers().map(Watcher::sent_through).min() {
             if revision < wanted || watchers().any(|watcher| !watcher.may_report(revision)) {
@@ -300,7 +306,7 @@ impl Open {
                 Some(WatchResponse { watch_id: watcher.id, canceled: true, ..response })
             }
             RequestUnion::ProgressRequest(_) => {
-                self.wants_progress.get_or_insert(revision);
+                self.wants_progress.get_or_insert((revision, Instant::now()));
                 None
             }
         }

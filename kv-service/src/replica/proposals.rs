@@ -15,11 +15,11 @@ use raft_core::driver::Applied;
 use raft_core::error::ProposeError;
 use raft_core::node::{NodeHandle, Submitted};
 use raft_core::state_machine::StateMachine;
-use raft_core::types::{ClusterId, EntryId};
+use raft_core::types::EntryId;
 use tokio::time::{Instant, timeout_at};
 
 use crate::calls::forward::{Forwarded, Forwarder, Repeat};
-use crate::calls::{Handler, Message, Responder, Verdict};
+use crate::calls::{Handler, Message, Origin, Responder, Verdict};
 
 /// The time limit of a forwarded command. It bounds the number of kept replies.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -117,13 +117,8 @@ pub(super) async fn propose<M: StateMachine>(
 }
 
 impl<M: StateMachine> Handler for NodeHandle<M> {
-    fn call(
-        self: &Arc<Self>,
-        cluster: Option<ClusterId>,
-        request: Message,
-        responder: Responder,
-    ) -> Submitted {
-        if cluster.is_none() || cluster != self.observe().borrow().cluster_id {
+    fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
+        if !origin.is_member(&self.observe().borrow()) {
             responder.send(Verdict::Retry, Message::default());
             return Submitted::done();
         }

@@ -13,13 +13,13 @@ use kv_client::protocol::{
 };
 use kv_client::{Client, Options};
 use raft_core::node::Submitted;
-use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
+use raft_core::types::{EntryId, LogIndex, Term};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
 use super::{Caller, Request, Service, Share, Terms, own_credentials};
-use crate::calls::{CallError, Handler, Message, Responder, Verdict};
+use crate::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
 
 /// The time limit for the status of another node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -95,14 +95,9 @@ pub(super) const fn is_temporary(refusal: &Refusal) -> bool {
 }
 
 impl Handler for Service {
-    fn call(
-        self: &Arc<Self>,
-        cluster: Option<ClusterId>,
-        request: Message,
-        responder: Responder,
-    ) -> Submitted {
+    fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
         let (service, began) = (Arc::clone(self), Instant::now());
-        let is_member = cluster.is_some() && cluster == self.cluster_id();
+        let is_member = origin.is_member(&self.observed.borrow());
         let reply =
             |deadline, has_entry| Reply::new(Arc::new(Peer { responder, deadline, has_entry }), CallId(0));
         match decode_head(&request.head) {

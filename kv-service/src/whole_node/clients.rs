@@ -25,6 +25,7 @@ use super::network::client_address;
 
 /// The codes of gRPC.
 const INVALID_ARGUMENT: u16 = 3;
+const NOT_FOUND: u16 = 5;
 const OUT_OF_RANGE: u16 = 11;
 const UNAVAILABLE: u16 = 14;
 
@@ -156,7 +157,7 @@ impl Client {
         path: &str,
         request: &Q,
     ) -> Result<A, Code> {
-        let (needs_leader, patience) = (self.dice.chance(300), self.dice.pick(&[300, 600, 3000]));
+        let (needs_leader, patience) = (self.dice.chance(300), self.dice.pick(&[150, 300, 300, 600, 2500]));
         let mut call = self.open::<Q, A>(node, path, needs_leader).await?;
         call.send(request);
         call.end();

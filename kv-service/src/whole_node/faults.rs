@@ -30,7 +30,7 @@ pub(super) enum Fault {
     SlowClient,
     /// The leader hands over.
     Transfer,
-    /// The node takes a snapshot.
+    /// All nodes take a snapshot.
     Snapshot,
 }
 
@@ -89,7 +89,12 @@ impl World {
             Fault::Transfer => {
                 return self.nodes[node].operate(async |node| _ = node.transfer_leadership(None).await);
             }
-            Fault::Snapshot => return self.nodes[node].operate(async |node| node.trigger_snapshot().await),
+            Fault::Snapshot => {
+                return self
+                    .nodes
+                    .iter()
+                    .for_each(|node| node.operate(async |node| node.trigger_snapshot().await));
+            }
             Fault::Isolate | Fault::CutOneWay | Fault::SlowClient => {}
         }
         let longest = if fault == Fault::Reset { 1 } else { self.dice.pick(&[300, 2000, 6000]) };

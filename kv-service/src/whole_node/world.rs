@@ -47,8 +47,8 @@ fn config(node: usize, count: usize, mut dice: Dice) -> Config {
     let mut config = Config::new(format!("n{node}"), "/simulated/node", client, peer, join.map(address));
     config.log.segment_bytes = 128 << 10;
     config.snapshots.alignment = 16;
-    config.snapshots.every_bytes = dice.pick(&[64 << 10, 1 << 20]);
-    config.raft.retained_entries = dice.pick(&[2, 16, 1000]);
+    config.snapshots.every_bytes = dice.pick(&[1 << 10, 32 << 10, 1 << 20]);
+    config.raft.retained_entries = dice.pick(&[0, 4, 1000]);
     config.limits.history_bytes = dice.pick(&[4 << 10, 256 << 20, 256 << 20]);
     config.limits.history_age = dice.pick(&[Duration::from_secs(2), Duration::MAX, Duration::MAX]);
     config

@@ -119,27 +119,38 @@ impl Candidate {
                     let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
                     return next_changes(&self.api, &mut query).await.map(|_deletion| None);
                 }
-                // Another call has written or deleted the key, or the lease has ended.
-                _ => {}
+                // Another call has written the key.
+                (None, Some(own)) if own.create_revision == created => {}
+                _ => return Err(self.lost()),
             }
         }
-        if let Some(replaced) = claim {
+        let reclaims = claim.as_mut().map(|replaced| {
             replaced.may_delete = false;
-        }
+            replaced.created
+        });
         // The write has its own task, so that its key is deleted even if the client cancels the call meanwhile.
         let (new, won) =
-            tokio::spawn(self.clone().write()).await.map_err(|_stopping| errors::stopped())??;
+            tokio::spawn(self.clone().write(reclaims)).await.map_err(|_stopping| errors::stopped())??;
         let created = claim.insert(new).created;
         Ok(won.map(|header| (header, created)))
     }
 
     /// Writes the key, which keeps its place if it exists. Also returns a header if the key is the oldest one.
-    async fn write(self) -> Result<(Claim, Option<ResponseHeader>), Status> {
-        let put = Put { key: &self.key, value: Some(&self.value), lease: Some(self.lease), previous: true };
+    ///
+    /// `reclaims` is the creation of a key that this call has written before. The call may be an abandoned one, so
+    /// it must neither create the key again after a release, nor replace a proclaimed value.
+    async fn write(self, reclaims: Option<u64>) -> Result<(Claim, Option<ResponseHeader>), Status> {
+        let value = reclaims.is_none().then_some(&self.value[..]);
+        let put = Put { key: &self.key, value, lease: Some(self.lease), previous: true };
         let first = Query::Range(RangeQuery { keys_only: true, ..oldest(&self.name) });
-        let served = Call::within(&self.api)
-            .run(Transaction::of(Operation::Put(put)).then(Operation::Read(first)))
-            .await?;
+        let mut write = Transaction::of(Operation::Put(put)).then(Operation::Read(first));
+        write
+            .compare
+            .extend(reclaims.map(|created| Comparison::equal(&self.key, Target::CreateRevision(created))));
+        let served = Call::within(&self.api).run(write).await?;
+        if !served.answer.succeeded {
+            return Err(self.lost());
+        }
         let [OperationResult::Put { previous }, OperationResult::Page(first)] = &served.answer.results[..]
         else {
             return Err(unexpected());
@@ -150,6 +161,11 @@ impl Candidate {
         // If the key existed and is the oldest one, another call may have won it.
         let may_delete = previous.is_none() || !is_first;
         Ok((Claim { candidate: self, created, written, may_delete }, is_first.then_some(served.header)))
+    }
+
+    /// The error for a candidate whose key is gone.
+    fn lost(&self) -> Status {
+        errors::outcome(Outcome::LeaseUnknown { lease: self.lease })
     }
 
     /// Deletes the key if its last write is the one at the revision `written`.

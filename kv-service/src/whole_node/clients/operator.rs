@@ -5,7 +5,7 @@ use kv_client::etcd::etcdserverpb::*;
 use prost::Message;
 
 use super::keys::{range, transaction};
-use super::{Client, INVALID_ARGUMENT, UNAVAILABLE};
+use super::{Client, INVALID_ARGUMENT, NOT_FOUND, UNAVAILABLE};
 use crate::whole_node::ledger::require;
 
 impl Client {
@@ -22,11 +22,9 @@ impl Client {
         self.ledger.borrow_mut().removed = Some(node);
         let request = MemberRemoveRequest { id: node as u64 + 1 };
         while self.has_time() {
-            if self
-                .call::<_, MemberRemoveResponse>("etcdserverpb.Cluster/MemberRemove", &request)
-                .await
-                .is_ok()
-            {
+            let result =
+                self.call::<_, MemberRemoveResponse>("etcdserverpb.Cluster/MemberRemove", &request).await;
+            if matches!(result, Ok(_) | Err(NOT_FOUND)) {
                 return self.ledger.borrow_mut().count("removed members");
             }
             self.pause(500).await;
