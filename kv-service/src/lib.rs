@@ -49,7 +49,8 @@ mod simulated;
 mod standing;
 pub mod store;
 mod upgrade;
-#[cfg(all(test, tokio_unstable))]
+#[cfg(test)]
+#[cfg(tokio_unstable)]
 mod whole_node;
 
 /// The newest cluster version that this program supports. The cluster version determines which
