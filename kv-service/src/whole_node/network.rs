@@ -91,7 +91,8 @@ impl Network {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A hash of the time, the connection and the length of each write.
+    /// A hash of the time and the connection of each write. It omits the lengths, because the status of a node
+    /// contains figures of the real process, such as its memory.
     pub(super) fn trace(&self) -> u64 {
         self.state().trace.value()
     }
@@ -203,7 +204,7 @@ struct End {
 
 impl End {
     fn send(&self, state: &mut State, bytes: &[u8]) {
-        state.trace.add_all([state.now.as_millis() as u64, self.id, bytes.len() as u64]);
+        state.trace.add_all([state.now.as_millis() as u64, self.id]);
         let due = state.now + state.dice.between(Duration::ZERO, state.latency);
         if let Some(pipes) = state.connections.get_mut(&self.id) {
             pipes[self.side].unread += bytes.len();
