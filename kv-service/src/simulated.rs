@@ -15,7 +15,7 @@ mod server;
 mod witness;
 
 use std::io;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -126,6 +126,25 @@ pub(crate) fn seeds(default_count: u64) -> Range<u64> {
     number(first)..number(end)
 }
 
+/// Calls `run` for each seed, with one thread for each core. Starts no further seed after a `Break`.
+pub(crate) fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> ControlFlow<()> + Sync) {
+    let next = AtomicU64::new(seeds.start);
+    let work = || {
+        while let seed = next.fetch_add(1, Ordering::Relaxed)
+            && seed < seeds.end
+        {
+            if run(seed).is_break() {
+                next.store(seeds.end, Ordering::Relaxed);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
+    });
+}
+
 /// Simulates one cluster. Returns how many writes the store refused because the writer had lost the lock.
 fn run(seed: u64) -> u64 {
     let plan = Plan::draw(seed);
@@ -139,18 +158,10 @@ fn run(seed: u64) -> u64 {
 #[test]
 fn transactions_watches_leases_and_locks_are_exact_in_simulated_clusters_under_all_faults() {
     let seeds = seeds(500);
-    let (next, refused) = (AtomicU64::new(seeds.start), AtomicU64::new(0));
-    let work = || {
-        while let seed = next.fetch_add(1, Ordering::Relaxed)
-            && seed < seeds.end
-        {
-            refused.fetch_add(run(seed), Ordering::Relaxed);
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(work);
-        }
+    let refused = AtomicU64::new(0);
+    on_all_cores(seeds.clone(), |seed| {
+        refused.fetch_add(run(seed), Ordering::Relaxed);
+        ControlFlow::Continue(())
     });
     let (clusters, refused) = (seeds.end - seeds.start, refused.into_inner());
     println!("{clusters} clusters, {refused} refused writes of former lock holders");

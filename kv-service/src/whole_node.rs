@@ -19,18 +19,15 @@ mod world;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::num::NonZero;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::panic;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
-use std::thread;
 
 use ledger::{Summary, Violation};
 use scenario::{SCENARIOS, Scenario};
 use world::World;
 
-use crate::simulated::seeds;
+use crate::simulated::{on_all_cores, seeds};
 
 /// The number of seeds in an ordinary test run.
 const SLICE: u64 = 10 * SCENARIOS.len() as u64;
@@ -55,20 +52,12 @@ fn run(seed: u64) -> Result<Summary, Violation> {
 
 /// Runs seeds on all cores until one fails. Returns the results by their seed.
 fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Result<Summary, Violation>> {
-    let (next, results) = (AtomicU64::new(seeds.start), Mutex::new(BTreeMap::new()));
-    let work = || {
-        while let seed = next.fetch_add(1, Ordering::Relaxed)
-            && seed < seeds.end
-        {
-            let result = run(seed);
-            if result.is_err() {
-                next.store(seeds.end, Ordering::Relaxed);
-            }
-            results.lock().unwrap().insert(seed, result);
-        }
-    };
-    thread::scope(|scope| {
-        (0..thread::available_parallelism().map_or(1, NonZero::get)).for_each(|_| drop(scope.spawn(work)))
+    let results = Mutex::new(BTreeMap::new());
+    on_all_cores(seeds, |seed| {
+        let result = run(seed);
+        let flow = if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+        results.lock().unwrap().insert(seed, result);
+        flow
     });
     results.into_inner().unwrap()
 }

@@ -46,7 +46,7 @@ struct Target {
 
 impl Package {
     /// The name of the crate's library in Rust paths. `None` if the crate has no library.
-    pub(crate) fn library(&self) -> Option<&str> {
+    pub(crate) fn lib_name(&self) -> Option<&str> {
         let library = self.targets.iter().find(|target| target.kind.iter().any(|kind| kind == "lib"));
         library.map(|target| target.name.as_str())
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::command::{KeyRange, Keys, UserId};
+use kv_client::command::UserId;
 use kv_client::protocol::{Answer, Reason, Refusal, WatchQuery};
 use raft_core::error::ReadError;
 use raft_core::node::Consistency;
@@ -184,8 +184,7 @@ impl Service {
         inbox: &Arc<Inbox>,
         reply: &Reply,
     ) -> Result<Look, Refusal> {
-        let keys = Keys::Range(KeyRange { start: &query.start, end: &query.end });
-        store.access().rights(user).and_then(|rights| rights.read(keys)).map_err(Refusal::Access)?;
+        store.may_watch(user, query).map_err(Refusal::Access)?;
         let newest = store.stats().revision;
         if query.revision == 0 {
             return Ok(Look::Nothing(Position { revision: newest + 1, after: Vec::new() }, None));

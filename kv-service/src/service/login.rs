@@ -23,8 +23,7 @@ use super::{Caller, Service};
 use crate::store::{Access, SharedAccess};
 
 /// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
-/// Unit tests use few rounds, because the simulation hashes many passwords.
-const ITERATIONS: u32 = if cfg!(test) { 100 } else { 600_000 };
+const ITERATIONS: u32 = 600_000;
 
 /// A hash that belongs to no password.
 const NO_PASSWORD: PasswordHash = PasswordHash { iterations: ITERATIONS, salt: [0; 16], hash: [0; 32] };

@@ -96,7 +96,7 @@ impl Inbox {
         self.labels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn push(&self, label: i64) {
+    fn push(&self, label: i64) {
         self.labels().push_back(label);
         self.filled.notify_one();
     }

@@ -4,7 +4,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kv_client::command::{AccessError, KeyRange, Keys, UserId};
+use kv_client::command::{AccessError, UserId};
 use kv_client::etcd::etcdserverpb::WatchCreateRequest;
 use kv_client::etcd::etcdserverpb::watch_create_request::FilterType;
 use kv_client::protocol::WatchQuery;
@@ -71,7 +71,8 @@ impl Watcher {
         };
         let query = WatchQuery { revision: start, ..query(request) };
         query.check().map_err(|error| errors::command(&error).text.into_owned())?;
-        may_read(store, api.user, &query)
+        store
+            .may_watch(api.user, &query)
             .map_err(|error| if error == AccessError::LoggedOut { LOGGED_OUT } else { DENIED })?;
         if !query.end.is_empty() && query.end <= query.start {
             return Err("mvcc: watcher range is empty".to_owned());
@@ -116,7 +117,7 @@ impl Watcher {
     }
 
     fn advance(&mut self, store: &Store, user: UserId, unsent: &Unsent) -> Found {
-        if let Err(error) = may_read(store, user, &self.query) {
+        if let Err(error) = store.may_watch(user, &self.query) {
             return Found::Denied(error);
         }
         if !unsent.has_room() {
@@ -156,10 +157,6 @@ impl Watcher {
             .then(|| self.sent_through())
             .filter(|revision| self.may_report(*revision))
     }
-}
-
-fn may_read(store: &Store, user: UserId, query: &WatchQuery) -> Result<(), AccessError> {
-    store.access().rights(user)?.read(Keys::Range(KeyRange { start: &query.start, end: &query.end }))
 }
 
 fn query(request: &WatchCreateRequest) -> WatchQuery {

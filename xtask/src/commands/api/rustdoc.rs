@@ -26,7 +26,7 @@ pub(super) fn read(metadata: &Metadata) -> Result<Vec<Library<'_>>> {
     command::run(doc.env("RUSTDOCFLAGS", flags))?;
     let mut libraries = Vec::new();
     for package in &metadata.packages {
-        let Some(name) = package.library() else { continue };
+        let Some(name) = package.lib_name() else { continue };
         let path = metadata.target_directory.join(format!("doc/{name}.json"));
         let docs = fs::read(&path).map_err(anyhow::Error::from).and_then(|json| parse(&json));
         let docs = docs.with_context(|| format!("cannot read {}", path.display()))?;
