@@ -76,7 +76,7 @@ spec:
                   app: kvd
       containers:
         - name: kvd
-          # Build the image with docs/deploy/Dockerfile, and push it to your registry.
+          # Build the image with kv-service/deploy/Dockerfile, and push it to your registry.
           image: kvd:0.1.0
           env:
             - name: KV_NAME

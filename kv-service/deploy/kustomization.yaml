@@ -1,6 +1,6 @@
 # Adds TLS to kubernetes.yaml. docs/operations.md shows how to create the certificates.
 #
-#   kubectl apply -k docs/deploy
+#   kubectl apply -k kv-service/deploy
 #
 # Also use this command for later changes, because kubectl apply -f kubernetes.yaml removes TLS.
 resources: [kubernetes.yaml]

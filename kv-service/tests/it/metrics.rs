@@ -91,8 +91,8 @@ async fn the_page_shows_all_nodes_and_which_of_them_do_not_answer() {
     }
 }
 
-const DASHBOARD: &str = include_str!("../../../docs/deploy/grafana.json");
-const ALERTS: &str = include_str!("../../../docs/deploy/alerts.yaml");
+const DASHBOARD: &str = include_str!("../../deploy/grafana.json");
+const ALERTS: &str = include_str!("../../deploy/alerts.yaml");
 const OPERATIONS: &str = include_str!("../../../docs/operations.md");
 
 #[tokio::test]

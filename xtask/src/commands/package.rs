@@ -13,17 +13,17 @@ use crate::workspace;
 
 /// Files of the repository and their places in the package.
 const FILES: [(&str, &str); 11] = [
-    ("docs/deploy/kvd.service", "usr/lib/systemd/system/kvd.service"),
-    ("docs/deploy/sysusers.conf", "usr/lib/sysusers.d/kvd.conf"),
-    ("docs/deploy/kvd.toml", "etc/kvd/kvd.toml"),
-    ("docs/deploy/alerts.yaml", "usr/share/doc/kvd/alerts.yaml"),
-    ("docs/deploy/grafana.json", "usr/share/doc/kvd/grafana.json"),
+    ("kv-service/deploy/kvd.service", "usr/lib/systemd/system/kvd.service"),
+    ("kv-service/deploy/sysusers.conf", "usr/lib/sysusers.d/kvd.conf"),
+    ("kv-service/deploy/kvd.toml", "etc/kvd/kvd.toml"),
+    ("kv-service/deploy/alerts.yaml", "usr/share/doc/kvd/alerts.yaml"),
+    ("kv-service/deploy/grafana.json", "usr/share/doc/kvd/grafana.json"),
     ("docs/operations.md", "usr/share/doc/kvd/operations.md"),
     ("LICENSE-MIT", "usr/share/doc/kvd/copyright"),
     ("LICENSE-APACHE", "usr/share/doc/kvd/LICENSE-APACHE"),
-    ("docs/deploy/debian/postinst", "DEBIAN/postinst"),
-    ("docs/deploy/debian/prerm", "DEBIAN/prerm"),
-    ("docs/deploy/debian/postrm", "DEBIAN/postrm"),
+    ("kv-service/deploy/debian/postinst", "DEBIAN/postinst"),
+    ("kv-service/deploy/debian/prerm", "DEBIAN/prerm"),
+    ("kv-service/deploy/debian/postrm", "DEBIAN/postrm"),
 ];
 
 pub(crate) fn run() -> Result<ExitCode> {
