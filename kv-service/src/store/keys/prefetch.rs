@@ -4,6 +4,9 @@
 //! one. Even a small store has misses, because its versions are scattered in memory.
 //! The misses of different keys are independent. So this module performs each step of the lookup
 //! for many keys in one short loop, which lets the processor overlap their misses.
+//!
+//! The module uses ordinary loads, not prefetch instructions. The processor also stalls at those
+//! instructions, and puts are not clearly faster with them.
 
 use std::hint::black_box;
 
