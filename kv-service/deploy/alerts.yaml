@@ -1,5 +1,5 @@
 # Alerts for Prometheus. The rules expect that the scrape job of the nodes is called kvd.
-# docs/operations.md lists the alerts, and shows how Prometheus finds the nodes.
+# docs/monitoring.md lists the alerts, and shows how Prometheus finds the nodes.
 groups:
   - name: kvd
     rules:

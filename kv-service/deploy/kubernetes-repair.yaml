@@ -1,4 +1,4 @@
-# A pod with the volume of a stopped node. docs/operations.md uses it to restore a backup, and to recover
+# A pod with the volume of a stopped node. docs/kubernetes.md uses it to restore a backup, and to recover
 # a node after the loss of a majority.
 apiVersion: v1
 kind: Pod

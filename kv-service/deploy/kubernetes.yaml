@@ -1,5 +1,5 @@
 # A cluster of three nodes. Each pod gets its name and its addresses from the name that Kubernetes
-# gives it, so the cluster needs no operator. docs/operations.md describes how to change its size.
+# gives it, so the cluster needs no operator. docs/kubernetes.md describes how to change its size.
 #
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec kvd-0 -- kvctl status
@@ -114,7 +114,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 3
           # /readyz needs a leader and a majority. An update waits until each restarted node is ready,
-          # but does not check the other nodes before it stops the first one. docs/operations.md shows how
+          # but does not check the other nodes before it stops the first one. docs/kubernetes.md shows how
           # to check them.
           readinessProbe:
             httpGet:
@@ -122,7 +122,7 @@ spec:
               port: client
             periodSeconds: 5
             timeoutSeconds: 5
-          # docs/operations.md explains these sizes. A limit for the processor would delay heartbeats.
+          # docs/sizing.md explains these sizes. A limit for the processor would delay heartbeats.
           resources:
             requests:
               cpu: 500m

@@ -1,4 +1,4 @@
-# Adds TLS to kubernetes.yaml. docs/operations.md shows how to create the certificates.
+# Adds TLS to kubernetes.yaml. docs/kubernetes.md shows how to create the certificates.
 #
 #   kubectl apply -k kv-service/deploy
 #

@@ -93,7 +93,7 @@ async fn the_page_shows_all_nodes_and_which_of_them_do_not_answer() {
 
 const DASHBOARD: &str = include_str!("../../deploy/grafana.json");
 const ALERTS: &str = include_str!("../../deploy/alerts.yaml");
-const OPERATIONS: &str = include_str!("../../../docs/operations.md");
+const MONITORING: &str = include_str!("../../../docs/monitoring.md");
 
 #[tokio::test]
 async fn the_dashboard_and_the_alerts_use_existing_metrics() {
@@ -116,6 +116,6 @@ async fn the_dashboard_and_the_alerts_use_existing_metrics() {
 #[test]
 fn the_manual_lists_each_alert() {
     let alerts: Vec<_> = ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
-    let missing: Vec<_> = alerts.iter().filter(|alert| !OPERATIONS.contains(**alert)).collect();
-    assert!(!alerts.is_empty() && missing.is_empty(), "missing in docs/operations.md: {missing:?}");
+    let missing: Vec<_> = alerts.iter().filter(|alert| !MONITORING.contains(**alert)).collect();
+    assert!(!alerts.is_empty() && missing.is_empty(), "missing in docs/monitoring.md: {missing:?}");
 }
