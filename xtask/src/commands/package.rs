@@ -12,13 +12,31 @@ use crate::command;
 use crate::workspace;
 
 /// Files of the repository and their places in the package.
-const FILES: [(&str, &str); 11] = [
+const FILES: [(&str, &str); 29] = [
     ("kv-service/deploy/kvd.service", "usr/lib/systemd/system/kvd.service"),
     ("kv-service/deploy/sysusers.conf", "usr/lib/sysusers.d/kvd.conf"),
     ("kv-service/deploy/kvd.toml", "etc/kvd/kvd.toml"),
     ("kv-service/deploy/alerts.yaml", "usr/share/doc/kvd/alerts.yaml"),
     ("kv-service/deploy/grafana.json", "usr/share/doc/kvd/grafana.json"),
+    ("docs/backup.md", "usr/share/doc/kvd/backup.md"),
+    ("docs/clients.md", "usr/share/doc/kvd/clients.md"),
+    ("docs/etcd.md", "usr/share/doc/kvd/etcd.md"),
+    ("docs/install.md", "usr/share/doc/kvd/install.md"),
+    ("docs/kubernetes.md", "usr/share/doc/kvd/kubernetes.md"),
+    ("docs/members.md", "usr/share/doc/kvd/members.md"),
+    ("docs/metrics.md", "usr/share/doc/kvd/metrics.md"),
+    ("docs/monitoring.md", "usr/share/doc/kvd/monitoring.md"),
     ("docs/operations.md", "usr/share/doc/kvd/operations.md"),
+    ("docs/performance.md", "usr/share/doc/kvd/performance.md"),
+    ("docs/security.md", "usr/share/doc/kvd/security.md"),
+    ("docs/settings.md", "usr/share/doc/kvd/settings.md"),
+    ("docs/sizing.md", "usr/share/doc/kvd/sizing.md"),
+    ("docs/troubleshooting.md", "usr/share/doc/kvd/troubleshooting.md"),
+    ("docs/tutorial.md", "usr/share/doc/kvd/tutorial.md"),
+    ("docs/upgrading.md", "usr/share/doc/kvd/upgrading.md"),
+    ("docs/pictures/no-majority.png", "usr/share/doc/kvd/pictures/no-majority.png"),
+    ("docs/pictures/node-down.png", "usr/share/doc/kvd/pictures/node-down.png"),
+    ("docs/pictures/slow-disk.png", "usr/share/doc/kvd/pictures/slow-disk.png"),
     ("LICENSE-MIT", "usr/share/doc/kvd/copyright"),
     ("LICENSE-APACHE", "usr/share/doc/kvd/LICENSE-APACHE"),
     ("kv-service/deploy/debian/postinst", "DEBIAN/postinst"),
