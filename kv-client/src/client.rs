@@ -1,39 +1,36 @@
 //! The client, which finds the leader and sends requests to it.
 
 mod access;
-mod cluster;
+mod decode;
 mod forward;
+pub(crate) mod lease;
 mod leases;
+pub(crate) mod lock;
 mod members;
-mod node;
 mod perform;
 mod reads;
-mod search;
+pub(crate) mod scan;
 mod serializable;
 mod session;
 mod sessions;
-mod trial;
-mod view;
-mod watching;
+pub(crate) mod watch;
 mod writes;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::watch;
 use tokio::time::timeout_at;
 
-use self::cluster::Cluster;
 use self::sessions::Sessions;
-use self::trial::Trial;
-use self::watching::Lines;
-pub(crate) use self::watching::Watcher;
+use self::watch::poll::ConnectionPools;
+use crate::connection::deadline::Deadline;
 use crate::error::{Error, NoEndpoints, NodeError};
-use crate::limit::Limit;
 use crate::options::Options;
 use crate::protocol::{Body, Member, NodeStatus};
-use crate::store::ReadOptions;
+use crate::response::ReadOptions;
+use crate::routing::attempts::Attempts;
+use crate::routing::cluster::Cluster;
 use raft_net::connector::{Connector, TcpConnector};
 
 /// A client of a cluster. All clones of a client share its connections and its session.
@@ -61,9 +58,9 @@ use raft_net::connector::{Connector, TcpConnector};
 pub struct Client {
     cluster: Arc<Cluster>,
     sessions: Arc<Sessions>,
-    lines: Arc<Lines>,
+    pools: Arc<ConnectionPools>,
     /// Lets `close` wait for the tasks that revoke leases in the background: each task holds a receiver.
-    revoking: watch::Sender<()>,
+    revoking: tokio::sync::watch::Sender<()>,
     deadline: Duration,
     reading: ReadOptions,
 }
@@ -97,8 +94,8 @@ impl Client {
         Ok(Self {
             cluster,
             sessions: Arc::default(),
-            lines: Arc::default(),
-            revoking: watch::Sender::new(()),
+            pools: Arc::default(),
+            revoking: tokio::sync::watch::Sender::new(()),
             deadline,
             reading: ReadOptions::default(),
         })
@@ -125,10 +122,10 @@ impl Client {
     /// The reason why the node did not answer.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, NodeError> {
         let node = self.cluster.at(address);
-        let answered = self.send(&node, &Body::Status, &Bytes::new(), Limit::of(self.deadline)).await;
+        let answered = self.send(&node, &Body::Status, &Bytes::new(), Deadline::of(self.deadline)).await;
         let status = answered.map_err(|failed| failed.problem).and_then(|response| {
             let (answer, tail) = response.value;
-            view::status(answer, tail)
+            decode::status(answer, tail)
         });
         status.map_err(|problem| node.failure(problem))
     }
@@ -139,7 +136,8 @@ impl Client {
     /// # Errors
     /// [`Error::NotApplied`]: no node answered in time.
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
-        let members = self.perform(&mut self.trial(), &Body::Members, &Bytes::new(), view::members).await?;
+        let members =
+            self.perform(&mut self.attempts(), &Body::Members, &Bytes::new(), decode::members).await?;
         Ok(members.value)
     }
 
@@ -150,13 +148,13 @@ impl Client {
     /// # Errors
     /// No node closed the session in time. The session stays open until the cluster removes it.
     pub async fn close(&self) -> Result<(), Error> {
-        let trial = self.trial();
+        let attempts = self.attempts();
         // A timeout here is not an error: a lease that was not revoked expires by itself.
-        _ = timeout_at(trial.limit.ends_at, self.revoking.closed()).await;
-        self.close_session(trial).await
+        _ = timeout_at(attempts.limit.ends_at, self.revoking.closed()).await;
+        self.close_session(attempts).await
     }
 
-    fn trial(&self) -> Trial {
-        Trial::new(Limit::of(self.deadline), self.cluster.options().attempt_timeout)
+    fn attempts(&self) -> Attempts {
+        Attempts::new(Deadline::of(self.deadline), self.cluster.options().attempt_timeout)
     }
 }

@@ -7,12 +7,12 @@
 use async_trait::async_trait;
 
 use crate::client::Client;
+use crate::client::scan::Scan;
 use crate::command::records::Page;
 use crate::command::{Command, Expect, Outcome, RangeQuery, prefix_end};
 use crate::error::Error;
 use crate::protocol::{MoveRefusal, Reason};
-use crate::scan::Scan;
-use crate::store::{ReadOptions, Response, Versioned};
+use crate::response::{ReadOptions, Response, Versioned};
 
 #[doc(hidden)]
 #[deprecated(note = "use the methods of `Client`")]

@@ -13,6 +13,7 @@
 //! Invariant (bounded in flight): Each request holds one of [`SLOTS`] slots until it ends. The
 //! unbounded channel to the driver therefore never contains more than [`SLOTS`] requests.
 
+pub(crate) mod deadline;
 mod driver;
 mod handshake;
 
@@ -24,11 +25,11 @@ use raft_net::frame::FrameLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use self::deadline::Deadline;
 use crate::command::{MAX_COMMAND_BYTES, UserId};
 use crate::error::Problem;
-use crate::limit::Limit;
 use crate::protocol::{Answer, Body, ClientHello, Reply, Welcome};
-use crate::store::Response;
+use crate::response::Response;
 pub(crate) use handshake::refusal_of_old_node;
 use raft_net::connector::BoxStream;
 
@@ -64,7 +65,7 @@ struct Call {
 /// The part of a request that the driver keeps until the request ends.
 #[derive(Debug)]
 struct Caller {
-    limit: Limit,
+    limit: Deadline,
     end: oneshot::Sender<Result<Answered, Failed>>,
     /// The request's permit from `Connection::slots`, which limits the requests in flight.
     _slot: OwnedSemaphorePermit,
@@ -87,7 +88,7 @@ pub(crate) struct Failed {
 
 impl Failed {
     /// Creates the error for a request that was never sent.
-    pub(crate) const fn unsent(problem: Problem) -> Self {
+    pub(crate) const fn not_sent(problem: Problem) -> Self {
         Self { may_be_applied: false, problem }
     }
 }
@@ -130,7 +131,7 @@ impl Connection {
         user: Option<UserId>,
         body: &Body,
         tail: &Bytes,
-        limit: &Limit,
+        limit: &Deadline,
     ) -> Result<Response<(Answer, Bytes)>, Failed> {
         let ended = {
             let slot = match Arc::clone(&self.slots).try_acquire_owned().ok() {
@@ -141,7 +142,7 @@ impl Connection {
             let caller = Caller { limit: *limit, end, _slot: slot };
             self.calls
                 .send(Call { user, body: body.clone(), tail: tail.clone(), caller })
-                .map_err(|_driver_gone| Failed::unsent(Problem::Closed))?;
+                .map_err(|_driver_gone| Failed::not_sent(Problem::Closed))?;
             ended
         };
         // The driver answers each call that it has received. The channel closes without an answer
@@ -155,9 +156,9 @@ impl Connection {
         Ok(Response { value: (answer, tail), revision, term, index })
     }
 
-    async fn wait_for_slot(&self, limit: &Limit) -> Result<OwnedSemaphorePermit, Failed> {
+    async fn wait_for_slot(&self, limit: &Deadline) -> Result<OwnedSemaphorePermit, Failed> {
         let slot = timeout_at(limit.ends_at, Arc::clone(&self.slots).acquire_owned()).await;
-        let slot = slot.map_err(|_elapsed| Failed::unsent(Problem::NoReply(limit.length)))?;
+        let slot = slot.map_err(|_elapsed| Failed::not_sent(Problem::NoReply(limit.length)))?;
         Ok(slot.expect("the semaphore is never closed"))
     }
 }

@@ -47,35 +47,31 @@ mod jitter;
 #[cfg(feature = "format")]
 pub mod jsonl;
 pub mod layout;
-mod lease;
-mod limit;
-mod lock;
 #[cfg(feature = "manual")]
 pub mod manual;
 #[cfg(any(test, feature = "testing"))]
 pub mod model;
 mod options;
 pub mod protocol;
-mod scan;
-mod store;
-mod watch;
+mod response;
+mod routing;
 
 pub use client::Client;
+pub use client::lease::Lease;
+pub use client::lock::Lock;
+pub use client::scan::Scan;
+pub use client::watch::{Change, Update, Watch};
 pub use command::expect::Expect;
 pub use command::records::{Page, Record};
 pub use connection::FRAME_LIMITS;
 pub use error::{Cause, Error, NoEndpoints, NodeError, Problem, Rejection};
 #[cfg(feature = "testing")]
 pub use jitter::disable_jitter;
-pub use lease::Lease;
-pub use lock::Lock;
 pub use options::Options;
 pub use raft_net::connector::{BoxStream, ByteStream, Connector, TcpConnector};
 #[cfg(feature = "tls")]
 pub use raft_net::tls;
-pub use scan::Scan;
-pub use store::{ReadOptions, Response, Versioned};
-pub use watch::{Change, Update, Watch};
+pub use response::{ReadOptions, Response, Versioned};
 
 #[doc(hidden)]
 #[expect(deprecated, reason = "old programs import the trait from here")]

@@ -8,7 +8,7 @@
 //! Invariant (no-waiting): no method blocks. Long work runs in the stores, or in a [`StateJob`].
 
 mod applier;
-mod performing;
+mod effects;
 mod proposals;
 mod schedule;
 mod turns;
@@ -35,8 +35,8 @@ use crate::time::Time;
 use crate::transport::{Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId};
 use applier::Applier;
-use performing::Unclaimed;
-use performing::{answer, refused};
+use effects::Unclaimed;
+use effects::{answer, refused};
 use proposals::Proposals;
 use schedule::Schedule;
 use turns::Turns;

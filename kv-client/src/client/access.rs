@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Client, view};
+use super::{Client, decode};
 use crate::command::{AccessChange, AccessList};
 use crate::error::{Cause, Error};
 use crate::protocol::Body;
@@ -17,9 +17,9 @@ impl Client {
     /// an attempt may already have taken effect.
     pub async fn change_access(&self, change: AccessChange) -> Result<(), Error> {
         change.check().map_err(|error| Error::NotApplied(Cause::Invalid(error)))?;
-        let mut trial = self.trial();
-        trial.once = true;
-        self.perform(&mut trial, &Body::ChangeAccess(change), &Bytes::new(), view::outcome).await?;
+        let mut attempts = self.attempts();
+        attempts.once = true;
+        self.perform(&mut attempts, &Body::ChangeAccess(change), &Bytes::new(), decode::outcome).await?;
         Ok(())
     }
 
@@ -28,6 +28,6 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn access(&self) -> Result<AccessList, Error> {
-        Ok(self.perform(&mut self.trial(), &Body::Access, &Bytes::new(), view::access).await?.value)
+        Ok(self.perform(&mut self.attempts(), &Body::Access, &Bytes::new(), decode::access).await?.value)
     }
 }

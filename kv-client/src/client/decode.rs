@@ -8,7 +8,7 @@ use crate::command::records::{Page, Record};
 use crate::command::{AccessList, KeyValues, Outcome};
 use crate::error::Problem;
 use crate::protocol::{Answer, Member, NodeStatus, decode_head};
-use crate::store::Versioned;
+use crate::response::Versioned;
 
 /// A frame's tail (its raw payload) is copied if it has fewer bytes than this. Without the copy, a
 /// short value would keep the whole read buffer in memory.

@@ -7,7 +7,7 @@ use super::Client;
 use crate::command::{Outcome, UserId};
 use crate::error::{Cause, Error};
 use crate::protocol::{Answer, Body};
-use crate::store::Response;
+use crate::response::Response;
 
 impl Client {
     /// Sends a request to the leader on behalf of `user`. Returns the answer and the reply's tail
@@ -24,16 +24,16 @@ impl Client {
         body: &Body,
         tail: &Bytes,
     ) -> Result<Response<(Answer, Bytes)>, Error> {
-        let mut trial = self.trial();
-        trial.user = Some(user);
-        trial.once = matches!(body, Body::Write { tag: None } | Body::ChangeAccess(_));
-        let response = self.perform(&mut trial, body, tail, |answer, tail| Ok((answer, tail))).await?;
+        let mut attempts = self.attempts();
+        attempts.user = Some(user);
+        attempts.once = matches!(body, Body::Write { tag: None } | Body::ChangeAccess(_));
+        let response = self.perform(&mut attempts, body, tail, |answer, tail| Ok((answer, tail))).await?;
         match response.value.0 {
             // An earlier attempt may have been applied. Passing on `SessionUnknown` would make the original
             // client repeat the write in a new session, which could apply it twice. So the call fails
             // instead.
-            Answer::Applied(Outcome::SessionUnknown { session }) if trial.maybe_applied => {
-                Err(trial.fail(Cause::SessionLost { session }))
+            Answer::Applied(Outcome::SessionUnknown { session }) if attempts.maybe_applied => {
+                Err(attempts.fail(Cause::SessionLost { session }))
             }
             _ => Ok(response),
         }

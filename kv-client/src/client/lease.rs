@@ -9,10 +9,10 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use self::countdown::Countdown;
-use crate::client::Client;
+use super::Client;
 use crate::command::{Operation, Put, Transaction};
 use crate::error::{Cause, Error, Rejection};
-use crate::store::Response;
+use crate::response::Response;
 
 /// The pause after a failed renewal.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -11,7 +11,7 @@ use crate::command::{Command, Outcome};
 use crate::error::{Error, Problem};
 use crate::layout::Reader;
 use crate::protocol::{Answer, Body, LeaseStatus, decode_head};
-use crate::store::Response;
+use crate::response::Response;
 
 impl Client {
     /// Creates a lease and returns its id. The lease expires if it is not renewed for `ttl`, which
@@ -42,7 +42,7 @@ impl Client {
             _ => Err(Problem::Unexpected { expected: "renewed lease" }),
         };
         let renewed =
-            self.perform(&mut self.trial(), &Body::RenewLease { lease }, &Bytes::new(), view).await?;
+            self.perform(&mut self.attempts(), &Body::RenewLease { lease }, &Bytes::new(), view).await?;
         renewed.value.ok_or(rejected(Outcome::LeaseUnknown { lease }))
     }
 
@@ -78,7 +78,7 @@ impl Client {
         let mut all: Vec<LeaseStatus> = Vec::new();
         loop {
             let body = Body::Leases { after: all.last().map_or(0, |last| last.lease) };
-            let page = self.perform(&mut self.trial(), &body, &Bytes::new(), view).await?.value;
+            let page = self.perform(&mut self.attempts(), &body, &Bytes::new(), view).await?.value;
             if page.is_empty() {
                 return Ok(all);
             }
@@ -100,7 +100,7 @@ impl Client {
         let (mut keys, mut after) = (Vec::new(), Vec::new());
         loop {
             let body = Body::Lease { lease, after };
-            let shown = self.perform(&mut self.trial(), &body, &Bytes::new(), view).await?.value;
+            let shown = self.perform(&mut self.attempts(), &body, &Bytes::new(), view).await?.value;
             let (status, more, tail) = shown.ok_or(rejected(Outcome::LeaseUnknown { lease }))?;
             let mut reader = Reader::new(&tail);
             while let Some(key) = reader.bytes_u16() {

@@ -16,14 +16,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::client::Client;
+use super::Client;
+use super::lease::Lease;
 use crate::command::records::Record;
 use crate::command::{
     Comparison, KeyMeta, Operation, Order, Put, RangeQuery, SortBy, Target, Transaction, prefix_end,
 };
 use crate::error::{Cause, Error, Rejection};
-use crate::lease::Lease;
-use crate::store::{ReadOptions, Response};
+use crate::response::{ReadOptions, Response};
 
 /// The pause before a candidate retries, and before a holder starts to watch its key.
 const PAUSE: Duration = Duration::from_millis(100);

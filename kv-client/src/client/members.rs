@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Client;
-use super::view;
+use super::{Client, decode};
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Body, ChangeRefusal, MemberChange, MoveRefusal, Refusal};
 
@@ -25,16 +24,16 @@ impl Client {
         changes: Vec<MemberChange>,
         force: bool,
     ) -> Result<Option<u64>, Error> {
-        let mut trial = self.trial();
+        let mut attempts = self.attempts();
         let body = Body::ChangeMembers { changes, force };
-        let done = self.perform(&mut trial, &body, &Bytes::new(), view::members_changed).await;
+        let done = self.perform(&mut attempts, &body, &Bytes::new(), decode::members_changed).await;
         let error = match done {
             Ok(response) => return Ok(Some(response.index)),
             Err(error) => error,
         };
         // An earlier attempt may have taken effect although its reply was lost. The leader then refuses the
         // retry, because nothing is left to change. That refusal is treated as success.
-        match refusal(&error).filter(|_| trial.maybe_applied) {
+        match refusal(&error).filter(|_| attempts.maybe_applied) {
             Some(Refusal::MembersUnchanged(
                 ChangeRefusal::Unchanged
                 | ChangeRefusal::UnknownMember { .. }
@@ -53,9 +52,9 @@ impl Client {
     /// * [`Error::Unknown`]: leadership may have moved. The [`status`](Self::status) of the nodes
     ///   shows the leader.
     pub async fn move_leader(&self, to: Option<u64>) -> Result<u64, Error> {
-        let mut trial = self.trial();
+        let mut attempts = self.attempts();
         let body = Body::MoveLeader { to };
-        let moved = self.perform(&mut trial, &body, &Bytes::new(), view::leader_moved).await;
+        let moved = self.perform(&mut attempts, &body, &Bytes::new(), decode::leader_moved).await;
         match moved {
             Err(error) => match refusal(&error) {
                 Some(&Refusal::LeaderNotMoved(MoveRefusal::LeadsAlready { id })) => Ok(id),

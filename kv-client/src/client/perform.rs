@@ -8,23 +8,23 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Client;
-use super::node::Node;
-use super::trial::Trial;
+use crate::connection::deadline::Deadline;
 use crate::connection::{Connection, Failed};
 use crate::error::{Error, NodeError, Problem};
-use crate::limit::Limit;
 use crate::protocol::{Answer, Body, ChangeRefusal, HelloRefusal, Refusal};
-use crate::store::Response;
+use crate::response::Response;
+use crate::routing::attempts::Attempts;
+use crate::routing::node::Node;
 
 /// The time that a caller waits for one node before it also tries the next node.
-pub(super) const PATIENCE: Duration = Duration::from_millis(100);
+pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
 /// One attempt of a call.
 struct Attempt {
     node: Arc<Node>,
     /// Whether `node` serves the client's other requests. Otherwise, the node is only a guess.
     is_known: bool,
-    limit: Limit,
+    limit: Deadline,
     began: Instant,
 }
 
@@ -36,73 +36,75 @@ impl Client {
     /// that they do not enlarge the future of every call.
     pub(super) async fn perform<T>(
         &self,
-        trial: &mut Trial,
+        attempts: &mut Attempts,
         body: &Body,
         tail: &Bytes,
         view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
         loop {
-            let (mut attempt, connection) = match self.known_node(trial) {
+            let (mut attempt, connection) = match self.known_node(attempts) {
                 Some(known) => known,
-                None => Box::pin(self.search(trial, body)).await?,
+                None => Box::pin(self.search(attempts, body)).await?,
             };
-            if self.stays(trial) {
-                attempt.limit = trial.limit;
+            if self.stays(attempts) {
+                attempt.limit = attempts.limit;
             }
-            let failed = match connection.call(trial.user, body, tail, &attempt.limit).await {
+            let failed = match connection.call(attempts.user, body, tail, &attempt.limit).await {
                 Ok(response) => {
-                    let is_write = trial.is_write(body);
+                    let is_write = attempts.is_write(body);
                     attempt.node.has_served();
                     if !attempt.is_known {
                         self.cluster.serves(&attempt.node, is_write);
                     }
                     return response.try_map(|(answer, tail)| view(answer, tail)).map_err(|problem| {
-                        trial.maybe_applied |= is_write;
-                        trial.refused(attempt.node.failure(problem))
+                        attempts.maybe_applied |= is_write;
+                        attempts.refused(attempt.node.failure(problem))
                     });
                 }
                 Err(failed) => failed,
             };
             // If a forwarded request is refused, only its user's login is invalid, so the connection is kept.
-            if trial.user.is_none() {
+            if attempts.user.is_none() {
                 connection.check_login(&failed);
             }
             drop(connection);
-            Box::pin(self.prepare_retry(trial, body, &attempt, failed)).await?;
+            Box::pin(self.prepare_retry(attempts, body, &attempt, failed)).await?;
         }
     }
 
     /// Starts an attempt at the node that serves the client's requests, if its connection is open.
-    fn known_node(&self, trial: &mut Trial) -> Option<(Attempt, Arc<Connection>)> {
+    fn known_node(&self, attempts: &mut Attempts) -> Option<(Attempt, Arc<Connection>)> {
         let began = Instant::now();
         let (node, connection) =
-            self.cluster.serving(&mut trial.round).filter(|_| began < trial.limit.ends_at)?;
-        Some((Attempt { node, is_known: true, limit: trial.attempt(began), began }, connection))
+            self.cluster.serving(&mut attempts.round).filter(|_| began < attempts.limit.ends_at)?;
+        Some((Attempt { node, is_known: true, limit: attempts.attempt(began), began }, connection))
     }
 
     /// Handles a failed attempt. Returns the error of the call if the client must not try again.
     async fn prepare_retry(
         &self,
-        trial: &mut Trial,
+        attempts: &mut Attempts,
         body: &Body,
         Attempt { node, is_known, limit, began }: &Attempt,
         Failed { may_be_applied, problem }: Failed,
     ) -> Result<(), Error> {
-        let is_write = trial.is_write(body);
-        trial.maybe_applied |= is_write && may_be_applied;
+        let is_write = attempts.is_write(body);
+        attempts.maybe_applied |= is_write && may_be_applied;
         let failure = node.failure(problem);
-        if trial.user.is_none() && self.cluster.logs_in_again(&failure.problem, &mut trial.has_logged_in) {
+        if attempts.user.is_none()
+            && self.cluster.logs_in_again(&failure.problem, &mut attempts.has_logged_in)
+        {
             return Ok(());
         }
         if is_final(&failure.problem) {
             if !is_known && ends_search(&failure.problem) {
                 self.cluster.serves(node, false);
             }
-            return Err(trial.refused(failure));
+            return Err(attempts.refused(failure));
         }
-        let error = trial.failed(&failure, *limit).then(|| self.overdue(trial));
-        if error.is_none() && trial.maybe_applied && (trial.once || !may_be_repeated(body)) {
-            return Err(trial.refused(failure));
+        let error = attempts.failed(&failure, *limit).then(|| self.overdue(attempts));
+        if error.is_none() && attempts.maybe_applied && (attempts.once || !may_be_repeated(body)) {
+            return Err(attempts.refused(failure));
         }
         self.leave_if_failed(node, &failure.problem, *began);
         if let Some(error) = error {
@@ -110,36 +112,40 @@ impl Client {
         }
         // A retry restarts a read from scratch. The timeout doubles after a slow attempt, because a slow
         // read would otherwise time out on every attempt.
-        if !is_write && began.elapsed() >= trial.attempt_timeout / 2 {
-            trial.attempt_timeout = trial.attempt_timeout.saturating_mul(2);
+        if !is_write && began.elapsed() >= attempts.attempt_timeout / 2 {
+            attempts.attempt_timeout = attempts.attempt_timeout.saturating_mul(2);
         }
-        self.turn(trial, node, failure, *is_known).await;
+        self.turn(attempts, node, failure, *is_known).await;
         Ok(())
     }
 
     /// Chooses the node for the next attempt, and connects to it. A failure to connect is a failed attempt.
-    async fn search(&self, trial: &mut Trial, body: &Body) -> Result<(Attempt, Arc<Connection>), Error> {
+    async fn search(
+        &self,
+        attempts: &mut Attempts,
+        body: &Body,
+    ) -> Result<(Attempt, Arc<Connection>), Error> {
         loop {
-            let choice = self.cluster.choose(&mut trial.round, trial.limit).await;
-            let (node, is_known) = choice.ok_or_else(|| self.overdue(trial))?;
-            let limit = trial.attempt(Instant::now());
+            let choice = self.cluster.choose(&mut attempts.round, attempts.limit).await;
+            let (node, is_known) = choice.ok_or_else(|| self.overdue(attempts))?;
+            let limit = attempts.attempt(Instant::now());
             let connected = tokio::select! {
                 biased;
                 connected = self.connect(&node, limit) => connected,
                 // Another caller has found a node that serves requests, so this caller uses that
                 // node.
-                () = self.cluster.found(&trial.round), if !is_known => continue,
+                () = self.cluster.found(&attempts.round), if !is_known => continue,
                 // Connecting is slow, so the caller tries the next node. The slow attempt continues
                 // in the background, and a later search round can use its connection.
-                () = sleep(PATIENCE), if !is_known => {
-                    self.cluster.failed(node.failure(Problem::ConnectTimeout(PATIENCE)));
+                () = sleep(HEDGE_DELAY), if !is_known => {
+                    self.cluster.failed(node.failure(Problem::ConnectTimeout(HEDGE_DELAY)));
                     continue;
                 }
             };
             let attempt = Attempt { node, is_known, limit, began: Instant::now() };
             match connected {
                 Ok(connection) => return Ok((attempt, connection)),
-                Err(failed) => self.prepare_retry(trial, body, &attempt, failed).await?,
+                Err(failed) => self.prepare_retry(attempts, body, &attempt, failed).await?,
             }
         }
     }
@@ -150,8 +156,8 @@ impl Client {
     /// The exception is `endpoints_only`, where followers forward writes. A follower without a leader holds
     /// the write until the attempt times out, and then answers "not applied". So the attempt must be short,
     /// to leave time for another node.
-    fn stays(&self, trial: &Trial) -> bool {
-        trial.once && !self.cluster.options().endpoints_only
+    fn stays(&self, attempts: &Attempts) -> bool {
+        attempts.once && !self.cluster.options().endpoints_only
     }
 
     /// Stops using a node after a failed attempt that started at `began`, unless the node is only busy.
@@ -170,46 +176,46 @@ impl Client {
         node: &Arc<Node>,
         body: &Body,
         tail: &Bytes,
-        limit: Limit,
+        limit: Deadline,
     ) -> Result<Response<(Answer, Bytes)>, Failed> {
         let connection = self.connect(node, limit).await?;
         connection.call(None, body, tail, &limit).await.inspect_err(|failed| connection.check_login(failed))
     }
 
-    async fn connect(&self, node: &Arc<Node>, limit: Limit) -> Result<Arc<Connection>, Failed> {
+    async fn connect(&self, node: &Arc<Node>, limit: Deadline) -> Result<Arc<Connection>, Failed> {
         match timeout_at(limit.ends_at, node.connection(&self.cluster)).await {
-            Ok(dialed) => dialed.map_err(Failed::unsent),
-            Err(_elapsed) => Err(Failed::unsent(Problem::NoReply(limit.length))),
+            Ok(dialed) => dialed.map_err(Failed::not_sent),
+            Err(_elapsed) => Err(Failed::not_sent(Problem::NoReply(limit.length))),
         }
     }
 
     /// Prepares the next attempt after a failed one. Pauses if the node is busy, or if this request
     /// has failed repeatedly.
-    async fn turn(&self, trial: &mut Trial, node: &Arc<Node>, failure: NodeError, is_known: bool) {
+    async fn turn(&self, attempts: &mut Attempts, node: &Arc<Node>, failure: NodeError, is_known: bool) {
         match &failure.problem {
             problem if is_for_later(problem) => {
                 self.cluster.serves(node, false);
-                return trial.pause().await;
+                return attempts.pause().await;
             }
             Problem::Refused(Refusal::NotLeader { leader: Some(leader) })
                 if !self.cluster.options().endpoints_only =>
             {
-                trial.round.hint(self.cluster.named(leader));
+                attempts.round.hint(self.cluster.named(leader));
             }
-            problem if problem.is_timeout() => trial.round.leave(node),
+            problem if problem.is_timeout() => attempts.round.leave(node),
             _ => {}
         }
         self.cluster.failed(failure);
         // The node serves other requests, but this request has failed repeatedly. The request
         // itself may be the cause, so the client pauses before the next attempt.
-        if is_known && mem::replace(&mut trial.failed_before, true) {
-            trial.pause().await;
+        if is_known && mem::replace(&mut attempts.failed_before, true) {
+            attempts.pause().await;
         }
     }
 
     /// Returns the error for a call that has reached its time limit.
-    pub(super) fn overdue(&self, trial: &Trial) -> Error {
-        trial.overdue(self.cluster.trouble())
+    pub(super) fn overdue(&self, attempts: &Attempts) -> Error {
+        attempts.overdue(self.cluster.trouble())
     }
 }
 

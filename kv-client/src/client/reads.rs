@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::{Client, view};
+use super::{Client, decode};
+use crate::client::scan::Scan;
+use crate::client::watch::Watch;
 use crate::command::records::Page;
 use crate::command::{Query, RangeQuery, prefix_end};
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Answer, Body, Consistency, WatchQuery};
-use crate::scan::Scan;
-use crate::store::{ReadOptions, Response, Versioned};
-use crate::watch::Watch;
+use crate::response::{ReadOptions, Response, Versioned};
 
 impl Client {
     /// Reads a key.
@@ -19,7 +19,7 @@ impl Client {
     /// revision was compacted.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Response<Option<Versioned>>, Error> {
         let query = Query::Get { key: key.as_ref().to_vec(), revision: self.reading.revision };
-        self.read(query, view::value).await
+        self.read(query, decode::value).await
     }
 
     /// Reads all keys that start with `prefix`, in ascending order. An empty prefix means all keys.
@@ -63,7 +63,7 @@ impl Client {
     /// [`Error::NotApplied`]: no node served the request in time, a key in the query is invalid, or
     /// the revision was compacted.
     pub async fn range(&self, query: RangeQuery) -> Result<Response<Page>, Error> {
-        self.read(Query::Range(self.pinned(query)), view::page).await
+        self.read(Query::Range(self.pinned(query)), decode::page).await
     }
 
     /// Counts the keys that start with `prefix`, without reading them. Counting takes O(log n) at
@@ -97,7 +97,7 @@ impl Client {
         let body = Body::Read { consistency, min_revision, query };
         match consistency {
             Consistency::Linearizable | Consistency::Lease => {
-                self.perform(&mut self.trial(), &body, &Bytes::new(), view).await
+                self.perform(&mut self.attempts(), &body, &Bytes::new(), view).await
             }
             Consistency::Serializable => Box::pin(self.ask_endpoints(&body, view)).await,
         }

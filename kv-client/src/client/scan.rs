@@ -4,11 +4,11 @@ use std::vec;
 
 use futures_util::stream::{Stream, try_unfold};
 
-use crate::client::Client;
+use super::Client;
 use crate::command::RangeQuery;
 use crate::command::records::{Page, Record};
 use crate::error::Error;
-use crate::store::ReadOptions;
+use crate::response::ReadOptions;
 
 /// Reads the keys of a range in ascending order, one page at a time.
 ///

@@ -9,24 +9,24 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::Client;
-use super::node::Node;
-use super::perform::{PATIENCE, is_final};
+use super::perform::{HEDGE_DELAY, is_final};
 use crate::error::{Error, Problem};
 use crate::protocol::{Answer, Body, Refusal};
-use crate::store::Response;
+use crate::response::Response;
+use crate::routing::node::Node;
 
 impl Client {
     /// Sends a read to the first endpoint. With
     /// [`Options::serializable_anywhere`](crate::Options::serializable_anywhere), the client also
-    /// sends it to the next endpoint after an error, or after [`PATIENCE`] without an answer.
+    /// sends it to the next endpoint after an error, or after [`HEDGE_DELAY`] without an answer.
     /// Returns the first answer.
     pub(super) async fn ask_endpoints<T>(
         &self,
         body: &Body,
         view: impl Fn(Answer, Bytes) -> Result<T, Problem>,
     ) -> Result<Response<T>, Error> {
-        let mut trial = self.trial();
-        let (limit, tail) = (trial.limit, Bytes::new());
+        let mut attempts = self.attempts();
+        let (limit, tail) = (attempts.limit, Bytes::new());
         let ask = async |node: Arc<Node>| (self.send(&node, body, &tail, limit).await, node);
         while !limit.is_over() {
             let count = if self.cluster.options().serializable_anywhere { usize::MAX } else { 1 };
@@ -36,7 +36,7 @@ impl Client {
                 let patience = match unasked.next() {
                     Some(node) => {
                         asked.push(Box::pin(ask(node)));
-                        PATIENCE
+                        HEDGE_DELAY
                     }
                     None if asked.is_empty() => break,
                     None => limit.length,
@@ -45,21 +45,21 @@ impl Client {
                 let problem = match answered {
                     Ok(response) => {
                         let viewed = response.try_map(|(answer, tail)| view(answer, tail));
-                        return viewed.map_err(|problem| trial.refused(node.failure(problem)));
+                        return viewed.map_err(|problem| attempts.refused(node.failure(problem)));
                     }
                     Err(failed) => failed.problem,
                 };
                 // `RevisionNotReached` is not final here, because another node may already have the revision.
                 let is_behind = matches!(problem, Problem::Refused(Refusal::RevisionNotReached { .. }));
-                let logs_in = self.cluster.logs_in_again(&problem, &mut trial.has_logged_in);
+                let logs_in = self.cluster.logs_in_again(&problem, &mut attempts.has_logged_in);
                 if is_final(&problem) && !is_behind && !logs_in {
-                    return Err(trial.refused(node.failure(problem)));
+                    return Err(attempts.refused(node.failure(problem)));
                 }
-                trial.failed(&node.failure(problem), limit);
+                attempts.failed(&node.failure(problem), limit);
             }
-            trial.pause().await;
+            attempts.pause().await;
         }
-        Err(trial.overdue(None))
+        Err(attempts.overdue(None))
     }
 }
 

@@ -7,14 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use tokio::time::timeout_at;
 
-use super::Client;
 use super::session::{Session, SessionWrite};
-use super::trial::Trial;
-use super::view;
+use super::{Client, decode};
 use crate::command::{Command, CommandError, Outcome, SESSION_WINDOW};
 use crate::error::{Cause, Error};
 use crate::protocol::Body;
-use crate::store::Response;
+use crate::response::Response;
+use crate::routing::attempts::Attempts;
 
 /// The request of a write without a session.
 const UNTAGGED: Body = Body::Write { tag: None };
@@ -78,13 +77,13 @@ impl Client {
     /// Sends a command, and retries until a node has applied it. In a session, the store applies the command
     /// exactly once. Without a session, the client does not repeat a command that may have been applied.
     pub(crate) async fn write(&self, command: &Command<'_>) -> Result<Response<(Outcome, Bytes)>, Error> {
-        let mut trial = self.trial();
-        let bytes = encode(command).map_err(|error| trial.fail(Cause::Invalid(error)))?;
-        trial.is_read_only =
+        let mut attempts = self.attempts();
+        let bytes = encode(command).map_err(|error| attempts.fail(Cause::Invalid(error)))?;
+        attempts.is_read_only =
             matches!(command, Command::Transaction(transaction) if transaction.is_read_only());
-        if trial.is_read_only || !self.cluster.options().exactly_once {
-            trial.once = !trial.is_read_only;
-            return self.perform(&mut trial, &UNTAGGED, &bytes, view::outcome).await;
+        if attempts.is_read_only || !self.cluster.options().exactly_once {
+            attempts.once = !attempts.is_read_only;
+            return self.perform(&mut attempts, &UNTAGGED, &bytes, decode::outcome).await;
         }
         loop {
             // Most writes can begin without waiting. The future of `begin_write` is boxed, so that it does
@@ -92,21 +91,21 @@ impl Client {
             let begun = self.sessions.open()?.and_then(Session::try_begin);
             let write = match begun {
                 Some(write) => write,
-                None => Box::pin(self.begin_write(&trial)).await?,
+                None => Box::pin(self.begin_write(&attempts)).await?,
             };
             let body = Body::Write { tag: Some(write.tag()) };
-            let response = self.perform(&mut trial, &body, &bytes, view::outcome).await?;
+            let response = self.perform(&mut attempts, &body, &bytes, decode::outcome).await?;
             match response.value.0 {
                 // No attempt has been applied, so the write can be repeated in a new session.
-                Outcome::SessionUnknown { .. } if !trial.maybe_applied => {
+                Outcome::SessionUnknown { .. } if !attempts.maybe_applied => {
                     self.sessions.forget(write.session())
                 }
                 Outcome::SessionUnknown { session: id } => {
                     self.sessions.forget(write.session());
-                    return Err(trial.fail(Cause::SessionLost { session: id }));
+                    return Err(attempts.fail(Cause::SessionLost { session: id }));
                 }
                 found @ (Outcome::SequenceStale { .. } | Outcome::Malformed) => {
-                    return Err(trial.fail(Cause::UnexpectedOutcome { found }));
+                    return Err(attempts.fail(Cause::UnexpectedOutcome { found }));
                 }
                 _ => return Ok(response),
             }
@@ -114,13 +113,13 @@ impl Client {
     }
 
     /// Waits until the client has a session with room for another write, and begins that write.
-    async fn begin_write(&self, trial: &Trial) -> Result<SessionWrite, Error> {
-        let session = self.session(trial).await?;
-        timeout_at(trial.limit.ends_at, session.begin()).await.map_err(|_elapsed| self.overdue(trial))
+    async fn begin_write(&self, attempts: &Attempts) -> Result<SessionWrite, Error> {
+        let session = self.session(attempts).await?;
+        timeout_at(attempts.limit.ends_at, session.begin()).await.map_err(|_elapsed| self.overdue(attempts))
     }
 
     /// Returns the current session. If there is no session, opens a new session.
-    async fn session(&self, write: &Trial) -> Result<Arc<Session>, Error> {
+    async fn session(&self, write: &Attempts) -> Result<Arc<Session>, Error> {
         if let Some(session) = self.sessions.open()? {
             return Ok(session);
         }
@@ -131,8 +130,8 @@ impl Client {
         }
         // The caller's write has not been sent yet. So the error is always "not applied", even if the outcome
         // of the `OpenSession` command is unknown.
-        let trial = Trial::new(write.limit, write.attempt_timeout);
-        let opened = self.open_session(trial).await.map_err(|error| match error {
+        let attempts = Attempts::new(write.limit, write.attempt_timeout);
+        let opened = self.open_session(attempts).await.map_err(|error| match error {
             Error::NotApplied(cause) | Error::Unknown(cause) => write.fail(cause),
             other => other,
         })?;
@@ -142,30 +141,32 @@ impl Client {
 
     /// Opens a session. A failed attempt can leave an unused session in the store. The store
     /// removes such sessions later.
-    async fn open_session(&self, mut trial: Trial) -> Result<Arc<Session>, Error> {
+    async fn open_session(&self, mut attempts: Attempts) -> Result<Arc<Session>, Error> {
         let command = encode(&Command::OpenSession).expect("it has no limits");
-        match self.perform(&mut trial, &UNTAGGED, &command, view::outcome).await?.value.0 {
+        match self.perform(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
             Outcome::SessionOpened { session } => {
                 let window = self.cluster.options().writes_in_flight.clamp(1, SESSION_WINDOW);
                 Ok(Session::new(session, window))
             }
-            found => Err(trial.fail(Cause::UnexpectedOutcome { found })),
+            found => Err(attempts.fail(Cause::UnexpectedOutcome { found })),
         }
     }
 
     /// Refuses new writes, waits for the writes in flight, and closes the session.
-    pub(super) async fn close_session(&self, mut trial: Trial) -> Result<(), Error> {
-        let changing = timeout_at(trial.limit.ends_at, self.sessions.changing.lock()).await;
-        let _changing = changing.map_err(|_elapsed| self.overdue(&trial))?;
+    pub(super) async fn close_session(&self, mut attempts: Attempts) -> Result<(), Error> {
+        let changing = timeout_at(attempts.limit.ends_at, self.sessions.changing.lock()).await;
+        let _changing = changing.map_err(|_elapsed| self.overdue(&attempts))?;
         let Some(session) = self.sessions.close() else { return Ok(()) };
-        timeout_at(trial.limit.ends_at, session.idle()).await.map_err(|_elapsed| self.overdue(&trial))?;
+        timeout_at(attempts.limit.ends_at, session.idle())
+            .await
+            .map_err(|_elapsed| self.overdue(&attempts))?;
         let command = encode(&Command::CloseSession { session: session.id() }).expect("it has no limits");
-        match self.perform(&mut trial, &UNTAGGED, &command, view::outcome).await?.value.0 {
+        match self.perform(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
             Outcome::Done | Outcome::SessionUnknown { .. } => {
                 *self.sessions.present() = Present::Closed(None);
                 Ok(())
             }
-            found => Err(trial.fail(Cause::UnexpectedOutcome { found })),
+            found => Err(attempts.fail(Cause::UnexpectedOutcome { found })),
         }
     }
 }

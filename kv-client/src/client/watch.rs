@@ -1,15 +1,18 @@
 //! Watches, which return the changes of keys.
 
+pub(super) mod poll;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use futures_util::stream::{Stream, try_unfold};
 
-use crate::client::{Client, Watcher};
+use self::poll::Watcher;
+use super::Client;
 use crate::command::{ChangeRecord, ChangeRecords, KeyValue};
 use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Answer, WatchQuery};
-use crate::store::{Response, Versioned};
+use crate::response::{Response, Versioned};
 
 /// The changes of the watched keys at one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

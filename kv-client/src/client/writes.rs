@@ -16,7 +16,7 @@ use crate::command::{
     Transaction, TransactionResult,
 };
 use crate::error::{Cause, Error, Rejection};
-use crate::store::Response;
+use crate::response::Response;
 
 impl Client {
     /// Runs a transaction.

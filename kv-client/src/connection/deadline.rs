@@ -9,12 +9,12 @@ const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A time limit. `length` is the original duration, which is kept for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Limit {
+pub(crate) struct Deadline {
     pub(crate) ends_at: Instant,
     pub(crate) length: Duration,
 }
 
-impl Limit {
+impl Deadline {
     /// Creates a time limit that starts now.
     pub(crate) fn of(length: Duration) -> Self {
         Self::starting_at(Instant::now(), length)

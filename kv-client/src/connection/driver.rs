@@ -20,7 +20,7 @@ use raft_net::connector::{BoxStream, write_some};
 /// The size of the buffer for one read, in bytes. One read can return many small replies.
 const READ_BYTES: usize = 64 * 1024;
 
-/// The number of unsent bytes at which the driver stops encoding requests. Further requests wait
+/// The number of buffered bytes at which the driver stops encoding requests. Further requests wait
 /// until the driver has sent some bytes.
 const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 
@@ -59,7 +59,7 @@ pub(super) struct Driver {
     writer: WriteHalf<BoxStream>,
     incoming: Incoming,
     out: WriteBuffer,
-    /// Whether `out` or the stream's own buffer may still contain unsent bytes.
+    /// Whether `out` or the stream's own buffer may still contain buffered bytes.
     unflushed: bool,
     /// A scratch buffer for encoding requests, reused to avoid allocations.
     head: Vec<u8>,
@@ -176,7 +176,7 @@ impl Driver {
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
             .expect("plain data written to memory cannot fail");
         if let Err(too_long) = self.out.push(&self.head, [&tail]) {
-            return caller.end(Err(Failed::unsent(Problem::TooLong(too_long))));
+            return caller.end(Err(Failed::not_sent(Problem::TooLong(too_long))));
         }
         self.unflushed = true;
         self.sent.insert(self.next_id, caller);
@@ -262,7 +262,7 @@ impl Driver {
             queued.push_back(call);
         }
         for call in queued {
-            call.caller.end(Err(Failed::unsent(problem.clone())));
+            call.caller.end(Err(Failed::not_sent(problem.clone())));
         }
         for (_, caller) in self.sent.drain() {
             caller.end(Err(Failed { may_be_applied: true, problem: problem.clone() }));

@@ -14,14 +14,14 @@ use tokio::time::{Instant, timeout_at};
 use super::node::Node;
 use super::search::{Round, Search};
 use crate::connection::Connection;
+use crate::connection::deadline::Deadline;
 use crate::error::{NoEndpoints, NodeError, Problem};
-use crate::limit::Limit;
 use crate::options::Options;
 use crate::protocol::{Answer, Body, Leader, Member, Welcome};
 use raft_net::connector::Connector;
 
 /// The nodes of the cluster that the client knows. All callers of a client share this list.
-pub(super) struct Cluster {
+pub(crate) struct Cluster {
     options: Options,
     connector: Arc<dyn Connector>,
     view: Mutex<View>,
@@ -43,7 +43,7 @@ struct View {
 }
 
 impl Cluster {
-    pub(super) fn new(
+    pub(crate) fn new(
         endpoints: impl IntoIterator<Item = impl AsRef<str>>,
         options: Options,
         connector: impl Connector,
@@ -62,7 +62,7 @@ impl Cluster {
     }
 
     /// Returns a new `Cluster` with the same endpoints and options, which opens its own connections.
-    pub(super) fn with_own_connections(&self) -> Self {
+    pub(crate) fn with_own_connections(&self) -> Self {
         let nodes = self.endpoints().iter().map(|node| Node::new(node.address())).collect();
         let own = Self::of(nodes, self.options.clone(), Arc::clone(&self.connector));
         own.view().cluster_id = self.view().cluster_id;
@@ -71,7 +71,7 @@ impl Cluster {
 
     /// Adds the nodes of `other` that are missing from this list. Only their addresses are copied, not their
     /// connections.
-    pub(super) fn add_nodes_of(&self, other: &Self) {
+    pub(crate) fn add_nodes_of(&self, other: &Self) {
         let nodes = other.nodes();
         let mut view = self.view();
         for node in nodes {
@@ -82,28 +82,28 @@ impl Cluster {
     }
 
     /// The endpoints, followed by the other known nodes.
-    pub(super) fn nodes(&self) -> Vec<Arc<Node>> {
+    pub(crate) fn nodes(&self) -> Vec<Arc<Node>> {
         self.view().nodes.clone()
     }
 
-    pub(super) const fn options(&self) -> &Options {
+    pub(crate) const fn options(&self) -> &Options {
         &self.options
     }
 
-    pub(super) fn connector(&self) -> &dyn Connector {
+    pub(crate) fn connector(&self) -> &dyn Connector {
         &*self.connector
     }
 
     /// Returns the node that currently gets the client's requests, and its open connection. Returns `None` if
     /// the caller must search for a node.
-    pub(super) fn serving(&self, round: &mut Round) -> Option<(Arc<Node>, Arc<Connection>)> {
+    pub(crate) fn serving(&self, round: &mut Round) -> Option<(Arc<Node>, Arc<Connection>)> {
         self.view().serving(round)
     }
 
     /// Chooses the node for the next attempt. The returned flag is true if the node is `View::serving`, the
     /// node that currently gets the client's requests. The flag is false if the node is only a guess, made
     /// while the client searches for a working node. Returns `None` when the time limit is reached.
-    pub(super) async fn choose(&self, round: &mut Round, limit: Limit) -> Option<(Arc<Node>, bool)> {
+    pub(crate) async fn choose(&self, round: &mut Round, limit: Deadline) -> Option<(Arc<Node>, bool)> {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.
             let found = self.found.notified();
@@ -121,19 +121,19 @@ impl Cluster {
 
     /// Whether the client can repeat a refused request after a new login. A call logs in again at
     /// most once; `has_logged_in` records that it has done so.
-    pub(super) fn logs_in_again(&self, problem: &Problem, has_logged_in: &mut bool) -> bool {
+    pub(crate) fn logs_in_again(&self, problem: &Problem, has_logged_in: &mut bool) -> bool {
         problem.needs_login() && self.options.credentials.is_some() && !mem::replace(has_logged_in, true)
     }
 
     /// Returns the endpoints in the order in which the caller has passed them.
-    pub(super) fn endpoints(&self) -> Vec<Arc<Node>> {
+    pub(crate) fn endpoints(&self) -> Vec<Arc<Node>> {
         let view = self.view();
         view.nodes[..view.endpoints].to_vec()
     }
 
     /// Returns the node with this address. If the list contains no such node, creates one without
     /// adding it to the list.
-    pub(super) fn at(&self, address: &str) -> Arc<Node> {
+    pub(crate) fn at(&self, address: &str) -> Arc<Node> {
         let view = self.view();
         view.nodes
             .iter()
@@ -143,7 +143,7 @@ impl Cluster {
 
     /// Records that `node` has served a request, and sends future requests to `node`. A read has
     /// this effect only if no node is chosen yet, because serving a read does not prove leadership.
-    pub(super) fn serves(&self, node: &Arc<Node>, is_write: bool) {
+    pub(crate) fn serves(&self, node: &Arc<Node>, is_write: bool) {
         let mut view = self.view();
         if is_write || view.serving.is_none() {
             view.serving = Some(Arc::clone(node));
@@ -154,7 +154,7 @@ impl Cluster {
 
     /// Waits until any caller has found a node that serves requests. Keeps waiting if this caller's own
     /// request has already timed out on that node, as recorded in `round`.
-    pub(super) async fn found(&self, round: &Round) {
+    pub(crate) async fn found(&self, round: &Round) {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.
             let found = self.found.notified();
@@ -166,7 +166,7 @@ impl Cluster {
     }
 
     /// If `node` currently gets the client's requests, stops using it and starts a search for another node.
-    pub(super) fn leave(&self, node: &Arc<Node>) {
+    pub(crate) fn leave(&self, node: &Arc<Node>) {
         let mut view = self.view();
         if view.serving.as_ref().is_some_and(|it| Arc::ptr_eq(it, node)) {
             view.search_on();
@@ -174,20 +174,20 @@ impl Cluster {
     }
 
     /// Records why a node did not serve a request.
-    pub(super) fn failed(&self, failure: NodeError) {
+    pub(crate) fn failed(&self, failure: NodeError) {
         self.view().search.failed(failure);
     }
 
     /// Returns the error that best explains why the search has found no node yet. Returns `None` if no search
     /// is in progress.
-    pub(super) fn trouble(&self) -> Option<NodeError> {
+    pub(crate) fn trouble(&self) -> Option<NodeError> {
         let view = self.view();
         if view.serving.is_some() { None } else { view.search.cause().cloned() }
     }
 
     /// Returns the node for the leader named in a redirect, and adds the node to the list if needed. Matches
     /// by node id before address, because the client may be connected to the leader under another address.
-    pub(super) fn named(&self, leader: &Leader) -> Arc<Node> {
+    pub(crate) fn named(&self, leader: &Leader) -> Arc<Node> {
         let mut view = self.view();
         let by_id = view.nodes.iter().find(|node| node.has_id(leader.id));
         let by_address = || view.nodes.iter().find(|node| node.address() == leader.client_address);
@@ -200,7 +200,7 @@ impl Cluster {
     }
 
     /// Checks that a node belongs to the same cluster as the client.
-    pub(super) fn admit(&self, node: &Node, welcome: &Welcome) -> Result<(), Problem> {
+    pub(crate) fn admit(&self, node: &Node, welcome: &Welcome) -> Result<(), Problem> {
         let mut view = self.view();
         match (view.cluster_id, welcome.cluster_id) {
             (Some(expected), Some(found)) if found != expected => {
@@ -216,14 +216,14 @@ impl Cluster {
 
     /// Whether the node is in the client's list of nodes. The client contacts an unlisted node only for
     /// `Client::status`.
-    pub(super) fn lists(&self, node: &Node) -> bool {
+    pub(crate) fn lists(&self, node: &Node) -> bool {
         self.view().lists(node)
     }
 
     /// Requests the members of the cluster and adds them to the list of nodes. If this request
     /// fails, the client repeats it on the next new connection.
-    pub(super) async fn discover(&self, connection: &Connection) {
-        let limit = Limit::of(self.options.attempt_timeout);
+    pub(crate) async fn discover(&self, connection: &Connection) {
+        let limit = Deadline::of(self.options.attempt_timeout);
         let answered = connection.call(None, &Body::Members, &Bytes::new(), &limit).await;
         if let Ok((Answer::Members(members), _)) = answered.map(|response| response.value) {
             self.learn(&members);

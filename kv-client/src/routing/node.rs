@@ -13,7 +13,7 @@ use crate::protocol::{ClientHello, ProtocolRange};
 
 /// A node, and at most one connection to it.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(crate) struct Node {
     address: String,
     link: Mutex<Link>,
     /// When the current streak of failed requests began. `None` if no request has failed since the node last
@@ -34,28 +34,28 @@ enum Link {
 }
 
 impl Node {
-    pub(super) fn new(address: &str) -> Arc<Self> {
+    pub(crate) fn new(address: &str) -> Arc<Self> {
         let address = address.to_owned();
         Arc::new(Self { address, link: Mutex::new(Link::Idle), in_vain_since: Mutex::new(None) })
     }
 
-    pub(super) fn address(&self) -> &str {
+    pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
     /// Creates an error with the address of the node.
-    pub(super) fn failure(&self, problem: Problem) -> NodeError {
+    pub(crate) fn failure(&self, problem: Problem) -> NodeError {
         NodeError { address: self.address.clone(), problem }
     }
 
     /// Records that the node has served a request.
-    pub(super) fn has_served(&self) {
+    pub(crate) fn has_served(&self) {
         *self.in_vain_since() = None;
     }
 
     /// Records that a request sent at `began` got no answer. Returns how long requests to this node
     /// have gone unanswered, counted from `in_vain_since`.
-    pub(super) fn was_in_vain(&self, began: Instant) -> Duration {
+    pub(crate) fn was_in_vain(&self, began: Instant) -> Duration {
         self.in_vain_since().get_or_insert(began).elapsed()
     }
 
@@ -64,7 +64,7 @@ impl Node {
     }
 
     /// Returns the connection to the node, if one is open.
-    pub(super) fn open_connection(&self) -> Option<Arc<Connection>> {
+    pub(crate) fn open_connection(&self) -> Option<Arc<Connection>> {
         match &*self.link() {
             Link::Open(open) if open.is_open() => Some(Arc::clone(open)),
             _ => None,
@@ -72,14 +72,14 @@ impl Node {
     }
 
     /// Whether a connection is open, and the node has reported this `id` in the handshake.
-    pub(super) fn has_id(&self, id: u64) -> bool {
+    pub(crate) fn has_id(&self, id: u64) -> bool {
         self.open_connection().is_some_and(|open| open.welcome().node_id == id)
     }
 
     /// Returns the open connection, or opens a connection within the connect timeout. If the caller
     /// stops waiting, the attempt to connect continues, because other callers can use the
     /// connection.
-    pub(super) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> Dialed {
+    pub(crate) async fn connection(self: &Arc<Self>, cluster: &Arc<Cluster>) -> Dialed {
         let mut dialing = match &mut *self.link() {
             Link::Open(open) if open.is_open() => return Ok(Arc::clone(open)),
             // Another caller is already connecting, so this caller waits for that result. A closed channel

@@ -25,7 +25,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 
 /// The state of the search, which all callers of a client share.
 #[derive(Debug, Default)]
-pub(super) struct Search {
+pub(crate) struct Search {
     rounds: u32,
     /// The earliest start of the next round, or `None` if the round can start at once.
     begins_at: Option<Instant>,
@@ -38,7 +38,7 @@ pub(super) struct Search {
 
 /// The state of the search for one caller.
 #[derive(Debug, Default)]
-pub(super) struct Round {
+pub(crate) struct Round {
     /// The nodes that the caller has tried in its current round. `None` while it is not running a round.
     asked: Option<Vec<Arc<Node>>>,
     /// The leader according to the latest redirect.
@@ -49,7 +49,7 @@ pub(super) struct Round {
 
 impl Search {
     /// Creates a search that starts with the node at this index.
-    pub(super) fn beginning_with(first: usize) -> Self {
+    pub(crate) fn beginning_with(first: usize) -> Self {
         Self { first, ..Self::default() }
     }
 
@@ -58,7 +58,7 @@ impl Search {
     ///
     /// # Errors
     /// It is too early for a new round. The error value is the time at which the round may start.
-    pub(super) fn next(&mut self, nodes: &[Arc<Node>], round: &mut Round) -> Result<Arc<Node>, Instant> {
+    pub(crate) fn next(&mut self, nodes: &[Arc<Node>], round: &mut Round) -> Result<Arc<Node>, Instant> {
         if let Some(node) = round.next(nodes, self.first) {
             return Ok(node);
         }
@@ -75,13 +75,13 @@ impl Search {
     }
 
     /// Records the error of a node.
-    pub(super) fn failed(&mut self, failure: NodeError) {
+    pub(crate) fn failed(&mut self, failure: NodeError) {
         self.failures.retain(|earlier| earlier.address != failure.address);
         self.failures.push(failure);
     }
 
     /// Returns the error that explains best why no node serves requests.
-    pub(super) fn cause(&self) -> Option<&NodeError> {
+    pub(crate) fn cause(&self) -> Option<&NodeError> {
         self.failures.iter().max_by_key(|failure| match &failure.problem {
             // A follower's redirect ranks lowest, because it does not say what is wrong with the leader.
             Problem::Refused(Refusal::NotLeader { leader: Some(_) }) => 0,
@@ -94,22 +94,22 @@ impl Search {
 
 impl Round {
     /// Records that a redirect has named `node` as the leader.
-    pub(super) fn hint(&mut self, node: Arc<Node>) {
+    pub(crate) fn hint(&mut self, node: Arc<Node>) {
         self.hinted = Some(node);
     }
 
     /// Records that `node` did not answer this call in time. The call then tries other nodes before
     /// `node`. Other calls can still use `node`.
-    pub(super) fn leave(&mut self, node: &Arc<Node>) {
+    pub(crate) fn leave(&mut self, node: &Arc<Node>) {
         self.left = Some(Arc::clone(node));
     }
 
     /// Ends the round. The caller now knows a node that serves requests, and no longer needs to search.
-    pub(super) fn end(&mut self) {
+    pub(crate) fn end(&mut self) {
         (self.asked, self.hinted) = (None, None);
     }
 
-    pub(super) fn has_left(&self, node: &Arc<Node>) -> bool {
+    pub(crate) fn has_left(&self, node: &Arc<Node>) -> bool {
         self.left.as_ref().is_some_and(|left| Arc::ptr_eq(left, node))
     }
 

@@ -6,7 +6,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use crate::config::{Config, ConfigError, DataDir, RecoverArgs, RunArgs, Settings};
+use super::{Config, ConfigError, DataDir, RecoverArgs, RunArgs, Settings};
 
 #[doc(hidden)]
 impl Deref for RunArgs {

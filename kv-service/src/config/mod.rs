@@ -7,9 +7,10 @@
 //! All nodes of a cluster can use the same settings, except for the name, the folder and the
 //! addresses.
 
-mod address;
 mod cli;
+mod compat;
 mod file;
+pub(crate) mod logging;
 mod settings;
 mod size;
 mod sources;
@@ -25,15 +26,17 @@ use raft_core::{Lease, Options, OptionsError};
 use raft_log::LogOptions;
 use raft_net::tls::{Callers, TlsFiles};
 
-pub use address::{Address, AddressError};
+pub use crate::replica::address::{Address, AddressError};
+pub use crate::replica::network::Encryption;
 pub use cli::{Cli, Command, FileArg, InspectArgs, InspectCommand, RecoverArgs, RunArgs, SnapshotCommand};
 pub use file::{FileError, Place};
-pub use settings::{DataDir, LogFormat, Settings, TlsSettings};
+pub use logging::LogFormat;
+pub use settings::{DataDir, Settings, TlsSettings};
 pub use size::{ByteSize, ByteSizeError};
 pub use sources::Invocation;
 
-use crate::retention::Limits;
 use crate::server::LARGEST_FRAME;
+use crate::tasks::retention::Limits;
 
 /// The checked options of a node.
 #[derive(Clone, Debug)]
@@ -227,15 +230,6 @@ pub enum ConfigError {
         /// The minimum value of `--request-memory`, in bytes.
         least: usize,
     },
-}
-
-/// How connections are encrypted.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Encryption {
-    /// The certificates and the key.
-    pub files: TlsFiles,
-    /// Whether clients need a certificate on the client port. The peer port accepts only nodes.
-    pub clients: Callers,
 }
 
 impl TlsSettings {

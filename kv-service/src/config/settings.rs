@@ -7,8 +7,9 @@ use std::env;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, FromArgMatches, ValueEnum};
+use clap::{Args, FromArgMatches};
 
+use super::logging::{LogFormat, check_filter};
 use super::{Address, ByteSize};
 
 /// The default data folder for a user without a home folder. Service accounts usually have no home folder.
@@ -109,7 +110,7 @@ pub struct Settings {
     pub log_page_cache: bool,
     /// Level of the log messages, or levels per target, as in `info,raft_net=debug`.
     #[arg(long, env = "KV_LOG", value_name = "FILTER", default_value = "info",
-          value_parser = crate::logging::check_filter)]
+          value_parser = check_filter)]
     pub log: String,
     /// Format of the log messages.
     #[arg(long, env = "KV_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t = LogFormat::Human)]
@@ -144,15 +145,6 @@ pub struct TlsSettings {
     /// Also accept clients without a certificate
     #[arg(long, env = "KV_TLS_ANY_CLIENT")]
     pub tls_any_client: bool,
-}
-
-/// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
-    /// Text that people can read.
-    Human,
-    /// One JSON object per line.
-    Json,
 }
 
 impl Settings {

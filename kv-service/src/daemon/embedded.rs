@@ -1,18 +1,4 @@
 //! Runs a node of the key-value store inside a program, for example in a test.
-//!
-//! The embedded node behaves like `kvd run`, and the program accesses it with the usual [`Client`]:
-//!
-//! ```no_run
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let node = kv_service::embedded::Node::alone("data").await?;
-//! let client = node.client();
-//! client.put("greeting", "hello").await?;
-//! client.close().await?;
-//! node.stop().await?;
-//! # Ok(())
-//! # }
-//! ```
-//! The node runs on its own thread, so a busy program does not delay its heartbeats.
 
 use std::fmt;
 use std::future::pending;
@@ -27,10 +13,11 @@ use raft_net::connector::{Accepted, Listener};
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot};
 
+use super::{Daemon, Ports, RunError, StartError};
 use crate::config::{Address, Config};
-use crate::daemon::{self, Daemon, Ports, RunError, StartError};
-use crate::network::Network;
+use crate::daemon;
 use crate::replica::Os;
+use crate::replica::network::Network;
 
 /// The name of a node that [`Node::alone`] starts.
 const ALONE: &str = "embedded";
@@ -40,6 +27,20 @@ const STREAM_BYTES: usize = 64 << 10;
 
 /// A running node. If the program drops this value, the node stops in the background, and no
 /// acknowledged write is lost.
+///
+/// The embedded node behaves like `kvd run`, and the program accesses it with the usual [`Client`]:
+///
+/// ```no_run
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let node = kv_service::embedded::Node::alone("data").await?;
+/// let client = node.client();
+/// client.put("greeting", "hello").await?;
+/// client.close().await?;
+/// node.stop().await?;
+/// # Ok(())
+/// # }
+/// ```
+/// The node runs on its own thread, so a busy program does not delay its heartbeats.
 pub struct Node {
     /// The address of the node. Clients in this program reach the node through an in-memory stream.
     address: Address,

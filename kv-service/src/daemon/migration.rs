@@ -12,7 +12,7 @@ mod tests;
 use raft_core::block::{Block, EntryKind};
 use raft_core::fs::Fs;
 
-use crate::data_folder::{DataFolder, FORMAT, FolderError, LOG, SNAPSHOTS};
+use crate::replica::data_folder::{DataFolder, FORMAT, FolderError, LOG, SNAPSHOTS};
 use crate::store::format_0;
 
 /// The oldest peer protocol whose programs all read both format 0 and today's format.

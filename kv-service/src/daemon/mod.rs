@@ -8,6 +8,8 @@
 //! The network, the consensus module and the store run on one thread. The log and the snapshots
 //! have their own threads.
 
+mod background;
+pub(crate) mod embedded;
 mod error;
 mod migration;
 mod notify;
@@ -16,8 +18,9 @@ mod recovery;
 mod signals;
 
 use std::convert::Infallible;
-use std::future::{Future, pending};
-use std::path::{PathBuf, absolute};
+use std::future::Future;
+use std::path::absolute;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +28,6 @@ use raft_core::RoleName;
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::{self, NodeHandle, NodeTask, Sinks};
 use raft_core::types::{ClusterId, NodeId};
-use raft_log::Reserve;
 use raft_net::Local;
 use raft_net::connector::{Connector, Listener};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -34,35 +36,29 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-pub use crate::data_folder::FolderError;
 pub use crate::replica::StartError;
+pub use crate::replica::data_folder::FolderError;
 pub use error::RunError;
 
-use crate::bootstrap::{Note, join_cluster};
-use crate::calls;
-use crate::clock::{self, ClusterClock};
+use crate::CLUSTER_VERSION;
 use crate::config::{Address, Config};
-use crate::data_folder::{DataFolder, Opened, Peers};
-use crate::etcd::OPEN_BYTES;
-use crate::network::Network;
-use crate::replica::{Connected, Host, Os, Wired};
-use crate::retention;
-use crate::room;
-use crate::server::{Front, Server};
+use crate::replica::data_folder::{DataFolder, Opened, Peers};
+use crate::replica::network::Network;
+use crate::replica::{Connected, Host, Os, Wired, calls};
+use crate::server::{OPEN_BYTES, Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
-use crate::standing;
 use crate::store::Store;
-use crate::{CLUSTER_VERSION, upgrade};
+use crate::tasks::clock::ClusterClock;
 use migration::Migration;
 use notify::{State, Supervisor};
 use signals::Signals;
 
 /// The maximum time to wait for requests in progress when the node stops.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum time to wait until the clients have received the last answers.
-const FAREWELL_PATIENCE: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum time to wait for background threads after the node has stopped.
-const BACKGROUND_PATIENCE: Duration = Duration::from_secs(1);
+const THREADS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a node until the process receives SIGTERM or SIGINT. A second signal ends the process
 /// immediately.
@@ -88,7 +84,7 @@ pub fn run(config: Config) -> Result<(), RunError> {
         supervisor.report(State::Ready);
         tokio::select! {
             ended = daemon.serve(stop) => ended,
-            never = supervisor.keep_watchdog(async || node.status().await.is_some()) => match never {},
+            never = supervisor.run_watchdog(async || node.status().await.is_some()) => match never {},
         }
     })
 }
@@ -97,7 +93,7 @@ pub fn run(config: Config) -> Result<(), RunError> {
 pub(crate) fn block_on(node: impl Future<Output = Result<(), RunError>>) -> Result<(), RunError> {
     let runtime = Builder::new_current_thread().enable_all().build().map_err(StartError::Runtime)?;
     let result = runtime.block_on(node);
-    runtime.shutdown_timeout(BACKGROUND_PATIENCE);
+    runtime.shutdown_timeout(THREADS_TIMEOUT);
     result
 }
 
@@ -148,25 +144,13 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     server: Server,
     clients: Box<dyn Listener>,
     stopping: watch::Sender<bool>,
-    duties: Duties<F>,
+    election_timeout: Duration,
+    /// The background tasks, which run while [`serve`](Self::serve) polls them.
+    background: Pin<Box<dyn Future<Output = Infallible> + Send>>,
     /// Serves the calls of other nodes until the node has stopped.
     _peers: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     _folder: DataFolder<F>,
-}
-
-/// The data for the background tasks of the node, which [`attend`] runs.
-struct Duties<F> {
-    fs: F,
-    local: Local,
-    connector: Arc<dyn Connector>,
-    note: Note,
-    election_timeout: Duration,
-    dir: PathBuf,
-    limits: retention::Limits,
-    log_reserve: Reserve,
-    shared: Shared,
-    service: Arc<Service>,
 }
 
 /// Opens the contents of the data folder, unless they belong to another cluster or member. Returns them with the
@@ -229,16 +213,16 @@ impl<F: Fs> Daemon<F> {
         let (note, noted) = watch::channel(None);
         let service = Arc::new(Service::new(service::Parts {
             node: node.clone(),
-            local: local.clone(),
+            local,
             forwarder,
             seed: host.seed(),
-            connector: Arc::clone(&connector),
+            connector,
             log: log_stats,
             traffic,
             dir: config.dir.clone(),
             ancestors,
             note: noted,
-            shared: shared.clone(),
+            shared,
             request_timeout: config.request_timeout,
             quota: config.limits.quota,
             shared_settings,
@@ -246,7 +230,7 @@ impl<F: Fs> Daemon<F> {
             stopping: stop.clone(),
             tls: ports.network.tls(),
         }));
-        let server = Server::new(Front {
+        let server = Server::new(ServerContext {
             service: Arc::clone(&service),
             budget: Budget::new(config.request_memory),
             open: Budget::new(OPEN_BYTES),
@@ -254,43 +238,41 @@ impl<F: Fs> Daemon<F> {
             stopping: stop,
         });
         let _peers = JoinSet::from_iter([calls::serve(streams, Arc::clone(&service))]);
-        let (fs, dir, limits) = (folder.fs().clone(), config.dir, config.limits);
-        let duties = Duties {
-            fs,
-            local,
-            connector,
-            note,
+        let background =
+            Box::pin(background::run(service, folder.fs().clone(), config.limits, log_reserve, note));
+        let clients = ports.client;
+        Ok(Self {
+            node,
+            task,
+            server,
+            clients,
+            stopping,
             election_timeout,
-            dir,
-            limits,
-            log_reserve,
-            shared,
-            service,
-        };
-        Ok(Self { node, task, server, clients: ports.client, stopping, duties, _peers, _folder: folder })
+            background,
+            _peers,
+            _folder: folder,
+        })
     }
 
     /// Runs the node until `stop` completes, and then stops it. Returns an error if the node fails.
     pub(crate) async fn serve(mut self, stop: impl Future<Output = ()>) -> Result<(), RunError> {
-        let patience = self.duties.election_timeout;
-        let attendance = attend(self.node.clone(), self.duties);
         tokio::select! {
             ended = &mut self.task => return Err(RunError::of(ended)),
             () = stop => {}
             never = self.server.accept(&mut *self.clients) => match never {},
-            never = attendance => match never {},
+            never = self.background => match never {},
         }
         tokio::select! {
-            () = transfer_leadership(&self.node, patience) => {}
+            () = transfer_leadership(&self.node, self.election_timeout) => {}
             never = self.server.accept(&mut *self.clients) => match never {},
         }
         drop(self.clients);
         // Unlike `send`, the method `send_replace` also changes the value if the channel has no receiver.
         self.stopping.send_replace(true);
-        self.server.drain(DRAIN_PATIENCE).await;
+        self.server.drain(DRAIN_TIMEOUT).await;
         self.node.shutdown().await;
         let ended = self.task.await;
-        self.server.drain(FAREWELL_PATIENCE).await;
+        self.server.drain(CLOSE_TIMEOUT).await;
         match ended {
             Ok(Ok(())) => {
                 tracing::info!("stopped");
@@ -301,43 +283,14 @@ impl<F: Fs> Daemon<F> {
     }
 }
 
-/// Runs the background tasks of the node, for example those that join a cluster, end leases, and
-/// check the disk.
-fn attend(node: NodeHandle<Store>, duties: Duties<impl Fs>) -> impl Future<Output = Infallible> {
-    let Duties { fs, local, connector, note, election_timeout, dir, limits, log_reserve, shared, service } =
-        duties;
-    let Shared { clock, quota, leases, watches, health, .. } = shared;
-    let upgrade = upgrade::report(Arc::clone(&service), local.node_id, CLUSTER_VERSION);
-    let belong = {
-        let (node, service) = (node.clone(), Arc::clone(&service));
-        async move {
-            if local.cluster_id.is_none() {
-                join_cluster(local, connector, node.clone(), &note).await;
-            }
-            standing::keep(node, service, note, election_timeout).await;
-        }
-    };
-    async move {
-        let retention = retention::keep(limits, quota, clock.clone(), node.clone());
-        let health = health.run(node.clone(), watches.clone(), election_timeout);
-        let watching = watches.keep(node.clone());
-        let leases = leases.keep(node.clone(), clock.clone());
-        let clock = clock::keep(clock, node.clone(), election_timeout);
-        let room = room::keep(fs, dir, node, log_reserve);
-        let (comparing, saving) = (service.keep_comparing(), service.keep_access_saved());
-        tokio::join!(belong, upgrade, clock, retention, health, watching, leases, room, comparing, saving);
-        pending().await
-    }
-}
-
 /// If this node leads, transfers leadership to another member before the node stops. The cluster
 /// then has a new leader without waiting for an election timeout.
-async fn transfer_leadership(node: &NodeHandle<Store>, patience: Duration) {
+async fn transfer_leadership(node: &NodeHandle<Store>, limit: Duration) {
     if node.observe().borrow().role != RoleName::Leader {
         return;
     }
     let began = Instant::now();
-    match timeout(patience, node.transfer_leadership(None)).await {
+    match timeout(limit, node.transfer_leadership(None)).await {
         Ok(Ok(to)) => tracing::info!(%to, took = ?began.elapsed(), "leadership transferred"),
         Ok(Err(error)) => {
             tracing::info!(%error, "leadership was not transferred; the other members will elect a leader")

@@ -62,7 +62,7 @@ impl Supervisor {
 
     /// Sends `WATCHDOG=1` at intervals. Before each message, the callback `answers` sends a request
     /// to the node's loop, waits for the answer, and returns `false` if the node has stopped.
-    pub(super) async fn keep_watchdog(&self, answers: impl AsyncFn() -> bool) -> Infallible {
+    pub(super) async fn run_watchdog(&self, answers: impl AsyncFn() -> bool) -> Infallible {
         let Some(watchdog) = self.watchdog else { return pending().await };
         let mut ticks = interval(watchdog);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -173,7 +173,7 @@ mod tests {
             // The loop hangs after two answers.
             if asked.get() > 2 { pending().await } else { true }
         };
-        let watched = timeout(Duration::from_secs(100), supervisor.keep_watchdog(answers)).await;
+        let watched = timeout(Duration::from_secs(100), supervisor.run_watchdog(answers)).await;
         assert!(watched.is_err());
         let messages: Vec<_> = std::iter::from_fn(|| received(&receiver)).collect();
         assert_eq!(messages, ["WATCHDOG=1", "WATCHDOG=1"]);

@@ -11,7 +11,7 @@ use raft_net::{Greeting, Local, greet};
 use tokio::task::JoinSet;
 
 use super::StartError;
-use crate::advice::LEFT_BEHIND;
+use crate::replica::remedies::LEFT_BEHIND;
 
 /// The time limit for the answer of each listed node. A node that does not answer must not delay
 /// the start for long.

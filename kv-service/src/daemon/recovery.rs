@@ -14,7 +14,7 @@ use raft_core::types::EntryId;
 use raft_log::LogOptions;
 
 use super::StartError;
-use crate::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
+use crate::replica::data_folder::{DataFolder, LOG, Opened, Peers, SNAPSHOTS, error_sinks};
 use crate::store::Store;
 
 /// Advances the store if the node was recovered since its last start.

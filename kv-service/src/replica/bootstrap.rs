@@ -56,7 +56,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(
     for address in own.join.iter().filter(|address| **address != own.peer_address) {
         contacts.insert(address.clone(), Contact::Dialing);
         let (connector, sender) = (Arc::clone(&connector), news_sender.clone());
-        greeters.spawn(keep_greeting(connector, address.clone(), local.clone(), sender));
+        greeters.spawn(greet_until_joined(connector, address.clone(), local.clone(), sender));
     }
     let mut observed = node.observe();
     let mut reminder = interval_at(Instant::now() + REMINDER, REMINDER);
@@ -136,7 +136,7 @@ impl Herald<'_> {
 }
 
 /// Keeps a connection to the node at `address`, and connects again when the connection ends.
-async fn keep_greeting(
+async fn greet_until_joined(
     connector: Arc<dyn Connector>,
     address: String,
     local: Local,

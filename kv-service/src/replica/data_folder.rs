@@ -49,7 +49,7 @@ use raft_snapshot::SnapshotFiles;
 use rand::TryRng;
 use rand::rngs::SysRng;
 
-use crate::advice::AWAIT_SNAPSHOT;
+use super::remedies::AWAIT_SNAPSHOT;
 
 pub use error::FolderError;
 pub(crate) use format::{FORMAT, stated_formats};
@@ -335,8 +335,8 @@ impl fmt::Display for Findings {
 /// folders are also synced, because the process that created these folders may have been killed before it
 /// synced them.
 fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
-    const ADVICE: &str = "choose a --dir that this user can create or write to";
-    fs.create_dir_all(path).map_err(failed("create the folder", path, ADVICE))?;
+    const REMEDY: &str = "choose a --dir that this user can create or write to";
+    fs.create_dir_all(path).map_err(failed("create the folder", path, REMEDY))?;
     for above in path.ancestors().skip(1) {
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
         match fs.sync_dir(above) {
@@ -344,7 +344,7 @@ fn make_folder<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
             // parent folder, so the node has created nothing in it. `InvalidInput` means that the
             // file system is read-only, so it has no changes to sync.
             Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput) => {}
-            synced => synced.map_err(failed("sync the folder", above, ADVICE))?,
+            synced => synced.map_err(failed("sync the folder", above, REMEDY))?,
         }
     }
     Ok(())

@@ -1,14 +1,14 @@
 //! Checks whether the disk has enough free space for the next snapshot.
 //!
 //! The log can shrink only after a snapshot. So the node reports low disk space early, while the
-//! next snapshot still fits. The code calls this state "low on room". A leader that is low on space
+//! next snapshot still fits. raft-core calls this state `low_on_room`. A leader that is low on space
 //! transfers leadership to a voter with more space. If too few voters have enough space, the
 //! cluster refuses writes that can make the store larger, but accepts deletes. Snapshots then
 //! shorten the log until enough space is free.
 //!
-//! The log preallocates files, but leaves room for the next snapshot. Otherwise, the log could fill a small
+//! The log preallocates files, but leaves space for the next snapshot. Otherwise, the log could fill a small
 //! disk permanently, because the snapshot that would shorten the log would not fit. Deletes can fill the disk
-//! too, because each takes a page of the log. So the log waits for a snapshot before it takes that room.
+//! too, because each takes a page of the log. So the log waits for a snapshot before it takes that space.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ use raft_log::Reserve;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::data_folder::SNAPSHOTS;
+use super::data_folder::SNAPSHOTS;
 
 /// The time between two measurements.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -39,11 +39,11 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
 /// when the node has stopped.
-pub(crate) async fn keep<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
-    let mut room = Room::default();
+pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
+    let mut space = DiskSpace::default();
     let mut pace = Pace::new(Instant::now());
     while let Some(status) = node.status().await {
-        let was_low = room.is_low();
+        let was_low = space.is_low();
         let mut fits = false;
         match measure(fs.clone(), dir.clone()).await {
             Ok(Space { free, reusable }) => {
@@ -54,17 +54,17 @@ pub(crate) async fn keep<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeH
                     false => status.next_snapshot_bytes.saturating_sub(reusable),
                 });
                 let sizes = Sizes { newest: status.snapshot_bytes, needed: status.next_snapshot_bytes };
-                if room.is_tight_at_halfway(available, sizes) {
+                if space.is_tight_at_halfway(available, sizes) {
                     node.trigger_snapshot().await;
                 }
-                room.measured(available, sizes);
+                space.measured(available, sizes);
                 fits = available >= sizes.needed;
             }
             Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
         }
-        if room.is_low() != was_low {
-            report(&dir, room.is_low());
-            node.set_low_on_room(room.is_low()).await;
+        if space.is_low() != was_low {
+            report(&dir, space.is_low());
+            node.set_low_on_room(space.is_low()).await;
         }
         // The log waits only for a snapshot that can free space. Otherwise it gets one segment at a time,
         // because the entries in that segment can make a snapshot useful.
@@ -74,7 +74,7 @@ pub(crate) async fn keep<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeH
         let waits = is_restoring || (has_new_entries && may_succeed(status.failed_snapshots, fits));
         log.set_permits(if waits { 0 } else { 1 });
         let demand = Demand {
-            is_full: room.is_low() || status.raft.disk_is_full,
+            is_full: space.is_low() || status.raft.disk_is_full,
             is_urgent: has_new_entries && log.take_shortage(),
             has_failed: status.failed_snapshots > 0,
             is_sending: status.raft.peers.iter().any(|peer| peer.is_getting_snapshot),
@@ -188,7 +188,7 @@ struct Sizes {
 
 /// Compares the free space with the size of the next snapshot.
 #[derive(Debug, Default)]
-struct Room {
+struct DiskSpace {
     /// The sizes at the last measurement.
     last: Sizes,
     /// While disk space is low: the safety margin that must be free in addition to `needed`, in
@@ -196,7 +196,7 @@ struct Room {
     margin: Option<u64>,
 }
 
-impl Room {
+impl DiskSpace {
     const fn is_low(&self) -> bool {
         self.margin.is_some()
     }
@@ -241,7 +241,7 @@ fn report(dir: &Path, is_low: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Demand, Duration, Instant, Pace, Room, Sizes};
+    use super::{Demand, DiskSpace, Duration, Instant, Pace, Sizes};
 
     /// Returns the seconds of the first two snapshots. `demand` gets the second.
     fn snapshots(demand: impl Fn(u64) -> Demand) -> Vec<u64> {
@@ -269,10 +269,10 @@ mod tests {
 
     /// Returns whether disk space is low after each `(free, needed)` measurement.
     fn lows(measurements: &[(u64, u64)]) -> Vec<bool> {
-        let mut room = Room::default();
+        let mut space = DiskSpace::default();
         let low = |(free, needed): &(u64, u64)| {
-            room.measured(*free, Sizes { newest: 0, needed: *needed });
-            room.is_low()
+            space.measured(*free, Sizes { newest: 0, needed: *needed });
+            space.is_low()
         };
         measurements.iter().map(low).collect()
     }
@@ -286,21 +286,21 @@ mod tests {
     #[test]
     fn a_node_with_a_small_disk_takes_one_early_snapshot() {
         for (free, expected) in [(1100, [false, true, false]), (1300, [false; 3])] {
-            let mut room = Room::default();
+            let mut space = DiskSpace::default();
             let early = [590, 610, 630].map(|needed| {
                 let sizes = Sizes { newest: 400, needed };
-                let is_tight = room.is_tight_at_halfway(free, sizes);
-                room.measured(free, sizes);
+                let is_tight = space.is_tight_at_halfway(free, sizes);
+                space.measured(free, sizes);
                 is_tight
             });
-            assert_eq!((early, room.is_low()), (expected, false));
+            assert_eq!((early, space.is_low()), (expected, false));
             let after_a_slow_snapshot = Sizes { newest: 401, needed: 620 };
-            assert_eq!(room.is_tight_at_halfway(free, after_a_slow_snapshot), expected[1]);
+            assert_eq!(space.is_tight_at_halfway(free, after_a_slow_snapshot), expected[1]);
         }
     }
 
     #[tokio::test]
-    async fn the_written_part_of_a_snapshot_counts_as_room_for_it() {
+    async fn the_written_part_of_a_snapshot_counts_as_space_for_it() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = dir.path().join(super::SNAPSHOTS);
         std::fs::create_dir(&snapshots).unwrap();
@@ -313,7 +313,7 @@ mod tests {
 
     /// A received file has its full length from the start.
     #[tokio::test]
-    async fn only_the_received_part_of_a_snapshot_counts_as_room_for_it() {
+    async fn only_the_received_part_of_a_snapshot_counts_as_space_for_it() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = dir.path().join(super::SNAPSHOTS);
         std::fs::create_dir(&snapshots).unwrap();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_low_needs_more_room_to_recover() {
+    fn a_node_that_was_low_needs_more_space_to_recover() {
         assert_eq!(lows(&[(900, 400), (399, 400), (440, 400), (450, 400)]), [false, true, true, false]);
     }
 }

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use raft_core::types::{ClusterId, NodeId};
 use raft_net::tls::TlsError;
 
-use crate::advice::LEFT_BEHIND;
-use crate::config::Address;
-use crate::data_folder::FolderError;
+use super::address::Address;
+use crate::replica::data_folder::FolderError;
+use crate::replica::remedies::LEFT_BEHIND;
 
 /// The reason why a node cannot start. A failed start can create or repair the data folder, but
 /// changes nothing else in it.
@@ -30,7 +30,7 @@ pub enum StartError {
     },
     /// The port is in use, or the address does not belong to this machine.
     #[error(
-        "cannot listen on {address} ({port} port): {source}; {}", listen_advice(.source.kind(), port)
+        "cannot listen on {address} ({port} port): {source}; {}", listen_remedy(.source.kind(), port)
     )]
     Listen {
         /// The kind of the port: "client" or "peer".
@@ -108,7 +108,7 @@ pub enum StartError {
     Signals(#[source] io::Error),
 }
 
-fn listen_advice(kind: io::ErrorKind, port: &str) -> String {
+fn listen_remedy(kind: io::ErrorKind, port: &str) -> String {
     match kind {
         io::ErrorKind::AddrInUse => format!("stop the process that uses it, or choose another --{port}"),
         io::ErrorKind::AddrNotAvailable => format!(
@@ -134,8 +134,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_advice_depends_on_the_reason_why_the_port_is_unavailable() {
-        for (kind, advice) in [
+    fn the_remedy_depends_on_the_reason_why_the_port_is_unavailable() {
+        for (kind, remedy) in [
             (io::ErrorKind::AddrInUse, "stop the process that uses it"),
             (io::ErrorKind::AddrNotAvailable, "--advertise-peer"),
             (io::ErrorKind::PermissionDenied, "CAP_NET_BIND_SERVICE"),
@@ -143,7 +143,7 @@ mod tests {
         ] {
             let address = "127.0.0.1:1".parse().unwrap();
             let text = StartError::Listen { port: "peer", address, source: kind.into() }.to_string();
-            assert!(text.contains(advice) && text.contains("127.0.0.1:1"), "{text}");
+            assert!(text.contains(remedy) && text.contains("127.0.0.1:1"), "{text}");
         }
     }
 }

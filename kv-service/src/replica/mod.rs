@@ -30,10 +30,17 @@
 //! # }
 //! ```
 
+pub(crate) mod address;
 mod application;
+pub(crate) mod bootstrap;
+pub(crate) mod calls;
+pub(crate) mod data_folder;
+pub(crate) mod disk_space;
 mod error;
 mod host;
+pub(crate) mod network;
 mod proposals;
+pub(crate) mod remedies;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,15 +62,13 @@ pub use application::{Application, Simple};
 pub use error::StartError;
 pub(crate) use host::{Host, Os};
 
-use crate::calls::forward::Forwarder;
-use crate::calls::{self, Calls};
+use address::Address;
+use bootstrap::join_cluster;
+use calls::Calls;
+use calls::forward::Forwarder;
+use data_folder::{DataFolder, FORMAT, Opened, Peers};
+use network::Network;
 use proposals::Replies;
-
-use crate::bootstrap::join_cluster;
-use crate::config::Address;
-use crate::data_folder::{DataFolder, FORMAT, Opened, Peers};
-use crate::network::Network;
-use crate::room;
 
 /// The options of a [`Replica`].
 #[derive(Clone, Debug)]
@@ -112,7 +117,7 @@ pub struct Replica<M: StateMachine> {
     forwarder: Forwarder,
     replies: Arc<Replies<M::Reply>>,
     /// The tasks that join the cluster, check the disk and serve other replicas. They end when this field is dropped.
-    _duties: JoinSet<()>,
+    _tasks: JoinSet<()>,
     /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
     _folder: DataFolder,
 }
@@ -214,14 +219,14 @@ impl<M: StateMachine> Replica<M> {
         let kept = Arc::clone(&replies);
         let Wired { node, task, log_reserve, forwarder, streams, .. } =
             connected.start(&Os, state_machine, Some(Arc::new(move |applied| kept.offer(applied))))?;
-        let mut duties = JoinSet::new();
-        duties.spawn(room::keep(StdFs, dir, node.clone(), log_reserve));
-        duties.spawn(calls::serve(streams, Arc::new(node.clone())));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(disk_space::run(StdFs, dir, node.clone(), log_reserve));
+        tasks.spawn(calls::serve(streams, Arc::new(node.clone())));
         if local.cluster_id.is_none() {
             let (node, (note, _)) = (node.clone(), watch::channel(None));
-            duties.spawn(async move { join_cluster(local, network.connector(), node, &note).await });
+            tasks.spawn(async move { join_cluster(local, network.connector(), node, &note).await });
         }
-        Ok(Self { node, task, forwarder, replies, _duties: duties, _folder: folder })
+        Ok(Self { node, task, forwarder, replies, _tasks: tasks, _folder: folder })
     }
 
     /// Replicates an encoded command, and returns its reply when this replica has applied it. A follower

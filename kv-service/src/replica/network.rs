@@ -4,9 +4,18 @@ use std::io;
 use std::sync::Arc;
 
 use raft_net::connector::{Connector, Listener, PeerConnector, TcpListener};
-use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsListener};
+use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsFiles, TlsListener};
 
-use crate::config::{Address, Encryption};
+use super::address::Address;
+
+/// How connections are encrypted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Encryption {
+    /// The certificates and the key.
+    pub files: TlsFiles,
+    /// Whether clients need a certificate on the client port. The peer port accepts only nodes.
+    pub clients: Callers,
+}
 
 /// Opens and accepts connections. Clones share the same certificates.
 #[derive(Clone)]

@@ -18,8 +18,8 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::EntryId;
 use tokio::time::{Instant, timeout_at};
 
-use crate::calls::forward::{Forwarded, Forwarder, Repeat};
-use crate::calls::{Handler, Message, Origin, Responder, Verdict};
+use crate::replica::calls::forward::{Forwarded, Forwarder, Repeat};
+use crate::replica::calls::{Handler, Message, Origin, Responder, Verdict};
 
 /// The time limit of a forwarded command. It bounds the number of kept replies.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,24 +1,24 @@
-//! Advice for the operator of a node that has lost data. Several error messages contain these
+//! Remedies for the operator of a node that has lost data. Several error messages contain these
 //! texts.
 
-/// The advice for a missing data folder. Restoring an older copy of the folder is dangerous: the
+/// The remedy for a missing data folder. Restoring an older copy of the folder is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
 /// messages of `raft-log` contain the same warning for a damaged log.
 pub(crate) const PUT_BACK: &str = "\
     put back this folder in its latest state, never an older copy: an older copy lacks votes and acknowledged writes. \
     Otherwise,";
 
-/// The advice for a data folder that cannot be restored.
+/// The remedy for a data folder that cannot be restored.
 pub(crate) const REPLACE: &str = "\
     if a majority of the members is up, empty the folder, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
-/// The advice for a running node that has lost its snapshot.
+/// The remedy for a running node that has lost its snapshot.
 pub(crate) const AWAIT_SNAPSHOT: &str = "\
     the node serves no data until the leader has sent a new snapshot. If no other member exists or can lead, put back \
     the snapshot file, or see kvd snapshot restore --help";
 
-/// The advice for a node of the old cluster after `kvd recover` has created a new cluster from another node.
+/// The remedy for a node of the old cluster after `kvd recover` has created a new cluster from another node.
 /// Error messages append this text to their description of the problem.
 pub(crate) const LEFT_BEHIND: &str = "\
     a node of the old cluster can return: empty its data folder, start it with --join-existing and with the recovered \

@@ -2,25 +2,23 @@
 //! bytes of a connection determine its protocol.
 //!
 //! ```text
-//!  accept ─► hello ─► connection ─► requests ─► Service          (native protocol)
-//!              │         ▲                         │
-//!              │         └──────── outbox ◄────────┘
-//!              └────► crate::etcd                                (HTTP)
+//!  accept ─► handshake ─► native ────────────────► Service
+//!                └──────► http ─► rpc ─► etcd ───► Service
 //! ```
+//! `http` serves connections, pages and routes. `rpc` reads and writes the messages of gRPC and JSON. `etcd` has
+//! the handlers of the calls.
+//!
 //! Invariant (bounded-client): one client never uses more resources than [`limits`] allows, and
 //! does not delay other clients. The requests of all clients together never use more memory than
 //! the [`Budget`].
 
-mod admission;
-mod connection;
 mod error;
-mod hello;
+mod etcd;
+mod handshake;
+mod http;
 mod limits;
-mod outbox;
-mod requests;
-#[cfg(test)]
-mod tests;
-mod waiting;
+mod native;
+mod rpc;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -31,13 +29,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use connection::Connection;
 use error::ConnectionError;
-use hello::{Caller, Room, introduce};
+use handshake::{Caller, Capacity, introduce};
 pub(crate) use limits::LARGEST_FRAME;
 use limits::MAX_TURNED_AWAY;
+use native::Connection;
+pub(crate) use rpc::OPEN_BYTES;
+use rpc::{Api, Scope};
 
-use crate::etcd::{self, Api, Scope};
 use crate::service::{Budget, Service};
 
 /// The pause before the next `accept` after one has failed, for example because of too many open
@@ -50,7 +49,7 @@ const LIMITED_TIME: Duration = Duration::from_secs(5);
 
 /// The data that all connections share.
 #[derive(Clone)]
-pub(crate) struct Front {
+pub(crate) struct ServerContext {
     pub(crate) service: Arc<Service>,
     /// The memory for the requests of all clients.
     pub(crate) budget: Budget,
@@ -64,15 +63,15 @@ pub(crate) struct Front {
 
 /// Accepts the connections of clients, and owns the tasks that serve them.
 pub(crate) struct Server {
-    front: Front,
+    context: ServerContext,
     connections: JoinSet<()>,
     turned_away: JoinSet<()>,
 }
 
 impl Server {
     /// Creates a server without clients.
-    pub(crate) fn new(front: Front) -> Self {
-        Self { front, connections: JoinSet::new(), turned_away: JoinSet::new() }
+    pub(crate) fn new(context: ServerContext) -> Self {
+        Self { context, connections: JoinSet::new(), turned_away: JoinSet::new() }
     }
 
     /// Accepts clients until the caller cancels the call. Existing connections continue after the
@@ -94,17 +93,17 @@ impl Server {
     }
 
     fn admit(&mut self, Accepted { stream, remote, access }: Accepted) {
-        let most = self.front.max_clients;
-        let (room, tasks) = if self.connections.len() < most as usize {
-            (Room::Free, &mut self.connections)
+        let most = self.context.max_clients;
+        let (capacity, tasks) = if self.connections.len() < most as usize {
+            (Capacity::Free, &mut self.connections)
         } else if self.turned_away.len() < MAX_TURNED_AWAY {
-            (Room::None { most }, &mut self.turned_away)
+            (Capacity::Full { most }, &mut self.turned_away)
         } else {
             return tracing::debug!(%remote, "too many clients: connection closed");
         };
-        let front = self.front.clone();
+        let context = self.context.clone();
         tasks.spawn(async move {
-            match serve(stream, access, room, front).await {
+            match serve(stream, access, capacity, context).await {
                 Err(error) if error.is_strange() => {
                     tracing::warn!(%remote, %error, "client's connection closed")
                 }
@@ -114,28 +113,33 @@ impl Server {
         });
     }
 
-    /// Waits until all clients have received their answers, but at most for `patience`. The caller
-    /// must first signal the shutdown through `Front::stopping`.
-    pub(crate) async fn drain(&mut self, patience: Duration) {
+    /// Waits until all clients have received their answers, but at most for `limit`. The caller
+    /// must first signal the shutdown through `ServerContext::stopping`.
+    pub(crate) async fn drain(&mut self, limit: Duration) {
         let all_left = async { while self.connections.join_next().await.is_some() {} };
-        if timeout(patience, all_left).await.is_err() {
+        if timeout(limit, all_left).await.is_err() {
             tracing::debug!(clients = self.connections.len(), "clients still wait for replies");
         }
     }
 }
 
-async fn serve(stream: BoxStream, access: Access, room: Room, front: Front) -> Result<(), ConnectionError> {
-    match introduce(stream, &access, &front.service, room).await? {
-        Caller::Native(introduced) => Connection::new(introduced, &front).run(front.stopping).await,
+async fn serve(
+    stream: BoxStream,
+    access: Access,
+    capacity: Capacity,
+    context: ServerContext,
+) -> Result<(), ConnectionError> {
+    match introduce(stream, &access, &context.service, capacity).await? {
+        Caller::Native(introduced) => Connection::new(introduced, &context).run(context.stopping).await,
         Caller::Http { version, stream, first } => {
-            let Front { service, budget, open, stopping, .. } = front;
-            let scope = match room {
+            let ServerContext { service, budget, open, stopping, .. } = context;
+            let scope = match capacity {
                 _ if !access.is_granted() => Scope::NoCertificate,
-                Room::None { .. } => Scope::Full,
-                Room::Free => Scope::All,
+                Capacity::Full { .. } => Scope::Full,
+                Capacity::Free => Scope::All,
             };
             let served =
-                etcd::serve(stream, first, version, Api::new(service, budget, open, scope, stopping));
+                http::serve(stream, first, version, Api::new(service, budget, open, scope, stopping));
             match scope {
                 Scope::All => Ok(served.await?),
                 _ => Ok(timeout(LIMITED_TIME, served).await.unwrap_or(Ok(()))?),

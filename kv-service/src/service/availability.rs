@@ -9,8 +9,8 @@ use raft_core::types::LogIndex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::Watches;
 use crate::store::Store;
+use crate::tasks::notifier::Notifier;
 
 /// The node reports the loss of its leader to etcd clients after this time, or after three election timeouts if
 /// these are longer. etcd waits as long, and its clients do not resume a watch after this error.
@@ -55,7 +55,7 @@ impl Health {
     }
 
     /// Keeps the condition current. Returns when the node has stopped.
-    pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Watches, election_timeout: Duration) {
+    pub(crate) async fn run(self, node: NodeHandle<Store>, watches: Notifier, election_timeout: Duration) {
         let timeout = LEADER_TIMEOUT.max(3 * election_timeout);
         let leader = self.follow_leader(&node, 2 * election_timeout, timeout);
         tokio::join!(leader, self.follow_progress(&node, &watches, timeout.max(6 * election_timeout)));
@@ -82,7 +82,7 @@ impl Health {
         }
     }
 
-    async fn follow_progress(&self, node: &NodeHandle<Store>, watches: &Watches, timeout: Duration) {
+    async fn follow_progress(&self, node: &NodeHandle<Store>, watches: &Notifier, timeout: Duration) {
         let (mut before, mut current_at) = (LogIndex::ZERO, Instant::now());
         while let Some(status) = node.status().await {
             let has_applied = std::mem::replace(&mut before, status.applied.index) < before;

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 /// While a client has more unread bytes than this limit, the node does not read the store for that client.
 const MOST: usize = 4 << 20;
 
-/// Like `MOST`, but for one of several streams, see [`Unsent::part`].
+/// Like `MOST`, but for one of several streams, see [`Backpressure::part`].
 const MOST_IN_PART: usize = MOST / 8;
 
 /// Answers with fewer bytes than this number are not counted. Their total size is still bounded, because the
@@ -22,7 +22,7 @@ const COUNTED: usize = 16 << 10;
 /// read of the store, and adds the answer's length to the counter directly after the read. So at
 /// most one answer exceeds the limit, even if the client sends many requests at once.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Unsent(Arc<Counter>);
+pub(crate) struct Backpressure(Arc<Counter>);
 
 #[derive(Debug, Default)]
 struct Counter {
@@ -30,17 +30,17 @@ struct Counter {
     fewer: Notify,
     /// For the counter of a single stream, the parent counter that covers all streams of the
     /// client. Bytes are added to both counters.
-    whole: Option<Unsent>,
+    whole: Option<Backpressure>,
 }
 
-/// A buffer whose length is included in `unsent`. The counter decreases when the last slice of the buffer is
+/// A buffer whose length is included in `backpressure`. The counter decreases when the last slice of the buffer is
 /// dropped, for example after it was written to the socket.
 struct Counted<T: AsRef<[u8]>> {
     data: T,
-    unsent: Unsent,
+    backpressure: Backpressure,
 }
 
-impl Unsent {
+impl Backpressure {
     /// Returns a counter for one stream. This counter has a lower limit, so that one unread stream cannot
     /// block the client's other streams.
     pub(crate) fn part(&self) -> Self {
@@ -48,16 +48,16 @@ impl Unsent {
     }
 
     /// Whether the unsent bytes are within the limit, so that the node may serve more reads for this client.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         let bytes = self.0.bytes.load(Ordering::Relaxed);
-        self.0.whole.as_ref().map_or(bytes <= MOST, |whole| bytes <= MOST_IN_PART && whole.has_room())
+        self.0.whole.as_ref().map_or(bytes <= MOST, |whole| bytes <= MOST_IN_PART && whole.is_ready())
     }
 
     /// Waits until the client has read enough of its earlier answers.
-    pub(crate) async fn room(&self) {
+    pub(crate) async fn ready(&self) {
         loop {
             let fewer = self.0.whole.as_ref().unwrap_or(self).0.fewer.notified();
-            if self.has_room() {
+            if self.is_ready() {
                 return;
             }
             fewer.await;
@@ -92,7 +92,7 @@ impl Unsent {
     /// Wraps `data`, so that dropping it decreases the counter. The caller must already have
     /// counted `data` with [`add`](Self::add).
     pub(crate) fn counted<T: AsRef<[u8]> + Send + 'static>(&self, data: T) -> Bytes {
-        Bytes::from_owner(Counted { data, unsent: self.clone() })
+        Bytes::from_owner(Counted { data, backpressure: self.clone() })
     }
 }
 
@@ -104,7 +104,7 @@ impl<T: AsRef<[u8]>> AsRef<[u8]> for Counted<T> {
 
 impl<T: AsRef<[u8]>> Drop for Counted<T> {
     fn drop(&mut self) {
-        self.unsent.remove(self.data.as_ref().len());
+        self.backpressure.remove(self.data.as_ref().len());
     }
 }
 
@@ -116,29 +116,29 @@ mod tests {
 
     #[test]
     fn an_unread_stream_leaves_room_for_others_until_all_together_reach_the_limit() {
-        let whole = Unsent::default();
+        let whole = Backpressure::default();
         let (unread, other) = (whole.part(), whole.part());
         let _unread = unread.count(vec![0; MOST_IN_PART + 1]);
-        assert!(!unread.has_room() && other.has_room());
+        assert!(!unread.is_ready() && other.is_ready());
         let rest = whole.part().count(vec![0; MOST - MOST_IN_PART]);
-        assert!(!other.has_room());
+        assert!(!other.is_ready());
         drop(rest);
-        assert!(other.has_room());
+        assert!(other.is_ready());
     }
 
     #[tokio::test]
     async fn a_read_waits_until_the_client_has_read_enough() {
-        let unsent = Unsent::default();
-        let first = unsent.count(vec![0; MOST]);
-        unsent.room().await;
-        let second = unsent.count(vec![0; COUNTED]);
-        assert!(timeout(Duration::from_millis(1), unsent.room()).await.is_err());
-        let waiting = unsent.clone();
-        let waiting = tokio::spawn(async move { waiting.room().await });
+        let backpressure = Backpressure::default();
+        let first = backpressure.count(vec![0; MOST]);
+        backpressure.ready().await;
+        let second = backpressure.count(vec![0; COUNTED]);
+        assert!(timeout(Duration::from_millis(1), backpressure.ready()).await.is_err());
+        let waiting = backpressure.clone();
+        let waiting = tokio::spawn(async move { waiting.ready().await });
         tokio::task::yield_now().await;
         drop(first);
         waiting.await.unwrap();
         drop(second);
-        assert_eq!(unsent.0.bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(backpressure.0.bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -7,14 +7,14 @@ use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use super::Service;
+use super::backpressure::Backpressure;
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
 use super::request::Request;
-use super::unsent::Unsent;
 
 /// Receives the answer to a single request.
 struct Call {
     state: Mutex<State>,
-    unsent: Unsent,
+    backpressure: Backpressure,
 }
 
 struct State {
@@ -34,13 +34,13 @@ impl Outlet for Call {
         let is_over = self.state().answer.as_ref().is_none_or(oneshot::Sender::is_closed);
         match () {
             () if is_over => Demand::Over,
-            () if self.unsent.has_room() => Demand::Wanted,
+            () if self.backpressure.is_ready() => Demand::Wanted,
             () => Demand::Full,
         }
     }
 
     fn answer(&self, _call: CallId, mut answered: Answered) {
-        answered.data = self.unsent.count(answered.data);
+        answered.data = self.backpressure.count(answered.data);
         if let Some(answer) = self.state().answer.take() {
             // The send fails if the caller has stopped waiting, which is harmless.
             drop(answer.send(answered));
@@ -54,18 +54,18 @@ impl Outlet for Call {
 
 impl Service {
     /// Executes a request. The returned future waits for the answer until the time limit of the request.
-    /// `unsent` counts the bytes of the answer until the client has read them. If `unsent` is above its
+    /// `backpressure` counts the bytes of the answer until the client has read them. If `backpressure` is above its
     /// limit, the service refuses reads with [`Refusal::Busy`].
     pub(crate) fn call(
         self: &Arc<Self>,
         request: Request,
-        unsent: &Unsent,
+        backpressure: &Backpressure,
     ) -> impl Future<Output = Answered> + use<> {
         let (answer, answered) = oneshot::channel();
-        let (deadline, late_refusal) = (request.terms.deadline, request.late_refusal());
+        let (deadline, late_refusal) = (request.context.deadline, request.late_refusal());
         let call = Arc::new(Call {
             state: Mutex::new(State { answer: Some(answer), late_refusal }),
-            unsent: unsent.clone(),
+            backpressure: backpressure.clone(),
         });
         let submitted = self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)));
         let service = Arc::clone(self);

@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 
 impl Service {
     /// Compares the state hashes of all members at intervals, while this node leads.
-    pub(crate) async fn keep_comparing(self: &Arc<Self>) -> Infallible {
+    pub(crate) async fn detect_divergence(self: &Arc<Self>) -> Infallible {
         loop {
             sleep(PAUSE).await;
             let leads = self.observed.borrow().role == RoleName::Leader;

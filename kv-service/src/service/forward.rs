@@ -24,8 +24,8 @@ use super::Service;
 use super::peers::{PeerRequest, decode_answer, has_entry};
 use super::reply::{Answered, Demand, Reply};
 use super::request::{Caller, Request};
-use crate::calls::Message;
-use crate::calls::forward::{Forwarded, Repeat};
+use crate::replica::calls::Message;
+use crate::replica::calls::forward::{Forwarded, Repeat};
 
 /// The follower stops waiting at most this long before the time limit of a request, so that its own answer
 /// comes first. That answer says more than a timeout.
@@ -52,9 +52,9 @@ impl Service {
         let service = Arc::clone(self);
         tokio::spawn(async move {
             let (Caller { user, wants_whole_results, .. }, body) =
-                (request.terms.caller, request.body.clone());
-            let left = request.terms.deadline.saturating_duration_since(Instant::now());
-            let deadline = request.terms.deadline - MARGIN.min(left / 10);
+                (request.context.caller, request.body.clone());
+            let left = request.context.deadline.saturating_duration_since(Instant::now());
+            let deadline = request.context.deadline - MARGIN.min(left / 10);
             let is_change = body.is_write() && !matches!(body, Body::RenewLease { .. });
             let repeat = if is_change { Repeat::Never } else { Repeat::IsHarmless };
             let head =

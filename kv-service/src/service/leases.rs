@@ -10,8 +10,8 @@ use raft_core::types::Term;
 
 use super::Service;
 use super::reply::Reply;
-use crate::leases::LeaseTimes;
 use crate::store::{Lease, Store};
+use crate::tasks::lease_expiry::LeaseTimes;
 
 /// No key comes after this one. A request for the keys after it gets only the status of a lease, for which the user
 /// needs no permission.

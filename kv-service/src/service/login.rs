@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::reply::Reply;
 use super::{Caller, Service};
+use crate::store::token::{token, user_of};
 use crate::store::{Access, SharedAccess};
 
 /// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
@@ -35,7 +36,7 @@ const MOST_WAITING: usize = 32;
 const MOST_LOGINS: usize = 10_000;
 
 /// How long a request waits for a newly started node to catch up with the current users and roles.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time between two checks whether the users and roles have changed.
 const CHECK: Duration = Duration::from_millis(100);
@@ -95,11 +96,11 @@ impl Service {
     /// before it started.
     ///
     /// # Errors
-    /// No node leads, or this node does not apply these entries within [`PATIENCE`].
+    /// No node leads, or this node does not apply these entries within [`CATCH_UP_TIMEOUT`].
     pub(crate) async fn sure_access(&self) -> Result<Arc<Access>, Refusal> {
         if !self.knows_access() {
             let late = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
-            timeout(PATIENCE, self.catch_up()).await.map_err(late)??;
+            timeout(CATCH_UP_TIMEOUT, self.catch_up()).await.map_err(late)??;
         }
         Ok(self.access())
     }
@@ -107,7 +108,7 @@ impl Service {
     /// Takes a snapshot after the users and roles have changed. After a restart, a node serves
     /// serializable reads from its snapshot until it has a leader. Without this task, the node would check these
     /// reads against outdated permissions, or not at all. Returns when the node has stopped.
-    pub(crate) async fn keep_access_saved(&self) {
+    pub(crate) async fn run_access_saving(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         loop {
             sleep(CHECK).await;
@@ -288,36 +289,6 @@ pub(super) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
     token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }
 
-/// Creates a token for a user. The token is valid on all nodes until the user gets a new password.
-pub(crate) fn token(access: &Access, user: UserId) -> Option<Secret> {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
-    let signature = hmac::sign(&key, &signed(access, user)?);
-    let signature: String = signature.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    Some(Secret(format!("{:x}.{signature}", user.0)))
-}
-
-/// Returns the user of a valid token.
-pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
-    let (user, signature) = text.split_once('.')?;
-    let user = UserId(u64::from_str_radix(user, 16).ok()?);
-    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
-    let signature: Option<Vec<u8>> = signature
-        .as_bytes()
-        .chunks(2)
-        .map(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok())
-        .collect();
-    // The comparison takes constant time, to prevent timing attacks.
-    hmac::verify(&key, &signed(access, user)?, &signature?).ok()?;
-    Some(user)
-}
-
-/// Returns the bytes that a token's signature covers: the id and the name of its user. The name is
-/// included because another user can get the same id after `kvd recover`.
-fn signed(access: &Access, user: UserId) -> Option<Vec<u8>> {
-    let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
-    Some(encode_head(&(user, name)))
-}
-
 fn verify(PasswordHash { iterations, salt, hash }: &PasswordHash, Secret(password): &Secret) -> bool {
     let Some(iterations) = NonZeroU32::new(*iterations) else { return false };
     pbkdf2::verify(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, password.as_bytes(), hash).is_ok()
@@ -352,18 +323,6 @@ mod tests {
             let (user, found) = hash_of(&access, name);
             assert_eq!((user, found.iterations), (UserId::NONE, hash(&password).iterations));
             assert!(!verify(found, &password));
-        }
-    }
-
-    #[test]
-    fn a_token_is_valid_until_its_user_is_removed() {
-        let (access, ann) = access_with_user("ann");
-        let Secret(token) = token(&access, ann).unwrap();
-        assert_eq!(user_of(&access, &token), Some(ann));
-        assert_eq!(user_of(&access_with_user("bob").0, &token), None, "the token of another cluster");
-        assert_eq!(user_of(&access, &token.replacen(&format!("{:x}", ann.0), "ffffffffffffffff", 1)), None);
-        for wrong in ["", ".", "1.", &token[1..], &token[..token.len() - 2], "1.é"] {
-            assert_eq!(user_of(&access, wrong), None, "{wrong}");
         }
     }
 }

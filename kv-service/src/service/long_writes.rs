@@ -13,11 +13,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const MOST_RUNNING: usize = 2;
 
 /// No such write starts while the unsent long responses have this many bytes.
-const MOST_UNSENT: usize = 128 << 20;
+const MOST_BUFFERED: usize = 128 << 20;
 
 pub(crate) struct LongWrites {
     running: Arc<Semaphore>,
-    unsent: Arc<Semaphore>,
+    buffered: Arc<Semaphore>,
 }
 
 /// A response that counts as unsent until it is dropped.
@@ -30,14 +30,14 @@ impl LongWrites {
     pub(super) fn new() -> Self {
         Self {
             running: Arc::new(Semaphore::new(MOST_RUNNING)),
-            unsent: Arc::new(Semaphore::new(MOST_UNSENT)),
+            buffered: Arc::new(Semaphore::new(MOST_BUFFERED)),
         }
     }
 
     /// Waits until a write may start. The caller keeps the permit until it has the results.
     pub(crate) async fn permit(&self) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(&self.running).acquire_owned().await.ok();
-        drop(self.unsent.acquire().await);
+        drop(self.buffered.acquire().await);
         permit
     }
 
@@ -46,10 +46,10 @@ impl LongWrites {
         if response.len() <= MAX_RESULT_BYTES {
             return response.into();
         }
-        let bytes = response.len().min(self.unsent.available_permits()) as u32;
+        let bytes = response.len().min(self.buffered.available_permits()) as u32;
         Bytes::from_owner(Counted {
             response,
-            _bytes: Arc::clone(&self.unsent).try_acquire_many_owned(bytes).ok(),
+            _bytes: Arc::clone(&self.buffered).try_acquire_many_owned(bytes).ok(),
         })
     }
 }
@@ -71,10 +71,10 @@ mod tests {
         let writes = LongWrites::new();
         let running = [writes.permit().await, writes.permit().await];
         assert!(writes.permit().now_or_never().is_none());
-        let unsent = writes.count(vec![0; MOST_UNSENT + 1]);
+        let buffered = writes.count(vec![0; MOST_BUFFERED + 1]);
         drop(running);
         assert!(writes.permit().now_or_never().is_none());
-        drop(unsent);
+        drop(buffered);
         assert!(writes.permit().now_or_never().is_some());
     }
 }

@@ -25,7 +25,7 @@ use super::reply::{Answered, Reply};
 use crate::store::Rights;
 
 /// A request of an operator.
-pub(super) enum Wish {
+pub(super) enum MemberRequest {
     Members { changes: Vec<protocol::MemberChange>, force: bool },
     Leader { to: Option<u64> },
 }
@@ -33,28 +33,34 @@ pub(super) enum Wish {
 impl Service {
     /// Executes the request in its own task. If the request is not complete at `deadline`, the
     /// client gets an error.
-    pub(super) fn administer(self: &Arc<Self>, wish: Wish, user: UserId, deadline: Instant, reply: Reply) {
+    pub(super) fn administer(
+        self: &Arc<Self>,
+        request: MemberRequest,
+        user: UserId,
+        deadline: Instant,
+        reply: Reply,
+    ) {
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            if let Ok(answered) = timeout_at(deadline, service.fulfil(wish, user)).await {
+            if let Ok(answered) = timeout_at(deadline, service.perform_member_request(request, user)).await {
                 reply.send(answered);
             }
         });
     }
 
-    async fn fulfil(&self, wish: Wish, user: UserId) -> Answered {
+    async fn perform_member_request(&self, request: MemberRequest, user: UserId) -> Answered {
         if let Err(refusal) = self.check_operator(user).await {
             return self.refused(refusal);
         }
-        match wish {
-            Wish::Members { changes, force } => match self.change_members(changes, force).await {
+        match request {
+            MemberRequest::Members { changes, force } => match self.change_members(changes, force).await {
                 Ok(EntryId { term, index }) => {
                     let done = self.answered(Ok(Answer::MembersChanged), Bytes::new());
                     Answered { term: term.0, index: index.0, ..done }
                 }
                 Err(refusal) => self.refused(refusal),
             },
-            Wish::Leader { to } => self.answered(self.move_leader(to).await, Bytes::new()),
+            MemberRequest::Leader { to } => self.answered(self.move_leader(to).await, Bytes::new()),
         }
     }
 
@@ -80,13 +86,13 @@ impl Service {
         if role != RoleName::Leader {
             return Err(self.not_leader(leader));
         }
-        let wishes: Result<Vec<_>, _> = changes.into_iter().map(wish).collect();
-        let wishes = wishes.map_err(Refusal::MembersUnchanged)?;
-        tracing::info!(?wishes, force, "a client requests a change of the members");
+        let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
+        let changes = changes.map_err(Refusal::MembersUnchanged)?;
+        tracing::info!(?changes, force, "a client requests a change of the members");
         if !force {
-            self.check_quorum(&wishes).await?;
+            self.check_quorum(&changes).await?;
         }
-        match self.parts.node.change_members(wishes).await {
+        match self.parts.node.change_members(changes).await {
             Ok(id) => {
                 tracing::info!(entry = %id, "the members have changed");
                 self.left_if_removed().await;
@@ -115,11 +121,11 @@ impl Service {
     }
 
     /// Checks whether enough voters are reachable to commit the change and later entries.
-    async fn check_quorum(&self, wishes: &[MemberChange]) -> Result<(), Refusal> {
+    async fn check_quorum(&self, changes: &[MemberChange]) -> Result<(), Refusal> {
         let status = self.parts.node.status().await.ok_or(Refusal::NotApplied(Reason::Stopping))?;
         let configuration = self.observed.borrow().configuration.clone();
         // An invalid change is not refused here, because the consensus module refuses it later.
-        let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(wishes)) else {
+        let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(changes)) else {
             return Ok(());
         };
         let heard = status.raft.peers.iter().filter(|peer| peer.silent_for < self.parts.election_timeout);
@@ -185,7 +191,7 @@ fn count(members: usize) -> u32 {
 }
 
 /// Converts a change to the type of the consensus module.
-fn wish(change: protocol::MemberChange) -> Result<MemberChange, ChangeRefusal> {
+fn core_change(change: protocol::MemberChange) -> Result<MemberChange, ChangeRefusal> {
     let node = |id| NodeId::new(id).ok_or(ChangeRefusal::NoId);
     Ok(match change {
         protocol::MemberChange::Remove { id } => MemberChange::Remove(node(id)?),

@@ -8,24 +8,26 @@
 //! and its [`Outlet`] encodes the answers. The node's task, which runs Raft and applies entries, calls the
 //! outlet directly with each result. So a write or a short read needs no task of its own.
 
-mod admin;
+mod availability;
+mod backpressure;
 mod budget;
 mod call;
-mod changes;
-mod comparison;
+mod divergence;
 mod forward;
-mod health;
 mod leases;
 mod login;
 mod long_writes;
+mod members;
+mod metrics;
 mod peers;
 mod reads;
+pub(crate) mod removal;
 mod renewals;
 mod reply;
 mod request;
 mod status;
-mod unsent;
-mod watches;
+pub(crate) mod upgrade;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -47,33 +49,33 @@ use raft_net::connector::Connector;
 use raft_net::tls::Tls;
 use raft_net::{Local, Statistics};
 use smallvec::SmallVec;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
+use tokio::sync::watch::Receiver;
 use tokio::time::Instant;
 
-use admin::Wish;
+pub(crate) use availability::{Condition, Health};
+pub(crate) use backpressure::Backpressure;
 pub(crate) use budget::{Budget, Share};
 use forward::OldLeader;
-pub(crate) use health::{Condition, Health};
 pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
 use login::own_credentials;
-pub(crate) use login::{token, user_of};
 use long_writes::LongWrites;
+use members::MemberRequest;
 use reads::{Read, Subject};
 pub(crate) use renewals::{RENEWED_AT_ONCE, Renewed};
 pub(crate) use reply::{Answered, CallId, Demand, Outlet, Reply};
 use request::Effect;
-pub(crate) use request::{Caller, Request, Terms};
+pub(crate) use request::{Caller, Request, RequestContext};
 pub(crate) use status::member_status;
-pub(crate) use unsent::Unsent;
-pub(crate) use watches::{Inbox, Registration, Watches};
 
-use crate::calls::forward::Forwarder;
-use crate::clock::ClusterClock;
-use crate::leases::LeaseTimes;
-use crate::metrics::{Kind, Requests};
-use crate::retention::Quota;
+use crate::replica::calls::forward::Forwarder;
 use crate::store::{self, SharedAccess, Store, VERSION_2, encode_envelope};
+use crate::tasks::clock::ClusterClock;
+use crate::tasks::lease_expiry::LeaseTimes;
+use crate::tasks::notifier::Notifier;
+use crate::tasks::retention::Quota;
+use metrics::{Kind, Requests};
 
 /// The longest time limit that a client can set for a request. If the node's default time limit is
 /// longer, the default is the maximum instead.
@@ -100,7 +102,7 @@ const LONG_RESPONSE_BYTES: usize = 64 << 20;
 /// Executes the requests of all clients of a node.
 pub(crate) struct Service {
     parts: Parts,
-    observed: watch::Receiver<Observation>,
+    observed: Receiver<Observation>,
     started: Instant,
     seen: Seen,
     requests: Arc<Requests>,
@@ -137,7 +139,7 @@ pub(crate) struct Parts {
     /// The ids of the clusters to which this node belonged before `kvd recover`.
     pub(crate) ancestors: Vec<ClusterId>,
     /// The reason why this node does not serve requests, or `None` while it serves them.
-    pub(crate) note: watch::Receiver<Option<String>>,
+    pub(crate) note: Receiver<Option<String>>,
     pub(crate) shared: Shared,
     /// The time limit for a request whose client sets no time limit.
     pub(crate) request_timeout: Duration,
@@ -147,7 +149,7 @@ pub(crate) struct Parts {
     pub(crate) shared_settings: BTreeMap<String, String>,
     /// The time without a message from a member after which the member counts as unreachable.
     pub(crate) election_timeout: Duration,
-    pub(crate) stopping: watch::Receiver<bool>,
+    pub(crate) stopping: Receiver<bool>,
     /// The certificates of the node, if the nodes use TLS.
     pub(crate) tls: Option<Arc<Tls>>,
 }
@@ -158,7 +160,7 @@ pub(crate) struct Shared {
     pub(crate) clock: ClusterClock,
     pub(crate) quota: Quota,
     pub(crate) leases: LeaseTimes,
-    pub(crate) watches: Watches,
+    pub(crate) watches: Notifier,
     pub(crate) health: Health,
     pub(crate) access: SharedAccess,
 }
@@ -192,6 +194,10 @@ impl Service {
         }
     }
 
+    pub(crate) const fn parts(&self) -> &Parts {
+        &self.parts
+    }
+
     /// The name and the addresses of this node.
     pub(crate) const fn local(&self) -> &Local {
         &self.parts.local
@@ -207,7 +213,7 @@ impl Service {
     }
 
     /// See [`NodeHandle::observe`].
-    pub(crate) fn observe(&self) -> watch::Receiver<Observation> {
+    pub(crate) fn observe(&self) -> Receiver<Observation> {
         self.parts.node.observe()
     }
 
@@ -226,22 +232,24 @@ impl Service {
     /// Executes one request. The returned future completes when the node has accepted the request.
     /// The service sends the answer through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
-        let reply = reply.measured(&self.requests, Kind::of(&request.body), request.terms.began);
+        let reply = reply.measured(&self.requests, Kind::of(&request.body), request.context.began);
         self.execute(request, reply)
     }
 
     /// Like [`perform`](Self::perform), without measuring the request.
     fn execute(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
-        let user = request.terms.caller.user;
+        let user = request.context.caller.user;
         if let Err(refusal) = self.check(&request) {
             reply.send(self.refused(refusal));
             return Submitted::done();
         }
-        if request.terms.caller.forwards && request.needs_leader() && self.follows() {
+        if request.context.caller.forwards && request.needs_leader() && self.follows() {
             self.forward(request, reply);
             return Submitted::done();
         }
-        let Request { body, command, effect, terms: Terms { deadline, share, caller, .. }, .. } = request;
+        let Request {
+            body, command, effect, context: RequestContext { deadline, share, caller, .. }, ..
+        } = request;
         match body {
             Body::Write { .. } if effect == Effect::None => {
                 return self.read(Read::new(Subject::Transaction(command), user, deadline, share, reply));
@@ -268,11 +276,11 @@ impl Service {
                 tokio::spawn(async move { reply.send(service.answer_status().await) });
             }
             Body::ChangeMembers { changes, force } => {
-                self.administer(Wish::Members { changes, force }, user, deadline, reply);
+                self.administer(MemberRequest::Members { changes, force }, user, deadline, reply);
             }
             Body::ChangeAccess(change) => self.change_access(change, user, reply),
             Body::Access => self.show_access(user, reply),
-            Body::MoveLeader { to } => self.administer(Wish::Leader { to }, user, deadline, reply),
+            Body::MoveLeader { to } => self.administer(MemberRequest::Leader { to }, user, deadline, reply),
             Body::Members => {
                 let members = Answer::Members(self.members());
                 reply.send(self.answered(Ok(members), Bytes::new()));
@@ -287,12 +295,12 @@ impl Service {
         if state_is_lost && !matches!(request.body, Body::Status) {
             return Err(self.read_refusal(ReadError::StateLost));
         }
-        self.admit(request.terms.caller.user, &request.body).map_err(Refusal::Access)?;
+        self.admit(request.context.caller.user, &request.body).map_err(Refusal::Access)?;
         let grows = matches!(request.effect, Effect::Grows | Effect::Copies);
         if grows && role == RoleName::Leader && self.lacks_room() {
             return Err(Refusal::NoRoom);
         }
-        // Refuses a request that needs a newer cluster version, see `crate::upgrade`. A node
+        // Refuses a request that needs a newer cluster version, see `crate::service::upgrade`. A node
         // without a cluster has no version. It needs no check, because it cannot propose commands.
         match (request.needed_version, self.cluster_version()) {
             (needed, Some(found)) if needed > found => Err(Refusal::NotSupportedYet { needed, found }),

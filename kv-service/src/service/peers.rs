@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::reply::{Answered, CallId, Demand, Outlet, Reply};
-use super::{Caller, Request, Service, Share, Terms, own_credentials};
-use crate::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
+use super::{Caller, Request, RequestContext, Service, Share, own_credentials};
+use crate::replica::calls::{CallError, Handler, Message, Origin, Responder, Verdict};
 
 /// The time limit for the status of another node.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -111,7 +111,7 @@ impl Handler for Service {
                 match Request::new(
                     body,
                     request.tail,
-                    Terms { began, deadline, caller, share: Share::none() },
+                    RequestContext { began, deadline, caller, share: Share::none() },
                 ) {
                     Ok(request) => {
                         let reply = reply(deadline, has_entry && request.needs_leader());

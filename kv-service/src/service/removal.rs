@@ -26,27 +26,27 @@ use raft_core::node::{NodeHandle, Observation};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::advice::LEFT_BEHIND;
-use crate::bootstrap::Note;
-use crate::service::Service;
+use super::Service;
+use crate::replica::bootstrap::Note;
+use crate::replica::remedies::LEFT_BEHIND;
 use crate::store::Store;
 
 /// The number of election timeouts without a leader after which the node requests the status of the
 /// other members.
-const PATIENCE: u32 = 3;
+const SILENT_TIMEOUTS: u32 = 3;
 /// The minimum time between two requests for the status of the other members.
 const INQUIRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// Why this node is not a member.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Outside {
+enum Removal {
     #[error(
         "this node is not a member of its cluster: its newest configuration does not list it, and no leader contacts it. \
-         {ADVICE}"
+         {REMEDY}"
     )]
     Unlisted,
     #[error(
-        "this node is no longer a member of its cluster: {by} reports so, and no leader contacts this node. {ADVICE}"
+        "this node is no longer a member of its cluster: {by} reports so, and no leader contacts this node. {REMEDY}"
     )]
     Told { by: String },
     #[error(
@@ -57,44 +57,45 @@ enum Outside {
 }
 
 /// The answer of another node to the question whether this node is a member.
-enum Word {
+enum Verdict {
     Member,
-    Outside(Outside),
+    Removal(Removal),
 }
 
-/// The advice for the operator of a node that is not a member.
-const ADVICE: &str = "It does not vote or answer reads. Stop it, or add it again with kvctl member add (its data folder may \
+/// The remedy for the operator of a node that is not a member.
+const REMEDY: &str = "It does not vote or answer reads. Stop it, or add it again with kvctl member add (its data folder may \
     stay or be emptied)";
 
 /// Checks the membership of this node at intervals. Logs each change of the result, and adds the
 /// result to the status of the node. Returns when the node has stopped.
-pub(crate) async fn keep(
+pub(crate) async fn run(
     node: NodeHandle<Store>,
     service: Arc<Service>,
     note: Note,
     election_timeout: Duration,
 ) {
-    let mut watcher = Watcher { node, service, election_timeout, called_at: Instant::now(), asked_at: None };
-    let mut observed = watcher.node.observe();
+    let mut detector =
+        Detector { node, service, election_timeout, called_at: Instant::now(), asked_at: None };
+    let mut observed = detector.node.observe();
     let mut ticks = interval(election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut members = None;
-    let mut standing = None;
+    let mut removal = None;
     loop {
         let observation = observed.borrow_and_update().clone();
         if members != observation.configuration {
             members.clone_from(&observation.configuration);
             announce(members.as_deref());
         }
-        let found = watcher.look(&observation, standing.clone()).await;
-        if found != standing {
+        let found = detector.look(&observation, removal.clone()).await;
+        if found != removal {
             match &found {
-                Some(outside) => tracing::warn!("{outside}"),
+                Some(removal) => tracing::warn!("{removal}"),
                 None => tracing::info!("this node is a member of its cluster again"),
             }
             note.send_replace(found.as_ref().map(ToString::to_string));
-            watcher.service.health().update(|condition| condition.is_removed = found.is_some());
-            standing = found;
+            detector.service.health().update(|condition| condition.is_removed = found.is_some());
+            removal = found;
         }
         tokio::select! {
             changed = observed.changed() => if changed.is_err() { return },
@@ -103,7 +104,7 @@ pub(crate) async fn keep(
     }
 }
 
-struct Watcher {
+struct Detector {
     node: NodeHandle<Store>,
     service: Arc<Service>,
     election_timeout: Duration,
@@ -113,7 +114,7 @@ struct Watcher {
     asked_at: Option<Instant>,
 }
 
-impl Watcher {
+impl Detector {
     /// Whether this node leads, or a leader has contacted it recently. Also true if the check is impossible.
     async fn is_in_touch(&mut self, observation: &Observation) -> bool {
         // A node that has stopped needs no check.
@@ -127,32 +128,32 @@ impl Watcher {
         {
             self.called_at = Instant::now();
         }
-        self.called_at.elapsed() < self.election_timeout * PATIENCE
+        self.called_at.elapsed() < self.election_timeout * SILENT_TIMEOUTS
     }
 
     /// Returns the reason why this node is not a member, or `None` if it is a member. `so_far` is
     /// the previous result.
-    async fn look(&mut self, observation: &Observation, so_far: Option<Outside>) -> Option<Outside> {
+    async fn look(&mut self, observation: &Observation, so_far: Option<Removal>) -> Option<Removal> {
         let is_in_touch = self.is_in_touch(observation).await;
         let configuration = observation.configuration.as_deref();
         let listed = configuration.filter(|all| all.member(self.service.local().node_id).is_some());
         match (is_in_touch, listed, &so_far) {
-            (true, _, None) | (true, Some(_), Some(Outside::Unlisted)) => None,
+            (true, _, None) | (true, Some(_), Some(Removal::Unlisted)) => None,
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => so_far,
-            (false, None, _) => Some(Outside::Unlisted),
+            (false, None, _) => Some(Removal::Unlisted),
             (_, Some(configuration), _) => match self.inquire(configuration, observation).await {
-                Some(Word::Outside(outside)) => Some(outside),
-                Some(Word::Member) if is_in_touch => None,
-                Some(Word::Member) | None => so_far,
+                Some(Verdict::Removal(removal)) => Some(removal),
+                Some(Verdict::Member) if is_in_touch => None,
+                Some(Verdict::Member) | None => so_far,
             },
         }
     }
 
     /// Requests the status of the other members, unless the last request was less than
     /// [`INQUIRY_PAUSE`] ago.
-    async fn inquire(&mut self, configuration: &Configuration, observation: &Observation) -> Option<Word> {
+    async fn inquire(&mut self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
         if self.asked_at.is_some_and(|at| at.elapsed() < INQUIRY_PAUSE) {
             return None;
         }
@@ -162,7 +163,7 @@ impl Watcher {
 
     /// Requests the status of the other members of `configuration`, to find out whether this node
     /// is a member. The members may belong to different clusters.
-    async fn ask(&self, configuration: &Configuration, observation: &Observation) -> Option<Word> {
+    async fn ask(&self, configuration: &Configuration, observation: &Observation) -> Option<Verdict> {
         let others =
             configuration.members().iter().filter(|member| member.id != self.service.local().node_id);
         let ask = |member: &Member| {
@@ -170,29 +171,29 @@ impl Watcher {
             async move { service.status_of(&member.peer_address, &member.client_address).await }
         };
         let mut asking: JoinSet<_> = others.map(ask).collect();
-        let mut word = None;
+        let mut verdict = None;
         while let Some(answered) = asking.join_next().await {
             match answered.ok().flatten().and_then(|status| self.judge(&status, observation)) {
-                Some(Word::Outside(outside)) => return Some(Word::Outside(outside)),
-                told => word = word.or(told),
+                Some(Verdict::Removal(removal)) => return Some(Verdict::Removal(removal)),
+                told => verdict = verdict.or(told),
             }
         }
-        word
+        verdict
     }
 
     /// Checks whether the status of another node lists this node as a member. Returns `None` if the
     /// status is inconclusive.
-    fn judge(&self, told: &NodeStatus, observation: &Observation) -> Option<Word> {
+    fn judge(&self, told: &NodeStatus, observation: &Observation) -> Option<Verdict> {
         let (own, cluster_id) =
             (self.service.local().node_id.to_string(), observation.cluster_id?.to_string());
         let by = || format!("node {} ({})", told.name, told.node_id);
         let theirs = told.cluster_id.clone()?;
         if told.ancestors.contains(&cluster_id) {
-            return Some(Word::Outside(Outside::LeftBehind { by: by(), cluster_id: theirs }));
+            return Some(Verdict::Removal(Removal::LeftBehind { by: by(), cluster_id: theirs }));
         }
         let knows = theirs == cluster_id && told.leader_id.is_some() && told.term >= observation.term.0;
         let lists_it = told.members.iter().any(|member| member.node_id == own);
-        knows.then(|| if lists_it { Word::Member } else { Word::Outside(Outside::Told { by: by() }) })
+        knows.then(|| if lists_it { Verdict::Member } else { Verdict::Removal(Removal::Told { by: by() }) })
     }
 }
 

@@ -18,10 +18,10 @@ use super::forward::{Route, millis_until};
 use super::peers::{PeerRequest, is_temporary};
 use super::reply::{Answered, Reply};
 use super::{Service, Shared};
-use crate::calls::forward::Repeat;
-use crate::leases::Renewal;
-use crate::metrics::Kind;
+use crate::replica::calls::forward::Repeat;
+use crate::service::metrics::Kind;
 use crate::store::Store;
+use crate::tasks::lease_expiry::Renewal;
 
 /// The maximum number of leases in a batch. The leader renews them in one iteration of its loop.
 pub(crate) const RENEWED_AT_ONCE: usize = 2048;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kv_client::protocol::{Answer, Refusal};
 use tokio::time::Instant;
 
-use crate::metrics::{Kind, Requests};
+use crate::service::metrics::{Kind, Requests};
 
 /// The answer to a request.
 #[derive(Clone, Debug)]

@@ -14,11 +14,11 @@ pub(crate) struct Request {
     pub(super) effect: Effect,
     /// The lowest cluster version that supports the request.
     pub(super) needed_version: u32,
-    pub(super) terms: Terms,
+    pub(super) context: RequestContext,
 }
 
 /// The conditions under which a request runs (not Raft terms): time limit, client and reserved memory.
-pub(crate) struct Terms {
+pub(crate) struct RequestContext {
     /// When the node began to work on the request. The metrics measure from this time.
     pub(crate) began: Instant,
     /// The time at which the client stops waiting for the answer.
@@ -60,9 +60,9 @@ impl Request {
     ///
     /// # Errors
     /// The reason why the request is invalid.
-    pub(crate) fn new(body: Body, command: Bytes, terms: Terms) -> Result<Self, CommandError> {
+    pub(crate) fn new(body: Body, command: Bytes, context: RequestContext) -> Result<Self, CommandError> {
         let (effect, needed_version) = check(&body, &command)?;
-        Ok(Self { body, command, effect, needed_version, terms })
+        Ok(Self { body, command, effect, needed_version, context })
     }
 
     /// The refusal that the client receives if the request times out.

@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use super::Service;
 use super::reply::Answered;
 use crate::CLUSTER_VERSION;
-use crate::advice::{AWAIT_SNAPSHOT, REPLACE};
-use crate::metrics::{Page, Usage};
-use crate::retention::live_bytes;
+use crate::replica::remedies::{AWAIT_SNAPSHOT, REPLACE};
+use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
+use crate::tasks::retention::live_bytes;
 
 /// The time limit for reading the store. The store is not available while another thread loads a
 /// snapshot, or applies an entry that takes long. After this time limit, the service sends the

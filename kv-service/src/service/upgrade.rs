@@ -18,7 +18,7 @@ use raft_core::node::Observation;
 use raft_core::types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::service::{Caller, Request, Service, Share, Terms, Unsent};
+use super::{Backpressure, Caller, Request, RequestContext, Service, Share};
 
 /// The pause before the next attempt to report the version, for example while another change of the
 /// members is in progress.
@@ -37,15 +37,15 @@ pub(crate) async fn report(service: Arc<Service>, id: NodeId, newest_version: u3
         // `force` skips the check that enough voters are reachable. That is safe: the voters stay the same.
         let body = Body::ChangeMembers { changes, force: true };
         let began = Instant::now();
-        let terms = Terms {
+        let context = RequestContext {
             began,
             deadline: began + service.time_limit(0),
             caller: Caller { user: UserId::CLUSTER, forwards: true, ..Caller::default() },
             share: Share::none(),
         };
         let request =
-            Request::new(body, Bytes::new(), terms).expect("a change of the members has no command");
-        match service.call(request, &Unsent::default()).await.result {
+            Request::new(body, Bytes::new(), context).expect("a change of the members has no command");
+        match service.call(request, &Backpressure::default()).await.result {
             Ok(_) => tracing::info!(newest_version, "reported the newest cluster version of this program"),
             Err(refusal) => {
                 tracing::debug!(%refusal, "cannot report the version of this program yet; retrying")

@@ -13,11 +13,11 @@ use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Service;
+use super::availability::Condition;
 use super::budget::Share;
-use super::health::Condition;
 use super::reply::{Answered, Demand, Reply};
-use super::watches::{Inbox, Registration, Watches};
 use crate::store::{Changed, Position, Store};
+use crate::tasks::notifier::{Inbox, Notifier, Registration};
 
 /// The initial and the maximum backoff while a watch waits for its client to read earlier answers.
 const LEAST_PAUSE: Duration = Duration::from_millis(20);
@@ -71,7 +71,7 @@ impl Service {
         });
     }
 
-    pub(crate) const fn watches(&self) -> &Watches {
+    pub(crate) const fn watches(&self) -> &Notifier {
         &self.parts.shared.watches
     }
 

@@ -27,7 +27,7 @@ use ledger::{Summary, Violation};
 use scenario::{SCENARIOS, Scenario};
 use world::World;
 
-use crate::simulated::{on_all_cores, seeds};
+use super::store::{on_all_cores, seeds};
 
 /// The number of seeds in an ordinary test run.
 const SLICE: u64 = 10 * SCENARIOS.len() as u64;

@@ -1,21 +1,23 @@
 //! The format of a backup.
+//!
+//! ```text
+//! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
+//! ```
+//! The state has the format of a snapshot. Its second byte states the format of the backup. The padding and the
+//! hash are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
 
-use std::fmt;
-use std::fs::File;
 use std::io::{self, Read, Write};
-use std::path::{Path, PathBuf};
 
 use raft_core::snapshot::SnapshotView;
 use raft_core::state_machine::StateMachine;
 use sha2::{Digest, Sha256};
 
-use super::BackupError;
-use crate::store::{RestoreError, SNAPSHOT_FORMAT, Store};
+use super::{RestoreError, SNAPSHOT_FORMAT, Store};
 
 /// The state is padded with zeros to a multiple of this length.
 const BLOCK_BYTES: u64 = 512;
 
-const HASH_BYTES: u64 = 32;
+pub(crate) const HASH_BYTES: u64 = 32;
 
 /// The state of a store, and the length of its backup.
 pub(crate) struct Contents {
@@ -54,77 +56,39 @@ pub(crate) fn write(contents: &Contents, out: impl Write) -> io::Result<()> {
     inner.flush()
 }
 
-/// A complete backup that was read into memory.
+/// Why a backup cannot be read.
 #[derive(Debug)]
-pub struct Backup {
-    path: PathBuf,
-    pub(super) store: Store,
+pub(crate) enum ReadError {
+    Io(io::Error),
+    /// No backup has this length.
+    Length,
+    Damaged(String),
+    /// The backup is intact, and has this format.
+    Newer(u8),
 }
 
-impl Backup {
-    /// Reads a backup, and verifies all of it. Needs as much memory as a node that holds the same state.
-    ///
-    /// # Errors
-    /// [`BackupError`]: the file is not a backup, or it is damaged.
-    pub fn read(path: &Path) -> Result<Self, BackupError> {
-        let failed = |source| BackupError::Read { path: path.to_owned(), source };
-        let damaged = |reason| BackupError::Damaged { path: path.to_owned(), reason };
-        let mut file = File::open(path).map_err(failed)?;
-        let metadata = file.metadata().map_err(failed)?;
-        if !metadata.is_file() {
-            return Err(failed(io::Error::other("not a regular file; save the backup to a file first")));
+/// Reads a backup of `length` bytes, and verifies all of it.
+pub(crate) fn read(mut file: impl Read, length: u64) -> Result<Store, ReadError> {
+    let hashed = length.checked_sub(HASH_BYTES).filter(|hashed| hashed % BLOCK_BYTES == 0);
+    let mut state =
+        Hashing { inner: (&mut file).take(hashed.ok_or(ReadError::Length)?), hash: Sha256::new() };
+    let mut store = Store::new();
+    let restored = store.restore(&mut state);
+    // A failed `restore` can leave bytes unread. The hash covers all bytes, so the rest is read here.
+    io::copy(&mut state, &mut io::sink()).map_err(ReadError::Io)?;
+    let found = state.hash.finalize();
+    let mut expected = [0; HASH_BYTES as usize];
+    file.read_exact(&mut expected).map_err(ReadError::Io)?;
+    if *found != expected {
+        return Err(ReadError::Damaged("its contents do not match its SHA-256 hash".to_owned()));
+    }
+    restored.map_err(|error| match error.downcast_ref() {
+        Some(&RestoreError::Newer { number: 0, version, .. }) if version > SNAPSHOT_FORMAT => {
+            ReadError::Newer(version)
         }
-        let found = metadata.len();
-        let Some(hashed) = found.checked_sub(HASH_BYTES).filter(|hashed| hashed % BLOCK_BYTES == 0) else {
-            return Err(BackupError::Length { path: path.to_owned(), found });
-        };
-        let mut store = Store::new();
-        let mut state = Hashing { inner: (&mut file).take(hashed), hash: Sha256::new() };
-        let restored = store.restore(&mut state);
-        // A failed `restore` can leave bytes unread. The hash covers all bytes, so the rest is read here.
-        io::copy(&mut state, &mut io::sink()).map_err(failed)?;
-        let found = state.hash.finalize();
-        let mut expected = [0; HASH_BYTES as usize];
-        file.read_exact(&mut expected).map_err(failed)?;
-        if *found != expected {
-            return Err(damaged("its contents do not match its SHA-256 hash".to_owned()));
-        }
-        restored.map_err(|error| match error.downcast_ref() {
-            Some(&RestoreError::Newer { number: 0, version, .. }) if version > SNAPSHOT_FORMAT => {
-                BackupError::Newer {
-                    path: path.to_owned(),
-                    found: version.into(),
-                    newest: SNAPSHOT_FORMAT.into(),
-                }
-            }
-            _ => damaged(error.to_string()),
-        })?;
-        Ok(Self { path: path.to_owned(), store })
-    }
-
-    /// The file.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// The saved state.
-    #[must_use]
-    pub const fn store(&self) -> &Store {
-        &self.store
-    }
-}
-
-impl fmt::Display for Backup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let stats = self.store.stats();
-        writeln!(f, "{}: the backup is intact\n", self.path.display())?;
-        writeln!(f, "  keys       {}", stats.keys)?;
-        writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
-        writeln!(f, "  revisions  {} to {}", stats.oldest_revision, stats.revision)?;
-        writeln!(f, "  leases     {}", stats.leases)?;
-        write!(f, "  sessions   {}", stats.sessions)
-    }
+        _ => ReadError::Damaged(error.to_string()),
+    })?;
+    Ok(store)
 }
 
 /// A writer that counts the bytes and discards them.
@@ -164,57 +128,5 @@ impl<R: Read> Read for Hashing<R> {
         let read = self.inner.read(buffer)?;
         self.hash.update(&buffer[..read]);
         Ok(read)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    fn saved() -> Vec<u8> {
-        let contents = Contents::of(Store::new().freeze()).unwrap();
-        let mut bytes = Vec::new();
-        write(&contents, &mut bytes).unwrap();
-        assert_eq!(bytes.len() as u64, contents.length());
-        bytes
-    }
-
-    fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("backup");
-        fs::write(&path, bytes).unwrap();
-        Backup::read(&path)
-    }
-
-    #[test]
-    fn a_backup_contains_the_state() {
-        assert_eq!(read(&saved()).unwrap().store().checkpoint(), Store::new().checkpoint());
-    }
-
-    #[test]
-    fn a_backup_of_a_newer_program_is_not_called_damaged() {
-        let mut bytes = saved();
-        bytes.truncate(bytes.len() - HASH_BYTES as usize);
-        assert_eq!(bytes[1], 1);
-        bytes[1] = 9;
-        bytes.extend(Sha256::digest(&bytes));
-        let error = read(&bytes).unwrap_err();
-        assert!(matches!(error, BackupError::Newer { found: 9, .. }), "{error}");
-        assert!(error.to_string().ends_with("upgrade this program"), "{error}");
-    }
-
-    #[test]
-    fn each_changed_byte_is_detected() {
-        let bytes = saved();
-        for at in 0..bytes.len() {
-            let mut changed = bytes.clone();
-            changed[at] ^= 1;
-            assert!(matches!(read(&changed), Err(BackupError::Damaged { .. })), "byte {at}");
-        }
-        let cut = &bytes[..bytes.len() - 1];
-        assert!(matches!(read(cut), Err(BackupError::Length { found, .. }) if found == cut.len() as u64));
-        assert!(matches!(read(&bytes[512..]), Err(BackupError::Damaged { .. })));
     }
 }

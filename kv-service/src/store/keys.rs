@@ -1,8 +1,8 @@
 //! All keys: their current versions, sorted by the bytes of the keys, and the history since the
 //! last compaction.
 
-mod changes;
 mod compaction;
+mod history;
 mod leases;
 pub(super) mod prefetch;
 mod queue;
@@ -16,9 +16,9 @@ use std::ops::{Bound, RangeBounds};
 use kv_client::command::{KeyMeta, KeyRange, KeyValue, Keys as Selection};
 
 use super::hash::HashSum;
-use changes::Changes;
-pub(super) use changes::{Change, Draft};
 pub(super) use compaction::Horizon;
+use history::History;
+pub(super) use history::{Change, Draft};
 pub(super) use leases::Leases;
 pub use leases::{Lease, LeaseList};
 use tree::{Bounds, Tree};
@@ -44,7 +44,7 @@ pub(super) struct Keys {
     live: Tree,
     /// The tombstones of the keys that were deleted.
     gone: Tree,
-    changes: Changes,
+    changes: History,
     pub(super) horizon: Horizon,
     pub(super) leases: Leases,
     bytes: u64,
@@ -63,7 +63,7 @@ impl Keys {
         Self {
             live: Tree::default(),
             gone: Tree::default(),
-            changes: Changes::new(revision),
+            changes: History::new(revision),
             horizon: Horizon::of_version_1(revision),
             leases: Leases::default(),
             bytes: 0,

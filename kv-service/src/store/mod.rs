@@ -27,6 +27,7 @@
 
 mod access;
 mod backlog;
+pub(crate) mod backup;
 mod cost;
 mod entry;
 pub(crate) mod format_0;
@@ -39,8 +40,9 @@ mod snapshot;
 mod state;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod token;
 mod transaction;
-mod watching;
+mod watch;
 
 use std::collections::VecDeque;
 use std::io;
@@ -65,7 +67,7 @@ pub use sessions::MAX_SESSIONS;
 pub use snapshot::RestoreError;
 use state::{Parsed, State};
 use transaction::LongResults;
-pub use watching::{Changed, Position};
+pub use watch::{Changed, Position};
 
 /// The number of log entries between two saved state hashes. The store saves its state hash at each
 /// log index that is a multiple of this number.

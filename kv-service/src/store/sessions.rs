@@ -27,9 +27,8 @@ use kv_client::command::SESSION_WINDOW;
 use kv_client::command::{KEPT_RESULT_BYTES, KEPT_SESSION_BYTES, Outcome, SessionTag, UserId};
 use triomphe::Arc;
 
-use super::Applied;
 use super::hash::HashSum;
-use super::record;
+use super::{Applied, record};
 
 /// The maximum number of open sessions. If all sessions have the maximum number of
 /// stored replies, the store uses about 3 GB for them.

@@ -26,9 +26,8 @@ use raft_core::types::LogIndex;
 
 use super::keys::prefetch::{self, AT_ONCE};
 use super::keys::{Draft, Horizon, Keys, Version};
-use super::record;
 use super::state::State;
-use super::{Applied, Lease};
+use super::{Applied, Lease, record};
 
 /// The size of the buffers for reading and writing, in bytes. The buffers reduce the number of
 /// system calls for small records.

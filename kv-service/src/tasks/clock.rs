@@ -43,7 +43,7 @@ pub struct ClusterTime {
     ticked_at: Time,
     /// The maximum that one tick adds to `run`. A longer gap between ticks is treated as a
     /// suspension of the process.
-    patience: Duration,
+    longest_step: Duration,
 }
 
 /// The starting point from which the leader of `term` calculates the cluster time: the cluster time
@@ -57,19 +57,19 @@ struct Anchor {
 
 impl ClusterTime {
     /// Creates a clock without an anchor. Between two calls of [`tick`](Self::tick), the clock
-    /// advances by at most `patience`.
+    /// advances by at most `longest_step`.
     #[must_use]
-    pub fn new(patience: Duration, now: Time) -> Self {
-        Self { patience, ticked_at: now, ..Self::default() }
+    pub fn new(longest_step: Duration, now: Time) -> Self {
+        Self { longest_step, ticked_at: now, ..Self::default() }
     }
 
-    /// Advances the clock by the time since the last tick, but by at most `patience`.
+    /// Advances the clock by the time since the last tick, but by at most `longest_step`.
     pub fn tick(&mut self, now: Time) {
         (self.run, self.ticked_at) = (self.run_at(now), now);
     }
 
     fn run_at(&self, now: Time) -> Duration {
-        self.run + now.saturating_since(self.ticked_at).min(self.patience)
+        self.run + now.saturating_since(self.ticked_at).min(self.longest_step)
     }
 
     /// Records that the cluster time was `cluster_micros` at the local time `at`. This pair is the anchor,
@@ -95,7 +95,7 @@ impl ClusterTime {
     }
 }
 
-/// A shared [`ClusterTime`]. The function [`keep`] keeps it up to date, and the service uses the
+/// A shared [`ClusterTime`]. The function [`run`] keeps it up to date, and the service uses the
 /// clock to timestamp each new entry.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterClock {
@@ -145,8 +145,8 @@ impl ClusterClock {
 
 /// Ticks the clock. Each time this node becomes the leader, reads the cluster time from the store
 /// and continues from that time. Returns when the node has stopped.
-pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, patience: Duration) {
-    *clock.time() = ClusterTime::new(patience, clock.clock.now());
+pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Duration) {
+    *clock.time() = ClusterTime::new(longest_step, clock.clock.now());
     let mut observed = node.observe();
     loop {
         let (term, leads) = {
@@ -177,6 +177,13 @@ pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, patience: Durati
             return;
         }
     }
+}
+
+/// The same as [`run`].
+#[doc(hidden)]
+#[deprecated(note = "use `clock::run`")]
+pub async fn keep(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Duration) {
+    run(clock, node, longest_step).await;
 }
 
 #[cfg(test)]
@@ -219,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn time_in_which_the_process_was_suspended_counts_only_for_the_patience() {
+    fn time_in_which_the_process_was_suspended_counts_only_for_one_step() {
         let mut time = ClusterTime::new(Duration::from_millis(500), at(0));
         time.anchor(Term(3), 0, at(0));
         for tick in 1..=10 {

@@ -11,7 +11,7 @@ use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
 use tokio::time::sleep;
 
-use crate::clock::ClusterClock;
+use super::clock::ClusterClock;
 use crate::store::Store;
 pub(crate) use times::{Renewal, Times};
 
@@ -46,7 +46,7 @@ impl LeaseTimes {
 
     /// While this node leads, ends the leases that were not renewed. Returns when the node has
     /// stopped.
-    pub(crate) async fn keep(self, node: NodeHandle<Store>, clock: ClusterClock) {
+    pub(crate) async fn run(self, node: NodeHandle<Store>, clock: ClusterClock) {
         let observed = node.observe();
         loop {
             let (term, leads) = {

@@ -1,7 +1,7 @@
 //! Notifies the waiting watches when one of their keys changes.
 //!
 //! A watch reads its changes from the history of the store. When a watch has read all existing
-//! changes, it waits until this module notifies it. One task, the notifier (`Watches::keep`),
+//! changes, it waits until this module notifies it. One task, the notifier (`Notifier::run`),
 //! matches each new change against the registered watches. So a change wakes only the watches that
 //! match it. A slow watch needs no queue, because its changes stay in the history.
 //!
@@ -38,7 +38,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// The registered watches of a node. Clones share the same data.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Watches(Arc<Shared>);
+pub(crate) struct Notifier(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -84,7 +84,7 @@ pub(crate) struct Inbox {
 /// A registered watch. Dropping this value removes the watch.
 #[derive(Debug)]
 pub(crate) struct Registration {
-    watches: Watches,
+    watches: Notifier,
     id: u64,
     /// The watched key, or `None` if the watch is for a range of keys.
     key: Option<Vec<u8>>,
@@ -127,7 +127,7 @@ impl Watch {
     }
 }
 
-impl Watches {
+impl Notifier {
     fn state(&self) -> MutexGuard<'_, State> {
         // A panic never leaves the state invalid, so a poisoned lock is safe to use.
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -171,10 +171,10 @@ impl Watches {
     }
 
     /// Runs the notifier. Returns when the node has stopped.
-    pub(crate) async fn keep(self, node: NodeHandle<Store>) {
+    pub(crate) async fn run(self, node: NodeHandle<Store>) {
         loop {
             self.0.wanted.notified().await;
-            if self.run(&node).await.is_none() {
+            if self.notify_until_idle(&node).await.is_none() {
                 return;
             }
         }
@@ -182,7 +182,7 @@ impl Watches {
 
     /// Matches changes against the watches until the time [`IDLE`] has passed without any watch. Returns `None`
     /// if the node has stopped.
-    async fn run(&self, node: &NodeHandle<Store>) -> Option<()> {
+    async fn notify_until_idle(&self, node: &NodeHandle<Store>) -> Option<()> {
         let mut busy_at = Instant::now();
         loop {
             let watches = self.clone();

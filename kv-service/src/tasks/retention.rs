@@ -19,7 +19,7 @@ use raft_core::node::{Consistency, NodeHandle};
 use raft_core::types::Term;
 use tokio::time::{Instant, sleep};
 
-use crate::clock::ClusterClock;
+use super::clock::ClusterClock;
 use crate::store::{Stats, Store};
 
 /// The time between two measurements of the store.
@@ -77,7 +77,7 @@ impl Quota {
 
 /// Measures the store, and removes old history while this node leads. Returns when the node has
 /// stopped.
-pub(crate) async fn keep(limits: Limits, quota: Quota, clock: ClusterClock, node: NodeHandle<Store>) {
+pub(crate) async fn run(limits: Limits, quota: Quota, clock: ClusterClock, node: NodeHandle<Store>) {
     let mut history = History::default();
     let observed = node.observe();
     let mut checked_at = Instant::now();
@@ -189,13 +189,13 @@ impl History {
     /// If the history is too large, returns the size to which it must shrink, in bytes. This size is
     /// below the limit, so that compactions are rare.
     fn shrinks_to(&self, limits: &Limits, stats: &Stats) -> Option<u64> {
-        let room = limits.quota.saturating_sub(live_bytes(stats));
+        let free = limits.quota.saturating_sub(live_bytes(stats));
         let most_live = self.live.iter().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         // The history may exceed its limit by the size of the recently deleted data. That size is
         // multiplied by 4/3, because a key takes up to a third more memory in the history than it
         // did before its deletion.
         let deleted = most_live.saturating_sub(live_bytes(stats)) / 3 * 4;
-        let allowed = limits.history_bytes.saturating_add(deleted).min(room - room / 8);
+        let allowed = limits.history_bytes.saturating_add(deleted).min(free - free / 8);
         (stats.history_bytes > allowed).then(|| allowed - allowed.min(limits.history_bytes) / 4)
     }
 

@@ -1,12 +1,5 @@
 //! Backups: files with the complete state of a store. `kvctl snapshot save` creates them, and
 //! `kvd snapshot restore` creates a new cluster from one.
-//!
-//! ```text
-//! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
-//! ```
-//! The state has the format of a snapshot, see [`store`](crate::store). Its second byte states the format of
-//! the backup. The padding and the hash
-//! are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
 
 mod file;
 mod restore;
@@ -16,10 +9,9 @@ use std::path::PathBuf;
 
 use raft_core::storage::StoreError;
 
-use crate::data_folder::FolderError;
+use crate::replica::data_folder::FolderError;
 
 pub use file::Backup;
-pub(crate) use file::{Contents, write};
 pub use restore::{NewNode, Restored, restore};
 
 /// Why a backup cannot be used.

@@ -26,8 +26,8 @@ use raft_net::tls::TlsError;
 use tokio::runtime::Builder;
 
 use crate::config::Encryption;
-use crate::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, mint_cluster_id};
-use crate::network::Network;
+use crate::replica::data_folder::{DataFolder, FolderError, Opened, Peers, error_sinks, mint_cluster_id};
+use crate::replica::network::Network;
 
 pub use others::Alive;
 

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
-use crate::options::{Global, ShellArgs};
-use crate::{
+use crate::commands::{
     access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, txn, watch,
     write,
 };
+use crate::options::{Global, ShellArgs};
 
 /// Command-line client of the replicated key-value store
 #[derive(Debug, Parser)]

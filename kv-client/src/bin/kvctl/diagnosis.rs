@@ -1,35 +1,82 @@
-//! Uses the status of the nodes to explain why the cluster serves no requests, and to suggest a remedy.
+//! Requests the status of all nodes, and explains why a cluster serves no requests.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_client::Client;
-use kv_client::protocol::{NodeStatus, Role};
+use kv_client::protocol::{HelloRefusal, NodeStatus, Refusal, Role};
+use kv_client::{Cause, Client, Error, NodeError, Problem};
+use tokio::task::JoinSet;
 
 use crate::options::Global;
-use crate::status::{Asked, ask_all};
 
 /// The maximum time to wait for the status of the nodes.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 
-/// Requests the status of all nodes, and returns advice for the operator.
-pub(crate) async fn ask(client: &Client, global: &Global) -> String {
-    let client = client.clone().with_deadline(ASK_WITHIN.min(global.timeout));
-    of(&ask_all(&client, &global.endpoints).await)
+/// The result of a request for a node's status.
+#[derive(Debug)]
+pub(crate) struct Asked {
+    /// The address to which `kvctl` has sent the request.
+    pub(crate) address: String,
+    pub(crate) status: Result<NodeStatus, NodeError>,
 }
 
-/// Returns advice for the operator, based on the status of the nodes.
-pub(crate) fn of(asked: &[Asked]) -> String {
+/// Fails if all status requests have failed, and at least one node has refused the user or the credentials.
+pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
+    let is_login = |error: &&NodeError| {
+        matches!(
+            error.problem,
+            Problem::Refused(Refusal::Access(_)) | Problem::HelloRefused(HelloRefusal::Credentials { .. })
+        )
+    };
+    let refused = asked.iter().filter_map(|node| node.status.as_ref().err()).find(is_login);
+    match refused.filter(|_| asked.iter().all(|node| node.status.is_err())) {
+        Some(refused) => Err(Error::NotApplied(Cause::Refused(Box::new(refused.clone())))),
+        None => Ok(()),
+    }
+}
+
+/// Requests the status of all endpoints in parallel. If an answer lists members that were not asked
+/// yet, requests their status too.
+pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Asked> {
+    let mut known: BTreeSet<String> = endpoints.iter().cloned().collect();
+    let mut asking: JoinSet<_> = known.iter().map(|address| ask(client, address)).collect();
+    let mut nodes = Vec::new();
+    while let Some(joined) = asking.join_next().await {
+        let node = joined.expect("asking neither panics nor is aborted");
+        let members = node.status.iter().flat_map(|status| &status.members);
+        for address in members.map(|member| &member.client_address) {
+            if known.insert(address.clone()) {
+                asking.spawn(ask(client, address));
+            }
+        }
+        nodes.push(node);
+    }
+    nodes
+}
+
+fn ask(client: &Client, address: &str) -> impl Future<Output = Asked> + use<> {
+    let (client, address) = (client.clone(), address.to_owned());
+    async move { Asked { status: client.status(&address).await, address } }
+}
+
+/// Requests the status of all nodes, and returns a remedy for the operator.
+pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
+    let client = client.clone().with_deadline(ASK_WITHIN.min(global.timeout));
+    remedy(&ask_all(&client, &global.endpoints).await)
+}
+
+/// Returns a remedy for the operator, based on the status of the nodes.
+pub(crate) fn remedy(asked: &[Asked]) -> String {
     let answers = || asked.iter().flat_map(|node| &node.status);
     let members = answers().filter(|status| !status.members.is_empty());
     let Some(newest) = members.max_by_key(|status| (status.term, status.log.last_index)) else {
-        let advice = match answers().next() {
+        let remedy = match answers().next() {
             None => {
                 "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS)"
             }
             Some(_) => "the nodes that answer belong to no cluster: kvctl status shows why",
         };
-        return advice.to_owned();
+        return remedy.to_owned();
     };
     let up: BTreeSet<_> = answers().map(|status| &status.node_id).collect();
     let voters: Vec<_> = newest.members.iter().filter(|member| member.voter).collect();
@@ -44,8 +91,8 @@ pub(crate) fn of(asked: &[Asked]) -> String {
         );
     }
     let leader = answers().find(|status| status.role == Role::Leader);
-    // If there is a leader, the advice reports only the leader's problem (its `note`). Without a leader, the
-    // advice reports the problem of any voter, because that problem may prevent an election.
+    // If there is a leader, the remedy reports only the leader's problem (its `note`). Without a leader, the
+    // remedy reports the problem of any voter, because that problem may prevent an election.
     let matters = |status: &&NodeStatus| match leader {
         Some(leader) => status.node_id == leader.node_id,
         None => voters.iter().any(|voter| voter.node_id == status.node_id),

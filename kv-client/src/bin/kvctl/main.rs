@@ -1,39 +1,24 @@
 //! The program `kvctl`, the command-line client of the replicated key-value store.
 //!
 //! The module `cli` defines the commands, `run` runs them, and each group of commands has its own
-//! module. The module `exit` converts errors into messages and exit codes. The module `options` defines the
+//! module in `commands`. The module `exit` converts errors into messages and exit codes. The module `options` defines the
 //! options that many commands share.
 
-mod access;
-mod advice;
-mod bench;
-mod cert;
 mod cli;
 mod clients;
+mod commands;
 mod compat;
-mod doctor;
+mod diagnosis;
 mod exit;
-mod export;
-mod import;
-mod leader;
-mod lease;
-mod lock;
-mod member;
 mod new_file;
 mod options;
 mod password;
 mod progress;
-mod read;
 mod run;
 mod shell;
 mod signals;
-mod snapshot;
-mod status;
-mod txn;
 mod value;
-mod watch;
 mod words;
-mod write;
 
 use std::process::ExitCode;
 

@@ -4,13 +4,14 @@ use anyhow::{Context, Result};
 use kv_client::Client;
 
 use crate::cli::Command;
-use crate::lease::LeaseCommand;
+use crate::commands::lease::LeaseCommand;
+use crate::commands::{
+    access, bench, cert, doctor, export, import, leader, lease, lock, member, read, snapshot, status, txn,
+    watch, write,
+};
 use crate::options::Global;
 use crate::signals::Signals;
-use crate::{
-    access, advice, bench, cert, clients, doctor, exit, export, import, leader, lease, lock, member, read,
-    snapshot, status, txn, watch, write,
-};
+use crate::{clients, diagnosis, exit};
 
 /// Runs a command until it ends or a signal arrives. Prints the error of the command, and returns
 /// its exit code.
@@ -31,7 +32,7 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     let code = match done {
         Ok(code) => code,
         Err(error) if exit::is_unserved(&error) => {
-            exit::report(&error, Some(&advice::ask(client, global).await))
+            exit::report(&error, Some(&diagnosis::diagnose(client, global).await))
         }
         Err(error) => exit::report(&error, None),
     };

@@ -17,13 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::Client;
-use super::cluster::Cluster;
-use super::perform::is_final;
+use crate::client::Client;
+use crate::client::perform::is_final;
+use crate::connection::deadline::Deadline;
 use crate::error::{Cause, Error};
-use crate::limit::Limit;
 use crate::protocol::{Answer, Body, WatchQuery};
-use crate::store::Response;
+use crate::response::Response;
+use crate::routing::cluster::Cluster;
 
 /// The time limit of a watch request. If no watched key changes, the node sends an empty answer
 /// before the limit.
@@ -32,50 +32,50 @@ const POLL: Duration = Duration::from_secs(10);
 /// The longest pause before a watch retries, after it has tried every node without success.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The maximum number of requests on one [`Line`] (the connections that a group of watches shares). Each
-/// watch has one request in flight. A connection allows 1024 requests, so this limit leaves room to request
+/// The maximum number of requests on one [`ConnectionPool`] (the connections that a group of watches shares). Each
+/// watch has one request in flight. A connection allows 1024 requests, so this limit leaves capacity to request
 /// the list of members.
 const PLACES: usize = 1000;
 
 /// The connections of all watches.
 #[derive(Debug, Default)]
-pub(super) struct Lines(Mutex<Vec<Weak<Line>>>);
+pub(crate) struct ConnectionPools(Mutex<Vec<Weak<ConnectionPool>>>);
 
 /// A set of connections, at most one to each node, that a group of watches shares. Each watch holds one
-/// `Arc<Line>`, so the reference count is the number of watches.
+/// `Arc<ConnectionPool>`, so the reference count is the number of watches.
 #[derive(Debug)]
-struct Line {
+struct ConnectionPool {
     cluster: Arc<Cluster>,
-    /// The number of this `Line`, which selects the endpoint that its watches ask first. A new `Line` gets
+    /// The number of this pool, which selects the endpoint that its watches ask first. A new pool gets
     /// the lowest unused number.
     number: usize,
     /// The deadlines of the requests that dropped watches have left in flight, oldest first. A request cannot
     /// be cancelled, so it counts towards `PLACES` until its deadline.
-    abandoned: Mutex<VecDeque<Limit>>,
+    abandoned: Mutex<VecDeque<Deadline>>,
 }
 
-impl Lines {
-    /// Returns a `Line` that can take another watch. Creates a new `Line` if all are full.
-    fn join(&self, cluster: &Cluster) -> Arc<Line> {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        lines.retain(|line| line.strong_count() > 0);
-        let free = lines.iter().filter_map(Weak::upgrade).find(Line::has_room);
+impl ConnectionPools {
+    /// Returns a pool that can take another watch. Creates a new pool if all are full.
+    fn join(&self, cluster: &Cluster) -> Arc<ConnectionPool> {
+        let mut pools = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pools.retain(|pool| pool.strong_count() > 0);
+        let free = pools.iter().filter_map(Weak::upgrade).find(ConnectionPool::has_capacity);
         free.unwrap_or_else(|| {
             let cluster = Arc::new(cluster.with_own_connections());
             let is_free =
-                |number: &usize| lines.iter().filter_map(Weak::upgrade).all(|line| line.number != *number);
-            let number = (0..lines.len()).find(is_free).unwrap_or(lines.len());
-            let line = Arc::new(Line { cluster, number, abandoned: Mutex::default() });
-            lines.push(Arc::downgrade(&line));
-            line
+                |number: &usize| pools.iter().filter_map(Weak::upgrade).all(|pool| pool.number != *number);
+            let number = (0..pools.len()).find(is_free).unwrap_or(pools.len());
+            let pool = Arc::new(ConnectionPool { cluster, number, abandoned: Mutex::default() });
+            pools.push(Arc::downgrade(&pool));
+            pool
         })
     }
 }
 
-impl Line {
-    /// Whether this `Line` can take one more watch. The caller's reference `self` stands for the new watch,
+impl ConnectionPool {
+    /// Whether this pool can take one more watch. The caller's reference `self` stands for the new watch,
     /// so the reference count already includes that watch.
-    fn has_room(self: &Arc<Self>) -> bool {
+    fn has_capacity(self: &Arc<Self>) -> bool {
         let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
         while abandoned.pop_front_if(|limit| limit.is_over()).is_some() {}
         Arc::strong_count(self) + abandoned.len() <= PLACES
@@ -85,12 +85,12 @@ impl Line {
 /// Sends the requests of one watch.
 pub(crate) struct Watcher {
     client: Client,
-    line: Arc<Line>,
+    pool: Arc<ConnectionPool>,
     /// The node list of the client that created this watch. The watch learns about new members from this
     /// list.
     known: Weak<Cluster>,
     /// The index of the node to ask next, modulo the number of nodes. Each failed request increments it.
-    turn: usize,
+    next_endpoint: usize,
     /// The request in flight. It is stored here so that it survives a cancelled call of `ask`.
     asking: Option<Asking>,
 }
@@ -100,11 +100,11 @@ type Asking = Pin<Box<dyn Future<Output = Asked> + Send>>;
 
 impl Watcher {
     pub(crate) fn new(client: &Client) -> Self {
-        let (line, known) = (client.lines.join(&client.cluster), Arc::downgrade(&client.cluster));
-        line.cluster.add_nodes_of(&client.cluster);
-        let client = Client { cluster: Arc::clone(&line.cluster), ..client.clone() };
-        let turn = line.number % line.cluster.endpoints().len();
-        Self { client, line, known, turn, asking: None }
+        let (pool, known) = (client.pools.join(&client.cluster), Arc::downgrade(&client.cluster));
+        pool.cluster.add_nodes_of(&client.cluster);
+        let client = Client { cluster: Arc::clone(&pool.cluster), ..client.clone() };
+        let next_endpoint = pool.number % pool.cluster.endpoints().len();
+        Self { client, pool, known, next_endpoint, asking: None }
     }
 
     /// Sends the query to one node after the other until a node answers. If the call is cancelled,
@@ -115,10 +115,10 @@ impl Watcher {
     /// also fails if every node has a permanent problem, such as an incompatible protocol version.
     pub(crate) async fn ask(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
         let begin = || -> Asking {
-            Box::pin(ask(self.client.clone(), Weak::clone(&self.known), self.turn, query.clone()))
+            Box::pin(ask(self.client.clone(), Weak::clone(&self.known), self.next_endpoint, query.clone()))
         };
-        let (turn, answered) = self.asking.get_or_insert_with(begin).await;
-        (self.turn, self.asking) = (turn, None);
+        let (next_endpoint, answered) = self.asking.get_or_insert_with(begin).await;
+        (self.next_endpoint, self.asking) = (next_endpoint, None);
         answered
     }
 }
@@ -126,7 +126,7 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         if self.asking.is_some() {
-            self.line.abandoned.lock().unwrap_or_else(PoisonError::into_inner).push_back(Limit::of(POLL));
+            self.pool.abandoned.lock().unwrap_or_else(PoisonError::into_inner).push_back(Deadline::of(POLL));
         }
     }
 }
@@ -137,18 +137,18 @@ impl fmt::Debug for Watcher {
     }
 }
 
-async fn ask(client: Client, known: Weak<Cluster>, mut turn: usize, query: WatchQuery) -> Asked {
+async fn ask(client: Client, known: Weak<Cluster>, mut next_endpoint: usize, query: WatchQuery) -> Asked {
     if let Err(error) = query.check() {
-        return (turn, Err(Error::NotApplied(Cause::Invalid(error))));
+        return (next_endpoint, Err(Error::NotApplied(Cause::Invalid(error))));
     }
     let body = Body::Watch(query);
     // `unusable` counts the nodes in a row that have failed with a permanent problem.
-    let (mut unusable, mut has_logged_in, first) = (0, false, turn);
+    let (mut unusable, mut has_logged_in, first) = (0, false, next_endpoint);
     loop {
         let nodes = client.cluster.nodes();
-        let node = &nodes[turn % nodes.len()];
-        let problem = match client.send(node, &body, &Bytes::new(), Limit::of(POLL)).await {
-            Ok(response) => return (turn, Ok(response)),
+        let node = &nodes[next_endpoint % nodes.len()];
+        let problem = match client.send(node, &body, &Bytes::new(), Deadline::of(POLL)).await {
+            Ok(response) => return (next_endpoint, Ok(response)),
             Err(failed) => failed.problem,
         };
         if client.cluster.logs_in_again(&problem, &mut has_logged_in) {
@@ -156,10 +156,10 @@ async fn ask(client: Client, known: Weak<Cluster>, mut turn: usize, query: Watch
         }
         unusable = if problem.is_permanent() { unusable + 1 } else { 0 };
         if is_final(&problem) || unusable >= nodes.len() {
-            return (turn, Err(Error::NotApplied(Cause::Refused(Box::new(node.failure(problem))))));
+            return (next_endpoint, Err(Error::NotApplied(Cause::Refused(Box::new(node.failure(problem))))));
         }
-        turn += 1;
-        if (turn - first).is_multiple_of(nodes.len()) {
+        next_endpoint += 1;
+        if (next_endpoint - first).is_multiple_of(nodes.len()) {
             // Other calls may have found new members since the watch was created.
             if let Some(known) = known.upgrade() {
                 client.cluster.add_nodes_of(&known);

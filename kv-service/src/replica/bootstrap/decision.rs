@@ -18,7 +18,7 @@ use std::fmt;
 use raft_core::configuration::{Configuration, ConfigurationError, Member, MemberRole};
 use raft_core::types::{ClusterId, NodeId};
 
-use crate::advice::{PUT_BACK, REPLACE};
+use crate::replica::remedies::{PUT_BACK, REPLACE};
 
 /// The description of itself that a node sends to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use raft_core::types::EntryId;
 use raft_snapshot::FileError;
 
-use crate::advice::{PUT_BACK, REPLACE};
+use crate::replica::remedies::{PUT_BACK, REPLACE};
 
 /// The reason why a data folder cannot be used. The program may have created the folder and its
 /// lock file, but has changed nothing else.
@@ -51,7 +51,7 @@ pub enum FolderError {
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::OpenError),
     /// The log cannot be opened.
-    #[error("log: {source}{}{}", Besides(.damaged), Advice(is_loss(.source)))]
+    #[error("log: {source}{}{}", Besides(.damaged), Remedy(is_loss(.source)))]
     Log {
         /// The reason why the log cannot be opened.
         source: Box<raft_log::OpenError>,
@@ -144,9 +144,9 @@ impl fmt::Display for Snapshots<'_> {
 }
 
 /// The advice that follows an error message about the log. The advice is empty unless data is lost.
-struct Advice(bool);
+struct Remedy(bool);
 
-impl fmt::Display for Advice {
+impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.0 {
             return Ok(());

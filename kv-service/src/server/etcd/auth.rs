@@ -1,12 +1,8 @@
-//! Calls for users and roles, and the logins of HTTP clients.
+//! Calls for users, roles and tokens.
 
 use std::sync::Arc;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
-use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
-use hyper::{Method, Request, Response, StatusCode};
-use kv_client::command::{AccessChange, AccessList, Permission, ROOT, Secret, UserId};
+use kv_client::command::{AccessChange, AccessList, Permission, ROOT, Secret};
 use kv_client::etcd::authpb;
 use kv_client::etcd::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
@@ -20,115 +16,15 @@ use kv_client::etcd::etcdserverpb::{
     AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse,
     ResponseHeader,
 };
-use kv_client::protocol::{Body, Credentials, Refusal, decode_head};
+use kv_client::protocol::{Body, Credentials, decode_head};
 
-use super::answers::Outgoing;
-use super::call::{Call, unexpected};
-use super::routes::text;
-use super::status::{Code, Status};
-use super::{Api, errors, kv};
-use crate::service;
-use crate::store::Rights;
+use super::kv;
+use crate::server::rpc::call::{Call, unexpected};
+use crate::server::rpc::errors;
+use crate::server::rpc::status::{Code, Status};
+use crate::store::token::token;
 
-/// The header with the token of a gRPC client. JSON clients send the token in `authorization`.
-const TOKEN: &str = "token";
-
-/// The prefix of HTTP Basic authentication, with which browsers and Prometheus send name and password.
-const BASIC: &str = "Basic ";
-
-/// The calls with which a client logs in.
-const LOGINS: [&str; 3] =
-    ["/etcdserverpb.Auth/Authenticate", "/v3/auth/authenticate", "/v3beta/auth/authenticate"];
-
-/// Refuses requests from web pages, except for GET. Otherwise, any website could change the store
-/// through the browser of an operator (cross-site request forgery). GET is allowed because the page
-/// `/ui` needs it. GET is also safe, because browsers do not let other websites read the answers.
-pub(super) fn check_origin(request: &Request<Incoming>) -> Result<(), Status> {
-    match request.method() != Method::GET && request.headers().contains_key(ORIGIN) {
-        true => Err(Status::new(Code::PermissionDenied, "the node refuses calls from pages in browsers")),
-        false => Ok(()),
-    }
-}
-
-/// The error for all calls of a client without the required certificate.
-pub(super) fn no_certificate() -> Status {
-    Status::new(Code::Unauthenticated, "the client needs a certificate of the cluster's authority")
-}
-
-fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
-    headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION))
-}
-
-impl Api {
-    /// Whether a request contains a token that this node cannot check yet, because the node has just started.
-    pub(super) fn is_early(&self, headers: &HeaderMap) -> bool {
-        !self.service.knows_access() && token(headers).is_some()
-    }
-
-    /// Returns the `Api` for the user whose token is in the headers of a call.
-    ///
-    /// # Errors
-    /// The client must log in first.
-    pub(super) fn identified(self: Arc<Self>, path: &str, headers: &HeaderMap) -> Result<Arc<Self>, Status> {
-        let access = self.service.access();
-        if !access.is_enabled() {
-            return Ok(self);
-        }
-        if LOGINS.contains(&path) {
-            return Ok(Arc::new(Self { budget: self.budget.before_login(), ..Self::clone(&self) }));
-        }
-        let token = token(headers).ok_or_else(errors::no_user)?.to_str().unwrap_or_default();
-        let user = service::user_of(&access, token).ok_or_else(errors::logged_out)?;
-        Ok(self.for_user(user))
-    }
-
-    /// Like [`identified`](Self::identified), for a plain HTTP request with a name and a password.
-    pub(super) async fn signed_in(
-        self: Arc<Self>,
-        headers: &HeaderMap,
-    ) -> Result<Arc<Self>, Response<Outgoing>> {
-        let access = self.service.sure_access().await;
-        if !access.unwrap_or_else(|_unsure| self.service.access()).is_enabled() {
-            return Ok(self);
-        }
-        if let Some(credentials) = headers.get(AUTHORIZATION).and_then(basic) {
-            match self.service.log_in(&credentials).await {
-                Ok(user) => return Ok(self.for_user(user)),
-                Err(Refusal::Access(_)) => {}
-                Err(_busy_or_no_leader) => {
-                    let reason = "the node cannot check the password now: retry\n";
-                    return Err(text(StatusCode::SERVICE_UNAVAILABLE, reason));
-                }
-            }
-        }
-        let mut response = text(StatusCode::UNAUTHORIZED, "the cluster requires a user and a password\n");
-        let scheme = HeaderValue::from_static("Basic realm=\"kvd\", charset=\"UTF-8\"");
-        response.headers_mut().insert(WWW_AUTHENTICATE, scheme);
-        Err(response)
-    }
-
-    /// Checks that the user has all permissions, according to the entries that this node has applied. Fails if
-    /// the node cannot tell whether access control is enabled.
-    pub(super) async fn check_operator(&self) -> Result<(), Status> {
-        let access = self.service.sure_access().await.map_err(|refusal| errors::refused(&refusal))?;
-        access.rights(self.user).and_then(Rights::everything).map_err(errors::access)
-    }
-
-    /// Returns a copy of this `Api` for another user.
-    pub(super) fn for_user(&self, user: UserId) -> Arc<Self> {
-        Arc::new(Self { user, ..self.clone() })
-    }
-}
-
-/// Decodes a name and a password, which are separated by a colon and encoded as Base64.
-fn basic(value: &HeaderValue) -> Option<Credentials> {
-    let encoded = value.to_str().ok()?.strip_prefix(BASIC)?;
-    let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
-    let (user, password) = decoded.split_once(':')?;
-    Some(Credentials::Password { user: user.to_owned(), password: Secret(password.to_owned()) })
-}
-
-pub(super) async fn authenticate(
+pub(crate) async fn authenticate(
     mut call: Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
@@ -139,11 +35,11 @@ pub(super) async fn authenticate(
     }
     let credentials = Credentials::Password { user: request.name, password: Secret(request.password) };
     let user = service.log_in(&credentials).await.map_err(|refusal| errors::refused(&refusal))?;
-    let Secret(token) = service::token(&service.access(), user).ok_or_else(unexpected)?;
+    let Secret(token) = token(&service.access(), user).ok_or_else(unexpected)?;
     Ok(AuthenticateResponse { header: Some(call.header().await?), token })
 }
 
-pub(super) async fn status(mut call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
+pub(crate) async fn status(mut call: Call, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
     let (header, list) = list(&mut call).await?;
     // etcd counts the revisions of users and roles from 1, and the store counts them from 0.
     Ok(AuthStatusResponse { header, enabled: list.enabled, auth_revision: list.revision + 1 })
@@ -158,22 +54,22 @@ async fn change(mut call: Call, change: AccessChange) -> Result<Option<ResponseH
     Ok(Some(call.ask(Body::ChangeAccess(change)).await?.header))
 }
 
-pub(super) async fn enable(call: Call, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
+pub(crate) async fn enable(call: Call, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
     Ok(AuthEnableResponse { header: change(call, AccessChange::Enable).await? })
 }
 
-pub(super) async fn disable(call: Call, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
+pub(crate) async fn disable(call: Call, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
     Ok(AuthDisableResponse { header: change(call, AccessChange::Disable).await? })
 }
 
-pub(super) async fn add_user(call: Call, request: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
+pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
     let has_password = !request.options.is_some_and(|options| options.no_password);
     let password = has_password.then(|| plain(request.password, &request.hashed_password)).transpose()?;
     let added = AccessChange::AddUser { name: user_name(request.name)?, password };
     Ok(AuthUserAddResponse { header: change(call, added).await? })
 }
 
-pub(super) async fn change_password(
+pub(crate) async fn change_password(
     call: Call,
     request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, Status> {
@@ -195,19 +91,19 @@ fn user_name(name: String) -> Result<String, Status> {
     if name.is_empty() { Err(errors::no_user()) } else { Ok(name) }
 }
 
-pub(super) async fn user(mut call: Call, request: AuthUserGetRequest) -> Result<AuthUserGetResponse, Status> {
+pub(crate) async fn user(mut call: Call, request: AuthUserGetRequest) -> Result<AuthUserGetResponse, Status> {
     let (header, list) = list(&mut call).await?;
     let found = list.users.into_iter().find(|(name, _)| *name == request.name);
     let (_, roles) = found.ok_or_else(|| errors::failed("etcdserver: user name not found"))?;
     Ok(AuthUserGetResponse { header, roles })
 }
 
-pub(super) async fn users(mut call: Call, _: AuthUserListRequest) -> Result<AuthUserListResponse, Status> {
+pub(crate) async fn users(mut call: Call, _: AuthUserListRequest) -> Result<AuthUserListResponse, Status> {
     let (header, list) = list(&mut call).await?;
     Ok(AuthUserListResponse { header, users: list.users.into_iter().map(|(name, _)| name).collect() })
 }
 
-pub(super) async fn remove_user(
+pub(crate) async fn remove_user(
     call: Call,
     request: AuthUserDeleteRequest,
 ) -> Result<AuthUserDeleteResponse, Status> {
@@ -216,7 +112,7 @@ pub(super) async fn remove_user(
     })
 }
 
-pub(super) async fn grant_role(
+pub(crate) async fn grant_role(
     call: Call,
     request: AuthUserGrantRoleRequest,
 ) -> Result<AuthUserGrantRoleResponse, Status> {
@@ -224,7 +120,7 @@ pub(super) async fn grant_role(
     Ok(AuthUserGrantRoleResponse { header: change(call, granted).await? })
 }
 
-pub(super) async fn revoke_role(
+pub(crate) async fn revoke_role(
     call: Call,
     request: AuthUserRevokeRoleRequest,
 ) -> Result<AuthUserRevokeRoleResponse, Status> {
@@ -232,14 +128,14 @@ pub(super) async fn revoke_role(
     Ok(AuthUserRevokeRoleResponse { header: change(call, revoked).await? })
 }
 
-pub(super) async fn add_role(call: Call, request: AuthRoleAddRequest) -> Result<AuthRoleAddResponse, Status> {
+pub(crate) async fn add_role(call: Call, request: AuthRoleAddRequest) -> Result<AuthRoleAddResponse, Status> {
     if request.name.is_empty() {
         return Err(errors::invalid("etcdserver: role name is empty"));
     }
     Ok(AuthRoleAddResponse { header: change(call, AccessChange::AddRole { name: request.name }).await? })
 }
 
-pub(super) async fn remove_role(
+pub(crate) async fn remove_role(
     call: Call,
     request: AuthRoleDeleteRequest,
 ) -> Result<AuthRoleDeleteResponse, Status> {
@@ -248,12 +144,12 @@ pub(super) async fn remove_role(
     })
 }
 
-pub(super) async fn roles(mut call: Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse, Status> {
+pub(crate) async fn roles(mut call: Call, _: AuthRoleListRequest) -> Result<AuthRoleListResponse, Status> {
     let (header, list) = list(&mut call).await?;
     Ok(AuthRoleListResponse { header, roles: list.roles.into_iter().map(|(name, _)| name).collect() })
 }
 
-pub(super) async fn role(mut call: Call, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse, Status> {
+pub(crate) async fn role(mut call: Call, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse, Status> {
     let (header, list) = list(&mut call).await?;
     let permissions = match list.roles.into_iter().find(|(name, _)| *name == request.role) {
         _ if request.role == ROOT => vec![Permission { read: true, write: true, ..Permission::default() }],
@@ -263,7 +159,7 @@ pub(super) async fn role(mut call: Call, request: AuthRoleGetRequest) -> Result<
     Ok(AuthRoleGetResponse { header, perm: permissions.into_iter().map(theirs).collect() })
 }
 
-pub(super) async fn permit(
+pub(crate) async fn permit(
     call: Call,
     request: AuthRoleGrantPermissionRequest,
 ) -> Result<AuthRoleGrantPermissionResponse, Status> {
@@ -276,7 +172,7 @@ pub(super) async fn permit(
     Ok(AuthRoleGrantPermissionResponse { header: change(call, permitted).await? })
 }
 
-pub(super) async fn forbid(
+pub(crate) async fn forbid(
     call: Call,
     request: AuthRoleRevokePermissionRequest,
 ) -> Result<AuthRoleRevokePermissionResponse, Status> {

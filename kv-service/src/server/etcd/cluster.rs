@@ -9,15 +9,15 @@ use kv_client::protocol::{
     Answer, Body, MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole,
 };
 
-use super::call::{Call, unexpected};
-use super::errors::invalid;
 use super::maintenance::node_status;
-use super::status::{Code, Status};
+use crate::server::rpc::call::{Call, unexpected};
+use crate::server::rpc::errors::invalid;
+use crate::server::rpc::status::{Code, Status};
 
 /// The schemes of the URLs of members, without and with TLS.
 const SCHEMES: [&str; 2] = ["http://", "https://"];
 
-pub(super) async fn list(mut call: Call, request: MemberListRequest) -> Result<MemberListResponse, Status> {
+pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<MemberListResponse, Status> {
     if request.linearizable {
         call.catch_up().await?;
     }
@@ -27,7 +27,7 @@ pub(super) async fn list(mut call: Call, request: MemberListRequest) -> Result<M
 
 /// Adds a node to the cluster. Unlike with etcd, the new node must already be running, because each
 /// node chooses its own id.
-pub(super) async fn add(mut call: Call, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
+pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
     let address = address(&request.peer_ur_ls)?;
     call.api.check_operator().await?;
     let Some(newcomer) = call.api.service.ask_newcomer(address).await else {
@@ -50,7 +50,7 @@ pub(super) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
     Ok(MemberAddResponse { header: Some(header), member, members })
 }
 
-pub(super) async fn remove(
+pub(crate) async fn remove(
     mut call: Call,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
@@ -58,7 +58,7 @@ pub(super) async fn remove(
     Ok(MemberRemoveResponse { header: Some(header), members })
 }
 
-pub(super) async fn update(
+pub(crate) async fn update(
     mut call: Call,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, Status> {
@@ -69,7 +69,7 @@ pub(super) async fn update(
 }
 
 /// Allows a learner to become a voter as soon as the learner has caught up with the leader.
-pub(super) async fn promote(
+pub(crate) async fn promote(
     mut call: Call,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, Status> {
@@ -142,6 +142,6 @@ async fn wished(call: &mut Call, wanted: u64) -> Result<WishedMember, Status> {
 }
 
 /// Parses the hexadecimal digits of an id. Returns 0 if the text is invalid.
-pub(super) fn id(digits: &str) -> u64 {
+pub(crate) fn id(digits: &str) -> u64 {
     u64::from_str_radix(digits, 16).unwrap_or(0)
 }

@@ -14,15 +14,15 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::etcd::mvccpb;
 use kv_client::{Record, command::KeyMeta};
 
-pub(super) use range::range;
+pub(crate) use range::range;
 
-use super::answers::Outgoing;
-use super::call::{Call, unexpected};
-use super::errors;
-use super::exchange::Exchange;
-use super::status::Status;
+use crate::server::rpc::call::{Call, unexpected};
+use crate::server::rpc::errors;
+use crate::server::rpc::exchange::Exchange;
+use crate::server::rpc::responses::Outgoing;
+use crate::server::rpc::status::Status;
 
-pub(super) async fn put(mut call: Call, request: PutRequest) -> Result<PutResponse, Status> {
+pub(crate) async fn put(mut call: Call, request: PutRequest) -> Result<PutResponse, Status> {
     let put = operation::put(&request)?;
     let mut served = call.run(Transaction::of(put)).await?;
     match served.only()? {
@@ -33,7 +33,7 @@ pub(super) async fn put(mut call: Call, request: PutRequest) -> Result<PutRespon
     }
 }
 
-pub(super) async fn delete(
+pub(crate) async fn delete(
     mut call: Call,
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, Status> {
@@ -50,7 +50,7 @@ pub(super) async fn delete(
 }
 
 /// Answers a `Txn` call.
-pub(super) async fn transact(mut exchange: Exchange) -> Response<Outgoing> {
+pub(crate) async fn transact(mut exchange: Exchange) -> Response<Outgoing> {
     exchange.is_refused = parts::too_many;
     exchange.unary(transaction).await
 }
@@ -62,7 +62,7 @@ async fn transaction(mut call: Call, request: TxnRequest) -> Result<TxnResponse,
     Ok(TxnResponse { header: Some(header), ..response })
 }
 
-pub(super) async fn compact(
+pub(crate) async fn compact(
     mut call: Call,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, Status> {
@@ -75,7 +75,7 @@ pub(super) async fn compact(
 }
 
 /// Converts the key and the range end of a request. The range end `\0` means no upper bound.
-pub(super) fn keys<'a>(key: &'a Bytes, end: &'a Bytes) -> Result<Keys<'a>, Status> {
+pub(crate) fn keys<'a>(key: &'a Bytes, end: &'a Bytes) -> Result<Keys<'a>, Status> {
     match &end[..] {
         _ if key.is_empty() => Err(errors::no_key()),
         [] => Ok(Keys::One(key)),
@@ -84,17 +84,17 @@ pub(super) fn keys<'a>(key: &'a Bytes, end: &'a Bytes) -> Result<Keys<'a>, Statu
 }
 
 /// Converts a range end of etcd. "No upper bound" is `\0` in etcd, and an empty slice in the store.
-pub(super) const fn bound(end: &[u8]) -> &[u8] {
+pub(crate) const fn bound(end: &[u8]) -> &[u8] {
     if let [0] = end { &[] } else { end }
 }
 
 /// Converts a record of the store to a key-value pair of etcd.
-pub(super) fn pair(record: Record) -> mvccpb::KeyValue {
+pub(crate) fn pair(record: Record) -> mvccpb::KeyValue {
     key_value(record.key, record.value, record.meta)
 }
 
 /// Creates a key-value pair of etcd.
-pub(super) fn key_value(key: Bytes, value: Bytes, meta: KeyMeta) -> mvccpb::KeyValue {
+pub(crate) fn key_value(key: Bytes, value: Bytes, meta: KeyMeta) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key,
         value,

@@ -15,11 +15,11 @@ use kv_client::layout::Reader;
 use kv_client::protocol::{self, Answer, Body, decode_head};
 use tokio::time::Instant;
 
-use super::answers::Answers;
-use super::call::{Call, Served, unexpected};
-use super::requests::Requests;
-use super::status::{Code, Status};
-use super::{Api, errors};
+use crate::server::rpc::call::{Call, Served, unexpected};
+use crate::server::rpc::requests::Requests;
+use crate::server::rpc::responses::Answers;
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
 use crate::service::{AFTER_ALL_KEYS, RENEWED_AT_ONCE, Renewed, Share};
 
 /// The minimum time to live of a lease, in seconds. The node replaces a shorter time by this value.
@@ -34,7 +34,7 @@ const MOST_WAITING: usize = 8 * RENEWED_AT_ONCE;
 /// The time to live that a response contains for a lease that does not exist.
 const NO_TIME: i64 = -1;
 
-pub(super) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
+pub(crate) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
     let ttl = request.ttl.max(SHORTEST);
     let command = Command::GrantLease {
         lease: request.id.cast_unsigned(),
@@ -52,7 +52,7 @@ pub(super) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<
     }
 }
 
-pub(super) async fn revoke(
+pub(crate) async fn revoke(
     mut call: Call,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, Status> {
@@ -65,7 +65,7 @@ pub(super) async fn revoke(
 
 /// Renews a lease for each request of the stream, until the client ends the stream. The requests that arrive
 /// during one batch form the next batch, and the answers keep the order of the requests.
-pub(super) async fn keep_alive(
+pub(crate) async fn keep_alive(
     api: Arc<Api>,
     mut requests: Requests<LeaseKeepAliveRequest>,
     answers: Answers,
@@ -117,7 +117,7 @@ fn take(
     }
 }
 
-pub(super) async fn time_to_live(
+pub(crate) async fn time_to_live(
     mut call: Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
@@ -152,7 +152,7 @@ pub(super) async fn time_to_live(
     }
 }
 
-pub(super) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
+pub(crate) async fn leases(mut call: Call, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
     let mut all = Vec::new();
     loop {
         let after = all.last().map_or(0, |last: &LeaseStatus| last.id.cast_unsigned());

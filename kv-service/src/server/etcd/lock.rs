@@ -29,12 +29,13 @@ use tokio::time::{Instant, sleep};
 
 use candidate::win;
 
-use super::answers::Answers;
-use super::call::{Call, Served, unexpected};
-use super::requests::Requests;
-use super::status::{Code, Status};
+use super::kv;
 use super::watch::events;
-use super::{Api, errors, kv};
+use crate::server::rpc::call::{Call, Served, unexpected};
+use crate::server::rpc::requests::Requests;
+use crate::server::rpc::responses::Answers;
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
 
 /// The pause before the node repeats a step that has failed, for example during an election.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -42,22 +43,22 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The approximate memory of a stream that observes an election, in bytes.
 const OBSERVER_BYTES: u32 = 16 << 10;
 
-pub(super) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
+pub(crate) async fn lock(call: Call, request: LockRequest) -> Result<LockResponse, Status> {
     let (header, LeaderKey { key, .. }) = win(call, request.name, request.lease, Bytes::new()).await?;
     Ok(LockResponse { header: Some(header), key })
 }
 
-pub(super) async fn unlock(mut call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
+pub(crate) async fn unlock(mut call: Call, request: UnlockRequest) -> Result<UnlockResponse, Status> {
     let served = call.run(Transaction::of(Operation::delete(&request.key))).await?;
     Ok(UnlockResponse { header: Some(served.header) })
 }
 
-pub(super) async fn campaign(call: Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+pub(crate) async fn campaign(call: Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     let (header, leader) = win(call, request.name, request.lease, request.value).await?;
     Ok(CampaignResponse { header: Some(header), leader: Some(leader) })
 }
 
-pub(super) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
+pub(crate) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
     let leader = request.leader.ok_or_else(no_leader_key)?;
     let put = Put {
         key: &leader.key,
@@ -72,13 +73,13 @@ pub(super) async fn proclaim(mut call: Call, request: ProclaimRequest) -> Result
     }
 }
 
-pub(super) async fn resign(mut call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
+pub(crate) async fn resign(mut call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or_else(no_leader_key)?;
     let delete = Transaction::of(Operation::delete(&leader.key)).when(holds(&leader));
     Ok(ResignResponse { header: Some(call.run(delete).await?.header) })
 }
 
-pub(super) async fn leader(mut call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+pub(crate) async fn leader(mut call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
     let Served { answer, header, .. } = first(&mut call, &request.name).await?;
     let record = answer.ok_or_else(|| Status::new(Code::Unknown, "election: no leader"))?;
     Ok(LeaderResponse { header: Some(header), kv: Some(kv::pair(record)) })
@@ -86,7 +87,7 @@ pub(super) async fn leader(mut call: Call, request: LeaderRequest) -> Result<Lea
 
 /// Sends the value of the current leader of an election, and sends it again whenever the leader or its value
 /// changes.
-pub(super) async fn observe(
+pub(crate) async fn observe(
     api: Arc<Api>,
     mut requests: Requests<LeaderRequest>,
     answers: Answers,
@@ -135,7 +136,7 @@ async fn follow(
         'reign: loop {
             for event in next_changes(api, &mut query).await? {
                 let (EventType::Put, Some(pair)) = (event.r#type(), event.kv) else { break 'reign };
-                answers.room().await;
+                answers.ready().await;
                 send(ResponseHeader { revision: pair.mod_revision, ..header }, pair);
             }
         }

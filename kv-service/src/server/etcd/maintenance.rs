@@ -9,20 +9,21 @@ use kv_client::etcd::etcdserverpb::{
 };
 use kv_client::protocol::{Answer, Body, NodeStatus};
 
-use super::call::{Call, Served, unexpected};
+use super::ETCD_VERSION;
 use super::cluster::id;
-use super::status::Status;
-use super::{ETCD_VERSION, errors};
+use crate::server::rpc::call::{Call, Served, unexpected};
+use crate::server::rpc::errors;
+use crate::server::rpc::status::Status;
 
 /// Returns the status of this node.
-pub(super) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStatus), Status> {
+pub(crate) async fn node_status(call: &mut Call) -> Result<(Served<()>, NodeStatus), Status> {
     let Served { data, mut header, .. } = call.ask(Body::Status).await?;
     let status = NodeStatus::decode(&data).map_err(|_error| unexpected())?;
     header.revision = status.store.revision.cast_signed();
     Ok((Served { answer: (), data: Bytes::new(), header }, status))
 }
 
-pub(super) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
+pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
     let (served, status) = node_status(&mut call).await?;
     let NodeStatus { log, store, members, node_id, leader_id, note, .. } = status;
     let bytes = store.bytes.cast_signed();
@@ -45,7 +46,7 @@ pub(super) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
 }
 
 /// Lists the alarms. Clients cannot raise or clear an alarm, because the nodes do both automatically.
-pub(super) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     if request.action() == AlarmAction::Activate {
         return Err(errors::invalid("only the nodes raise alarms"));
     }
@@ -62,18 +63,18 @@ pub(super) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
 }
 
 /// Does nothing, because the store has no file that could be fragmented.
-pub(super) async fn defragment(_: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+pub(crate) async fn defragment(_: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
     Ok(DefragmentResponse { header: None })
 }
 
-pub(super) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Status> {
+pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Status> {
     let HashKvResponse { header, hash, .. } = hash_kv(call, HashKvRequest::default()).await?;
     Ok(HashResponse { header, hash })
 }
 
 /// Returns the hash of all keys at a revision. All nodes return the same hash for the same
 /// revision.
-pub(super) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<HashKvResponse, Status> {
+pub(crate) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<HashKvResponse, Status> {
     let revision = u64::try_from(request.revision).unwrap_or(0);
     let served = call.ask(Body::Hash { revision }).await?;
     let Answer::Hash { hash, revision, oldest } = served.answer else { return Err(unexpected()) };
@@ -85,7 +86,7 @@ pub(super) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<Ha
     })
 }
 
-pub(super) async fn move_leader(
+pub(crate) async fn move_leader(
     mut call: Call,
     request: MoveLeaderRequest,
 ) -> Result<MoveLeaderResponse, Status> {

@@ -1,4 +1,4 @@
-//! Sends a [backup](crate::backup) of the store, to clients of etcd and to `kvctl snapshot save`.
+//! Sends a [backup](crate::store::backup) of the store, to clients of etcd and to `kvctl snapshot save`.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -10,11 +10,13 @@ use kv_client::etcd::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::answers::{Answers, Encoding, Outgoing, in_task};
-use super::requests::Requests;
-use super::status::{Code, Status};
-use super::{Api, ETCD_VERSION, errors};
-use crate::backup::{self, Contents};
+use super::ETCD_VERSION;
+use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::requests::Requests;
+use crate::server::rpc::responses::{Answers, Outgoing, in_task};
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
+use crate::store::backup::{self, Contents};
 
 /// The minimum length of one part of a backup, except for the last one.
 const PART_BYTES: usize = 64 << 10;
@@ -50,7 +52,7 @@ impl Download {
     async fn pass_on(mut self, answers: &Answers, pass: impl Fn(Vec<u8>, u64)) -> Result<(), Status> {
         let mut left = self.length;
         while let Some(part) = self.parts.recv().await {
-            answers.room_soon().await?;
+            answers.ready_or_stalled().await?;
             left -= part.len() as u64;
             pass(part, left);
         }
@@ -71,7 +73,15 @@ fn failed(error: &io::Error) -> Status {
 }
 
 /// Answers a `Snapshot` call with the parts of a backup.
-pub(super) async fn stream(
+pub(crate) fn stream(
+    api: Arc<Api>,
+    requests: Requests<SnapshotRequest>,
+    answers: Answers,
+) -> impl Future<Output = Result<(), Status>> {
+    in_task(send(api, requests, answers))
+}
+
+async fn send(
     api: Arc<Api>,
     mut requests: Requests<SnapshotRequest>,
     answers: Answers,
@@ -86,13 +96,13 @@ pub(super) async fn stream(
 
 /// Answers a plain HTTP request with the bytes of a backup. If the state cannot be written, the body is
 /// shorter than its `Content-Length`, so the client detects the failure.
-pub(super) async fn file(api: &Api) -> Response<Outgoing> {
+pub(crate) async fn file(api: &Api) -> Response<Outgoing> {
     let download = match Download::start(api).await {
         Ok(download) => download,
         Err(status) => return Encoding::Json.failed(&status),
     };
     let length = download.length;
-    let mut response = Encoding::Json.stream(api.unsent.clone(), |answers| {
+    let mut response = Encoding::Json.stream(api.backpressure.clone(), |answers| {
         in_task(async move { download.pass_on(&answers, |part, _left| answers.send_part(&part)).await })
     });
     let headers = response.headers_mut();

@@ -24,16 +24,17 @@ use kv_client::etcd::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReq
 use raft_core::node::Consistency;
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub(super) use events::events;
+pub(crate) use events::events;
 use watcher::{Found, WATCH_BYTES, Watcher};
 
-use super::answers::Answers;
-use super::call::Call;
-use super::requests::Requests;
-use super::status::{Code, Status};
-use super::{Api, errors};
-use crate::service::{Inbox, Share};
+use crate::server::rpc::call::Call;
+use crate::server::rpc::requests::Requests;
+use crate::server::rpc::responses::Answers;
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
+use crate::service::Share;
 use crate::store::Store;
+use crate::tasks::notifier::Inbox;
 
 /// The pause before the node checks again whether it can send a requested progress report. The pause grows with
 /// the age of the request, because a watch of a future revision can delay the report for any time.
@@ -79,7 +80,7 @@ struct Open {
 }
 
 /// Serves a stream of watches until the client closes the stream.
-pub(super) async fn serve(
+pub(crate) async fn serve(
     api: Arc<Api>,
     mut requests: Requests<WatchRequest>,
     answers: Answers,
@@ -116,7 +117,7 @@ pub(super) async fn serve(
                 report_at = Instant::now() + REPORT_EVERY;
                 stream.report_idle_watches();
             }
-            () = async { stream.inbox.filled().await; stream.answers.room().await } => stream.deliver().await?,
+            () = async { stream.inbox.filled().await; stream.answers.ready().await } => stream.deliver().await?,
             () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
         }
     }
@@ -125,7 +126,7 @@ pub(super) async fn serve(
 /// Waits until the node can handle `batch`. New watches start after all acknowledged writes, and one read confirms
 /// that for all of them. Without a leader, they start after the changes that this node has applied, as in etcd.
 async fn confirm(api: Arc<Api>, answers: Answers, batch: Batch) -> Batch {
-    answers.room().await;
+    answers.ready().await;
     if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
         let mut call = Call::within(&api);
         while call.catch_up().await.is_err()
@@ -177,13 +178,17 @@ impl Stream {
     async fn deliver(&mut self) -> Result<(), Status> {
         let labels = self.inbox.take(READ_AT_ONCE);
         let mut batch: Vec<_> = labels.iter().filter_map(|id| self.open.watchers.remove(id)).collect();
-        let (service, user, unsent) = (Arc::clone(&self.api.service), self.api.user, self.answers.unsent());
+        let (service, user, backpressure) =
+            (Arc::clone(&self.api.service), self.api.user, self.answers.backpressure());
         let permit = if batch.iter().any(Watcher::is_behind) { service.search_permit().await } else { None };
         let read = move |store: Result<&Store, _>| {
             let found = store.map(|store| {
                 (
                     store.stats().revision,
-                    batch.iter_mut().map(|watcher| watcher.read(store, user, &unsent)).collect::<Vec<_>>(),
+                    batch
+                        .iter_mut()
+                        .map(|watcher| watcher.read(store, user, &backpressure))
+                        .collect::<Vec<_>>(),
                 )
             });
             (batch, found)
@@ -271,7 +276,8 @@ impl Stream {
     /// Reports the progress of the watches that have asked for reports, and have sent nothing since the last call.
     fn report_idle_watches(&mut self) {
         for watcher in self.open.watchers.values_mut() {
-            if let Some(revision) = watcher.idle_progress().filter(|_| self.answers.unsent().has_room()) {
+            if let Some(revision) = watcher.idle_progress().filter(|_| self.answers.backpressure().is_ready())
+            {
                 let header = Some(header(&self.api, revision));
                 self.answers.send(&WatchResponse { header, watch_id: watcher.id, ..Default::default() });
             }

@@ -37,13 +37,13 @@ const MAX_FRAME_BYTES: usize = 16 << 10;
 
 /// The first bytes of a connection, which the HTTP library has not read yet.
 #[derive(Debug)]
-pub(super) struct FirstCall {
+pub(super) struct AuthorityFilter {
     bytes: BytesMut,
     /// The position of the next frame in `bytes`, or `None` if the search for the first call has ended.
     next: Option<usize>,
 }
 
-impl FirstCall {
+impl AuthorityFilter {
     /// Creates a buffer that replaces the `:authority` header of the first call. `bytes` are the
     /// bytes already read from the connection.
     pub(super) const fn within(bytes: BytesMut) -> Self {
@@ -184,9 +184,9 @@ mod tests {
         [&[0x83, 0x86], &path[..], &[0x41], authority, &[0x40, 1, b'x', 1, b'y']].concat()
     }
 
-    /// Feeds `sent` to a `FirstCall` in chunks of `part` bytes, and returns what the HTTP library reads.
+    /// Feeds `sent` to a `AuthorityFilter` in chunks of `part` bytes, and returns what the HTTP library reads.
     fn read(sent: &[u8], part: usize) -> Vec<u8> {
-        let (mut call, mut found) = (FirstCall::within(BytesMut::new()), Vec::new());
+        let (mut call, mut found) = (AuthorityFilter::within(BytesMut::new()), Vec::new());
         for part in sent.chunks(part) {
             call.add(part);
             while let taken @ [_, ..] = &call.take(7)[..] {

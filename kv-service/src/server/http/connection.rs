@@ -18,9 +18,10 @@ use raft_net::connector::BoxStream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use super::answers::Outgoing;
-use super::first_call::FirstCall;
-use super::{Api, routes};
+use super::authority::AuthorityFilter;
+use super::routes;
+use crate::server::rpc::Api;
+use crate::server::rpc::responses::Outgoing;
 
 /// The HTTP version of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +44,7 @@ const CALL_WINDOW: u32 = 256 << 10;
 /// The maximum length of the headers of a request, in bytes.
 const HEADER_BYTES: u32 = 16 << 10;
 
-/// The size of each socket read, in bytes, while [`FirstCall`] searches for the first call.
+/// The size of each socket read, in bytes, while [`AuthorityFilter`] searches for the first call.
 const READ_BYTES: usize = 4 << 10;
 
 /// The interval of the HTTP/2 pings that check whether the client of an idle connection still
@@ -74,8 +75,8 @@ pub(crate) async fn serve(
         async move { Ok::<Response<Outgoing>, Infallible>(routes::answer(api, request).await) }
     });
     let first = match version {
-        Version::Http1 => FirstCall::ignored(first),
-        Version::Http2 => FirstCall::within(first),
+        Version::Http1 => AuthorityFilter::ignored(first),
+        Version::Http2 => AuthorityFilter::within(first),
     };
     let stream = TokioIo::new(Sniffed { first, stream, stall: None });
     match version {
@@ -113,7 +114,7 @@ pub(crate) async fn serve(
 /// A connection whose first bytes the node has already read, to detect the protocol. A write fails
 /// if the client reads nothing for [`STALL_TIMEOUT`].
 struct Sniffed {
-    first: FirstCall,
+    first: AuthorityFilter,
     stream: BoxStream,
     /// The timer for a blocked write, or `None` if no write is blocked.
     stall: Option<Pin<Box<Sleep>>>,

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use hyper::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 
-use super::Api;
-use super::answers::{Encoding, Outgoing};
-use super::routes::text;
+use crate::server::rpc::Api;
+use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::responses::{Outgoing, text};
 
 /// The Content Security Policy: the browser loads nothing from other hosts, and runs only the script of the
 /// page.
@@ -17,11 +17,11 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 /// The files of the page, with their types.
 const FILES: [(&str, &str, &str); 5] = [
-    ("/ui", "text/html; charset=utf-8", include_str!("../../ui/index.html")),
-    ("/ui/app.js", "text/javascript; charset=utf-8", include_str!("../../ui/app.js")),
-    ("/ui/texts.js", "text/javascript; charset=utf-8", include_str!("../../ui/texts.js")),
-    ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
-    ("/ui/icon.svg", "image/svg+xml", include_str!("../../ui/icon.svg")),
+    ("/ui", "text/html; charset=utf-8", include_str!("../../../ui/index.html")),
+    ("/ui/app.js", "text/javascript; charset=utf-8", include_str!("../../../ui/app.js")),
+    ("/ui/texts.js", "text/javascript; charset=utf-8", include_str!("../../../ui/texts.js")),
+    ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../../ui/app.css")),
+    ("/ui/icon.svg", "image/svg+xml", include_str!("../../../ui/icon.svg")),
 ];
 
 /// Returns the response to a request for the page, one of its files, or the state of the cluster.

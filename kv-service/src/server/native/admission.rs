@@ -13,7 +13,7 @@ use std::pin::Pin;
 use raft_net::frame::HEADER_BYTES;
 use tokio::time::Instant;
 
-use super::limits::LARGEST_FRAME;
+use crate::server::limits::LARGEST_FRAME;
 use crate::service::{Budget, Share};
 
 /// Reserves memory for the frames of one connection, one frame after the other.
@@ -105,8 +105,8 @@ mod tests {
     use bytes::{Buf, Bytes};
     use raft_net::frame::WriteBuffer;
 
-    use super::super::limits::REQUEST_LIMITS;
     use super::*;
+    use crate::server::limits::REQUEST_LIMITS;
 
     #[test]
     fn the_header_contains_the_length_of_the_frame() {

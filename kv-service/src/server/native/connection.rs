@@ -18,13 +18,13 @@ use tokio::io::{AsyncReadExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use super::Front;
 use super::admission::Admission;
-use super::error::ConnectionError;
-use super::hello::Introduced;
-use super::limits::{FRAME_TIMEOUT, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT};
 use super::outbox::{Outbox, View};
 use super::requests;
+use crate::server::ServerContext;
+use crate::server::error::ConnectionError;
+use crate::server::handshake::Introduced;
+use crate::server::limits::{FRAME_TIMEOUT, MAX_IN_FLIGHT, READ_BYTES, REPLY_LIMITS, STALL_TIMEOUT};
 use crate::service::{Caller, Service};
 
 /// The maximum size of a write buffer that a connection keeps after use, in bytes.
@@ -73,16 +73,16 @@ enum Event {
 }
 
 impl Connection {
-    pub(crate) fn new(introduced: Introduced, front: &Front) -> Self {
+    pub(crate) fn new(introduced: Introduced, context: &ServerContext) -> Self {
         let Introduced { stream, inbox, decoder, caller, secret } = introduced;
         let (reader, writer) = tokio::io::split(stream);
         let now = Instant::now();
-        let admission = Admission::new(match front.service.needs_login(caller.user) {
-            true => front.budget.before_login(),
-            false => front.budget.clone(),
+        let admission = Admission::new(match context.service.needs_login(caller.user) {
+            true => context.budget.before_login(),
+            false => context.budget.clone(),
         });
         Self {
-            service: Arc::clone(&front.service),
+            service: Arc::clone(&context.service),
             caller,
             secret,
             reader,
@@ -164,7 +164,7 @@ impl Connection {
         if self.caller.user != UserId::NONE && self.service.access().secret() != self.secret.as_ref() {
             self.caller.user = UserId::NONE;
         }
-        while !self.inbox.is_empty() && self.outbox.view().has_room() && self.admission.admits(&self.inbox) {
+        while !self.inbox.is_empty() && self.outbox.view().is_ready() && self.admission.admits(&self.inbox) {
             let Some(frame) = self.decoder.decode(&mut self.inbox)? else { break };
             requests::take(&self.service, self.caller, frame, self.admission.take(), &self.outbox).await?;
         }
@@ -207,7 +207,7 @@ impl Connection {
     }
 
     fn may_read(&self, view: &View) -> bool {
-        !self.closing && view.has_room() && !self.admission.is_waiting()
+        !self.closing && view.is_ready() && !self.admission.is_waiting()
     }
 
     /// The time of the next keep-alive, or of the next timeout of a request, a partial frame or a write.
@@ -263,7 +263,7 @@ impl Drop for Connection {
 
 impl View {
     /// Whether more requests can be read.
-    const fn has_room(&self) -> bool {
+    const fn is_ready(&self) -> bool {
         self.waiting < MAX_IN_FLIGHT && !self.full
     }
 }

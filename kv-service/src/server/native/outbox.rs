@@ -18,8 +18,8 @@ use raft_net::frame::WriteBuffer;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::limits::REPLY_LIMITS;
 use super::waiting::{Waiter, Waiting};
+use crate::server::limits::REPLY_LIMITS;
 use crate::service::{Answered, CallId, Demand, Outlet};
 
 /// The number of unsent bytes of one connection above which the node refuses reads.

@@ -8,10 +8,10 @@ use kv_client::protocol::{self, BadRequest, HeadError, ProtocolRange, Refusal, d
 use raft_net::frame::Frame;
 use tokio::time::Instant;
 
-use super::error::ConnectionError;
 use super::outbox::Outbox;
 use super::waiting::Waiter;
-use crate::service::{Caller, Reply, Request, Service, Share, Terms};
+use crate::server::error::ConnectionError;
+use crate::service::{Caller, Reply, Request, RequestContext, Service, Share};
 
 /// Decodes a request and passes it to the service. `outbox` gets the answer, at the latest when the
 /// time limit of the request has passed.
@@ -41,7 +41,7 @@ pub(super) async fn take(
     }
     let began = Instant::now();
     let deadline = began + service.time_limit(deadline_ms);
-    match Request::new(body, frame.tail, Terms { began, deadline, caller, share }) {
+    match Request::new(body, frame.tail, RequestContext { began, deadline, caller, share }) {
         Err(error) => refuse(id, BadRequest::Command(error)),
         Ok(request) => {
             let call = outbox.add(Waiter { id, deadline, then: request.late_refusal() });

@@ -33,15 +33,15 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::limits::{
+use crate::replica::calls::Calls;
+use crate::replica::calls::forward::Forwarder;
+use crate::server::limits::{
     FRAME_TIMEOUT, HELLO_TIMEOUT, MAX_IN_FLIGHT, REPLY_LIMITS, REQUEST_LIMITS, STALL_TIMEOUT,
 };
-use super::*;
-use crate::calls::Calls;
-use crate::calls::forward::Forwarder;
+use crate::server::*;
+use crate::service::upgrade::report;
 use crate::service::{Parts, Shared};
 use crate::store::Store;
-use crate::upgrade::report;
 
 /// The size of a stream's buffer.
 const STREAM_BYTES: usize = 4096;
@@ -108,7 +108,7 @@ impl Transport for Nothing {
 
 /// The only node of a cluster.
 struct Node {
-    front: Front,
+    context: ServerContext,
     stopping: watch::Sender<bool>,
 }
 
@@ -179,13 +179,16 @@ impl Node {
         });
         let (service, budget) = (Arc::new(service), Budget::new(LARGEST_FRAME));
         let open = budget.clone();
-        Self { front: Front { service, budget, open, max_clients: 1, stopping: stop }, stopping }
+        Self { context: ServerContext { service, budget, open, max_clients: 1, stopping: stop }, stopping }
     }
 
     /// Opens a connection. Returns the client's side, and the task that serves it.
     fn dial(&self) -> (DuplexStream, JoinHandle<Result<(), ConnectionError>>) {
         let (client, server) = duplex(STREAM_BYTES);
-        (client, tokio::spawn(serve(Box::new(server), Access::default(), Room::Free, self.front.clone())))
+        (
+            client,
+            tokio::spawn(serve(Box::new(server), Access::default(), Capacity::Free, self.context.clone())),
+        )
     }
 
     /// Opens a connection and performs the handshake.
@@ -454,8 +457,9 @@ async fn commands_of_a_newer_version_are_refused_until_all_members_support_it() 
         reply(&mut client).await.result
     };
     assert_eq!(write().await, Err(Refusal::NotSupportedYet { needed: 1, found: 0 }));
-    report(Arc::clone(&node.front.service), id, 2).await;
-    let configuration = node.front.service.observe().borrow().configuration.clone().expect("it was founded");
+    report(Arc::clone(&node.context.service), id, 2).await;
+    let configuration =
+        node.context.service.observe().borrow().configuration.clone().expect("it was founded");
     assert_eq!(configuration.cluster_version(), 2);
     assert!(write().await.is_ok());
 }

@@ -13,31 +13,31 @@ use tokio::time::{Instant, timeout_at};
 
 use super::status::{Code, Status};
 use super::{Api, errors};
-use crate::service::{Answered, Caller, Condition, Request, Share, Terms};
+use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share};
 
 /// A call of an etcd client, with its time limit and the memory reserved for its request.
-pub(super) struct Call {
-    pub(super) api: Arc<Api>,
+pub(crate) struct Call {
+    pub(crate) api: Arc<Api>,
     /// The time at which the call expires.
-    pub(super) deadline: Instant,
+    pub(crate) deadline: Instant,
     /// The reserved memory of the client's request.
-    pub(super) share: Share,
+    pub(crate) share: Share,
     /// Whether the call must fail if the node has no leader.
-    pub(super) needs_leader: bool,
+    pub(crate) needs_leader: bool,
 }
 
 /// An answer of the service, with the header for the response to the client.
-pub(super) struct Served<T = Answer> {
-    pub(super) answer: T,
-    pub(super) data: Bytes,
+pub(crate) struct Served<T = Answer> {
+    pub(crate) answer: T,
+    pub(crate) data: Bytes,
     /// The header of the response to the client.
-    pub(super) header: ResponseHeader,
+    pub(crate) header: ResponseHeader,
 }
 
 impl Call {
     /// Creates a call with the default time limit. The node uses such calls for the individual steps of a
     /// long-lived stream.
-    pub(super) fn within(api: &Arc<Api>) -> Self {
+    pub(crate) fn within(api: &Arc<Api>) -> Self {
         Self {
             api: Arc::clone(api),
             deadline: Instant::now() + api.service.time_limit(0),
@@ -47,12 +47,12 @@ impl Call {
     }
 
     /// Sends a request without a `Command`, such as a read, to the service, and waits for the answer.
-    pub(super) async fn ask(&mut self, body: Body) -> Result<Served, Status> {
+    pub(crate) async fn ask(&mut self, body: Body) -> Result<Served, Status> {
         self.ask_as(self.api.user, body).await
     }
 
     /// Like [`ask`](Self::ask), but with the permissions of `user`.
-    pub(super) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
+    pub(crate) async fn ask_as(&mut self, user: UserId, body: Body) -> Result<Served, Status> {
         loop {
             let answered = self.send(user, body.clone(), Bytes::new(), false)?.await;
             if !self.must_wait(&answered) {
@@ -64,17 +64,17 @@ impl Call {
 
     /// Whether the service has refused a read because the client has not read its earlier answers.
     fn must_wait(&self, answered: &Answered) -> bool {
-        matches!(answered.result, Err(Refusal::Busy)) && !self.api.unsent.has_room()
+        matches!(answered.result, Err(Refusal::Busy)) && !self.api.backpressure.is_ready()
     }
 
     async fn wait_for_client(&self) -> Result<(), Status> {
         let late = || errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
-        timeout_at(self.deadline, self.api.unsent.room()).await.map_err(|_elapsed| late())
+        timeout_at(self.deadline, self.api.backpressure.ready()).await.map_err(|_elapsed| late())
     }
 
     /// Waits until this node has applied all writes that were acknowledged before this call. The user needs
     /// no permission for this wait.
-    pub(super) async fn catch_up(&mut self) -> Result<(), Status> {
+    pub(crate) async fn catch_up(&mut self) -> Result<(), Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Linearizable, min_revision: 0, query };
         self.ask_as(UserId::CLUSTER, body).await.map(drop)
@@ -82,14 +82,14 @@ impl Call {
 
     /// Returns a header with the current revision, for a response that contains no other data of
     /// the store. The user needs no permission for this header.
-    pub(super) async fn header(&mut self) -> Result<ResponseHeader, Status> {
+    pub(crate) async fn header(&mut self) -> Result<ResponseHeader, Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Serializable, min_revision: 0, query };
         Ok(self.ask_as(UserId::CLUSTER, body).await?.header)
     }
 
     /// Applies a command to the store. Returns the outcome of the command.
-    pub(super) async fn apply(&mut self, command: &Command<'_>) -> Result<Served<Outcome>, Status> {
+    pub(crate) async fn apply(&mut self, command: &Command<'_>) -> Result<Served<Outcome>, Status> {
         self.apply_with(command, false).await
     }
 
@@ -118,7 +118,7 @@ impl Call {
     }
 
     /// Runs a transaction. Returns the results of its operations.
-    pub(super) async fn run(
+    pub(crate) async fn run(
         &mut self,
         transaction: Transaction<'_>,
     ) -> Result<Served<TransactionResult>, Status> {
@@ -155,9 +155,9 @@ impl Call {
     ) -> Result<impl Future<Output = Answered> + use<>, Status> {
         let share = mem::replace(&mut self.share, Share::none());
         let caller = Caller { user, forwards: true, needs_revision_now: true, wants_whole_results };
-        let terms = Terms { began: Instant::now(), deadline: self.deadline, caller, share };
-        let request = Request::new(body, command, terms).map_err(|error| errors::command(&error))?;
-        Ok(self.api.service.call(request, &self.api.unsent))
+        let context = RequestContext { began: Instant::now(), deadline: self.deadline, caller, share };
+        let request = Request::new(body, command, context).map_err(|error| errors::command(&error))?;
+        Ok(self.api.service.call(request, &self.api.backpressure))
     }
 
     fn served(&self, answered: Answered) -> Result<Served, Status> {
@@ -169,23 +169,23 @@ impl Call {
 
 impl Served<TransactionResult> {
     /// Returns the result of the only operation of a transaction.
-    pub(super) fn only(&mut self) -> Result<OperationResult, Status> {
+    pub(crate) fn only(&mut self) -> Result<OperationResult, Status> {
         self.answer.results.pop().ok_or_else(unexpected)
     }
 }
 
 /// When a call that stays open must end, besides on a node that stops or was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Needs {
+pub(crate) struct Needs {
     /// The client has asked for a node with a leader.
-    pub(super) leader: bool,
+    pub(crate) leader: bool,
     /// The call reports changes. If it needs a leader, it also ends on a node that cannot apply entries.
-    pub(super) changes: bool,
+    pub(crate) changes: bool,
 }
 
 impl Api {
     /// Runs `call` until it ends, or until the node cannot serve it. The error makes the client use another node.
-    pub(super) async fn while_serving<T>(
+    pub(crate) async fn while_serving<T>(
         &self,
         needs: Needs,
         call: impl Future<Output = Result<T, Status>>,
@@ -205,7 +205,7 @@ impl Api {
     }
 
     /// Creates a response header with this revision and this term.
-    pub(super) fn header(&self, revision: u64, term: u64) -> ResponseHeader {
+    pub(crate) fn header(&self, revision: u64, term: u64) -> ResponseHeader {
         // Cluster ids of etcd have only 64 bits, so the client receives the lower half of our 128-bit id.
         let cluster_id = self.service.cluster_id().map_or(0, |cluster_id| cluster_id.0 as u64);
         let member_id = self.service.local().node_id.get();
@@ -223,7 +223,7 @@ fn has_long_range(transaction: &Transaction<'_>) -> bool {
 }
 
 /// The error for a transaction whose results are too long for one answer.
-pub(super) fn results_too_long(revision: i64) -> Status {
+pub(crate) fn results_too_long(revision: i64) -> Status {
     let text = format!(
         "the transaction was applied (the revision is now {revision}), but its results are too long: read large ranges \
          outside of transactions"
@@ -232,6 +232,6 @@ pub(super) fn results_too_long(revision: i64) -> Status {
 }
 
 /// The error for an answer whose type does not match the request. This error indicates a bug.
-pub(super) fn unexpected() -> Status {
+pub(crate) fn unexpected() -> Status {
     Status::new(Code::Internal, "the node's answer does not match the request: this is a bug")
 }

@@ -14,47 +14,47 @@ const NO_KEY: &str = "etcdserver: key is not provided";
 const NO_LEASE: &str = "etcdserver: requested lease not found";
 
 /// The error for a call with invalid arguments.
-pub(super) fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Status {
+pub(crate) fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Status {
     Status::new(Code::InvalidArgument, text)
 }
 
 /// The error for a request that fails because the cluster has no leader.
-pub(super) fn no_leader() -> Status {
+pub(crate) fn no_leader() -> Status {
     Status::new(Code::Unavailable, "etcdserver: no leader")
 }
 
 /// The error if the node is busy, or has no memory left for another open stream or watch.
-pub(super) fn too_many_requests() -> Status {
+pub(crate) fn too_many_requests() -> Status {
     Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
 }
 
 /// The error for a new connection when the node already serves the maximum number of clients.
-pub(super) fn too_many_clients() -> Status {
+pub(crate) fn too_many_clients() -> Status {
     Status::new(Code::Unavailable, "the node serves its maximum number of clients: use another node")
 }
 
 /// The error for a call that ends because the node stops.
-pub(super) fn stopped() -> Status {
+pub(crate) fn stopped() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
 
 /// The error for a call that ends because the node is no longer a member.
-pub(super) fn removed() -> Status {
+pub(crate) fn removed() -> Status {
     refused(&Refusal::NotApplied(Reason::NoMember))
 }
 
 /// Whether a call that has failed with `status` can succeed at this node a little later.
-pub(super) fn is_temporary(status: &Status) -> bool {
+pub(crate) fn is_temporary(status: &Status) -> bool {
     status.code == Code::Unavailable || status.text == too_many_requests().text
 }
 
 /// The error for a request whose key is empty.
-pub(super) fn no_key() -> Status {
+pub(crate) fn no_key() -> Status {
     invalid(NO_KEY)
 }
 
 /// Converts a refusal of the service to an error of etcd.
-pub(super) fn refused(refusal: &Refusal) -> Status {
+pub(crate) fn refused(refusal: &Refusal) -> Status {
     match refusal {
         Refusal::NotLeader { .. } | Refusal::NoLeader => no_leader(),
         Refusal::Busy => too_many_requests(),
@@ -89,22 +89,22 @@ pub(super) fn refused(refusal: &Refusal) -> Status {
 }
 
 /// The error for a call without a login token, or with an empty user name.
-pub(super) fn no_user() -> Status {
+pub(crate) fn no_user() -> Status {
     invalid("etcdserver: user name is empty")
 }
 
 /// The error for a call with an invalid token. Clients then log in again.
-pub(super) fn logged_out() -> Status {
+pub(crate) fn logged_out() -> Status {
     Status::new(Code::Unauthenticated, "etcdserver: invalid auth token")
 }
 
 /// The error for a call that is not possible in the current state.
-pub(super) fn failed(text: &'static str) -> Status {
+pub(crate) fn failed(text: &'static str) -> Status {
     Status::new(Code::FailedPrecondition, text)
 }
 
 /// Converts an error of access control to an error of etcd.
-pub(super) fn access(error: AccessError) -> Status {
+pub(crate) fn access(error: AccessError) -> Status {
     match error {
         AccessError::NoUser => no_user(),
         AccessError::LoggedOut => logged_out(),
@@ -126,7 +126,7 @@ pub(super) fn access(error: AccessError) -> Status {
 }
 
 /// Converts the error of an invalid command to an error of etcd.
-pub(super) fn command(error: &CommandError) -> Status {
+pub(crate) fn command(error: &CommandError) -> Status {
     match error {
         CommandError::Limit { field: Field::Key, found: 0, .. } => no_key(),
         CommandError::Limit { field: Field::Command | Field::Value | Field::Expected, .. } => {
@@ -144,7 +144,7 @@ pub(super) fn command(error: &CommandError) -> Status {
 }
 
 /// Converts the outcome of a failed command, which has not changed the store, to an etcd error.
-pub(super) fn outcome(outcome: Outcome) -> Status {
+pub(crate) fn outcome(outcome: Outcome) -> Status {
     match outcome {
         Outcome::KeyMissing => invalid("etcdserver: key not found"),
         Outcome::LeaseUnknown { .. } => Status::new(Code::NotFound, NO_LEASE),

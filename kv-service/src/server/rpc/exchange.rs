@@ -13,28 +13,29 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 
-use super::answers::{Answers, Encoding, Outgoing, Stream, in_task};
 use super::call::{Call, Needs};
+use super::framing::Encoding;
 use super::requests::{Check, Requests};
+use super::responses::{Answers, Outgoing, Stream, in_task};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
-use crate::service::Unsent;
+use crate::service::Backpressure;
 
 /// A call that the node has not answered yet.
-pub(super) struct Exchange {
-    pub(super) api: Arc<Api>,
-    pub(super) encoding: Encoding,
+pub(crate) struct Exchange {
+    pub(crate) api: Arc<Api>,
+    pub(crate) encoding: Encoding,
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
     /// A check of the encoded request. If it returns true, the node refuses the request without decoding it.
-    pub(super) is_refused: Check,
+    pub(crate) is_refused: Check,
     deadline: Instant,
     body: Incoming,
 }
 
 impl Exchange {
-    pub(super) fn new(api: Arc<Api>, encoding: Encoding, request: Request<Incoming>) -> Self {
+    pub(crate) fn new(api: Arc<Api>, encoding: Encoding, request: Request<Incoming>) -> Self {
         let (headers, service) = (request.headers(), &api.service);
         let limit = headers.get("grpc-timeout").and_then(limit);
         let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX).max(1));
@@ -45,7 +46,7 @@ impl Exchange {
     }
 
     /// Answers a call that has one request and one answer.
-    pub(super) async fn unary<Q, R, F>(self, handler: impl FnOnce(Call, Q) -> F) -> Response<Outgoing>
+    pub(crate) async fn unary<Q, R, F>(self, handler: impl FnOnce(Call, Q) -> F) -> Response<Outgoing>
     where
         Q: Message + Default + DeserializeOwned,
         R: Message + Serialize,
@@ -60,14 +61,14 @@ impl Exchange {
             Ok(answer) => {
                 let mut bytes = Vec::new();
                 encoding.write(&answer, &mut bytes);
-                encoding.whole(api.unsent.count(api.service.long_writes.count(bytes)))
+                encoding.whole(api.backpressure.count(api.service.long_writes.count(bytes)))
             }
             Err(status) => encoding.failed(&status),
         }
     }
 
     /// Reads the request of a call that has exactly one request.
-    pub(super) async fn only<Q>(self) -> Result<(Call, Q), Status>
+    pub(crate) async fn only<Q>(self) -> Result<(Call, Q), Status>
     where
         Q: Message + Default + DeserializeOwned,
     {
@@ -81,7 +82,7 @@ impl Exchange {
 
     /// Answers a call with a stream of answers. The handler produces the answers while the
     /// connection sends the response. See [`Needs`] for `changes`.
-    pub(super) fn stream<Q, F>(
+    pub(crate) fn stream<Q, F>(
         self,
         changes: bool,
         handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
@@ -91,16 +92,17 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let (unsent, needs) = (self.api.unsent.clone(), Needs { leader: self.needs_leader, changes });
-        self.encoding.stream(unsent, |answers| {
+        let (backpressure, needs) =
+            (self.api.backpressure.clone(), Needs { leader: self.needs_leader, changes });
+        self.encoding.stream(backpressure, |answers| {
             let handler = handler(Arc::clone(&self.api), requests, answers);
             async move { self.api.while_serving(needs, handler).await }
         })
     }
 
     /// Like [`stream`](Self::stream), but tracks the bytes that the client has not read in
-    /// `unsent_changes`, the separate counter for watches.
-    pub(super) async fn watch<Q, F>(
+    /// `watch_backpressure`, the separate counter for watches.
+    pub(crate) async fn watch<Q, F>(
         self,
         handler: impl FnOnce(Arc<Api>, Requests<Q>, Answers) -> F,
     ) -> Response<Outgoing>
@@ -109,9 +111,9 @@ impl Exchange {
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let requests = Requests::new(self.body, self.encoding, &self.api);
-        let (unsent, needs) =
-            (self.api.unsent_changes.part(), Needs { leader: self.needs_leader, changes: true });
-        let mut response = self.encoding.stream(unsent, |answers| {
+        let (backpressure, needs) =
+            (self.api.watch_backpressure.part(), Needs { leader: self.needs_leader, changes: true });
+        let mut response = self.encoding.stream(backpressure, |answers| {
             let handler = handler(Arc::clone(&self.api), requests, answers);
             in_task(async move { self.api.while_serving(needs, handler).await })
         });
@@ -126,7 +128,7 @@ impl Exchange {
 
 impl Encoding {
     /// Creates the response for a complete answer.
-    pub(super) fn whole(self, answer: Bytes) -> Response<Outgoing> {
+    pub(crate) fn whole(self, answer: Bytes) -> Response<Outgoing> {
         self.response(match self {
             Self::Grpc => Outgoing::Message(answer),
             Self::Json => Outgoing::Text(answer),
@@ -134,7 +136,7 @@ impl Encoding {
     }
 
     /// Creates the response to a failed call.
-    pub(super) fn failed(self, status: &Status) -> Response<Outgoing> {
+    pub(crate) fn failed(self, status: &Status) -> Response<Outgoing> {
         match self {
             Self::Grpc => {
                 let mut response = self.response(Outgoing::Text(Bytes::new()));
@@ -150,11 +152,15 @@ impl Encoding {
     }
 
     /// Creates a response to which the handler adds answers.
-    pub(super) fn stream<F>(self, unsent: Unsent, handler: impl FnOnce(Answers) -> F) -> Response<Outgoing>
+    pub(crate) fn stream<F>(
+        self,
+        backpressure: Backpressure,
+        handler: impl FnOnce(Answers) -> F,
+    ) -> Response<Outgoing>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let answers = Answers::new(self, unsent);
+        let answers = Answers::new(self, backpressure);
         let handler = Box::pin(handler(answers.clone()));
         self.response(Outgoing::Stream(Box::new(Stream::new(handler, answers))))
     }

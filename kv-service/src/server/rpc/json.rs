@@ -12,7 +12,7 @@ use super::status::Status;
 const MOST_PARTS: usize = 50_000;
 
 /// Parses a text that contains exactly one message. An empty text is a message without fields.
-pub(super) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
+pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
     if text.trim_ascii().is_empty() {
         return Ok(M::default());
     }
@@ -43,7 +43,7 @@ fn remove_nulls(value: &mut Value) {
 
 /// Removes the next message of a stream from `text`, and returns it. Returns `None` if the message
 /// is incomplete.
-pub(super) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> Result<Option<M>, Status> {
+pub(crate) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> Result<Option<M>, Status> {
     text.advance(text.len() - text.trim_ascii_start().len());
     let mut messages = serde_json::Deserializer::from_slice(text).into_iter();
     match messages.next() {
@@ -63,13 +63,13 @@ fn wrong(error: serde_json::Error) -> Status {
 }
 
 /// Returns the body of the response to a failed call.
-pub(super) fn error(status: &Status) -> Vec<u8> {
+pub(crate) fn error(status: &Status) -> Vec<u8> {
     let text = &*status.text;
     json!({ "error": text, "code": status.code as u16, "message": text }).to_string().into_bytes()
 }
 
 /// Returns the last line of a failed stream, which contains the error.
-pub(super) fn stream_error(status: &Status) -> Vec<u8> {
+pub(crate) fn stream_error(status: &Status) -> Vec<u8> {
     let http = status.http();
     let error = json!({
         "grpc_code": status.code as u16,

@@ -17,20 +17,15 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Incoming};
-use kv_client::command::MAX_COMMAND_BYTES;
 use prost::Message;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::answers::{Encoding, PREFIX_BYTES};
 use super::errors::{invalid, too_many_requests};
+use super::framing::{Encoding, MOST_BYTES, PREFIX_BYTES, announced, complete, too_long};
 use super::status::{Code, Status};
 use super::{Api, json};
 use crate::service::{Budget, Share};
-
-/// The maximum length of a request, in bytes. A command with the maximum length fits into a JSON
-/// request, although Base64 makes the command a third longer.
-const MOST_BYTES: usize = MAX_COMMAND_BYTES / 3 * 4 + (64 << 10);
 
 /// The maximum length of a request in a JSON stream, in bytes.
 const MOST_STREAM_BYTES: usize = 64 << 10;
@@ -49,10 +44,10 @@ const REST_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A check that returns true if the node must refuse a message without decoding it.
-pub(super) type Check = fn(Encoding, &[u8]) -> bool;
+pub(crate) type Check = fn(Encoding, &[u8]) -> bool;
 
 /// Reads and decodes the requests of one call.
-pub(super) struct Requests<M> {
+pub(crate) struct Requests<M> {
     body: Incoming,
     encoding: Encoding,
     budget: Budget,
@@ -68,7 +63,7 @@ pub(super) struct Requests<M> {
 }
 
 impl<M: Message + Default + DeserializeOwned> Requests<M> {
-    pub(super) fn new(body: Incoming, encoding: Encoding, api: &Api) -> Self {
+    pub(crate) fn new(body: Incoming, encoding: Encoding, api: &Api) -> Self {
         Self {
             body,
             encoding,
@@ -83,12 +78,12 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
     }
 
     /// Refuses messages for which `is_refused` returns true, before they are decoded.
-    pub(super) fn refusing(self, is_refused: Check) -> Self {
+    pub(crate) fn refusing(self, is_refused: Check) -> Self {
         Self { is_refused, ..self }
     }
 
     /// Reads the request of a call that has exactly one request.
-    pub(super) async fn only(mut self) -> Result<(M, Share), Status> {
+    pub(crate) async fn only(mut self) -> Result<(M, Share), Status> {
         if self.encoding == Encoding::Grpc
             && let Some(data) = self.arrived()
         {
@@ -118,7 +113,7 @@ impl<M: Message + Default + DeserializeOwned> Requests<M> {
 
     /// Reads the next request of a stream. Returns `None` after the last request. If the caller
     /// drops the future, no request is lost: the next call continues to read it.
-    pub(super) async fn next(&mut self) -> Result<Option<(M, Share)>, Status> {
+    pub(crate) async fn next(&mut self) -> Result<Option<(M, Share)>, Status> {
         loop {
             let next = match self.encoding {
                 Encoding::Grpc => self.next_message().await?,
@@ -278,28 +273,4 @@ async fn within<T>(limit: Duration, read: impl Future<Output = Result<T, Status>
 /// Returns the number of bytes to reserve for a request of this length.
 fn bytes(length: usize) -> u32 {
     u32::try_from(length).expect("the limits are a few MiB")
-}
-
-/// Returns the length of the first request including its prefix, or `None` if the request is incomplete.
-fn complete(data: &[u8]) -> Option<usize> {
-    announced(data).ok().flatten().filter(|length| *length <= data.len())
-}
-
-/// Returns the length of the first request including its prefix, or `None` if the prefix is incomplete.
-fn announced(data: &[u8]) -> Result<Option<usize>, Status> {
-    let Some(&[compressed, a, b, c, d]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
-    if compressed != 0 {
-        return Err(Status::new(
-            Code::Unimplemented,
-            "the node does not support compressed requests: disable compression in the client",
-        ));
-    }
-    match u32::from_be_bytes([a, b, c, d]) as usize {
-        length @ ..=MOST_BYTES => Ok(Some(PREFIX_BYTES + length)),
-        length => Err(too_long(length, MOST_BYTES)),
-    }
-}
-
-fn too_long(found: usize, most: usize) -> Status {
-    Status::new(Code::ResourceExhausted, format!("the request has {found} bytes (expected at most {most})"))
 }

@@ -1,10 +1,4 @@
 //! The body of an HTTP response: a complete answer, or a stream to which a handler adds answers.
-//!
-//! ```text
-//! gRPC     for each message: compressed u8 = 0 | length u32 (big-endian) | message,
-//!          then the result as trailers
-//! JSON     one object; in a stream, a line {"result": message} for each message
-//! ```
 
 use std::convert::Infallible;
 use std::mem;
@@ -16,29 +10,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::HeaderMap;
+use hyper::{Response, StatusCode};
 use prost::Message;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::framing::Encoding;
 use super::status::{Code, Status, add_result};
-use crate::service::Unsent;
+use crate::service::Backpressure;
 
-/// The length of the fields before each gRPC message, in bytes.
-pub(super) const PREFIX_BYTES: usize = 5;
-
-/// How long a handler waits for a client that has stopped reading. See [`Answers::room_soon`].
+/// How long a handler waits for a client that has stopped reading. See [`Answers::ready_or_stalled`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The format of the messages in a request and in its response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Encoding {
-    Grpc,
-    Json,
-}
-
 /// The body of a response.
-pub(super) enum Outgoing {
+pub(crate) enum Outgoing {
     /// A complete JSON answer.
     Text(Bytes),
     /// A complete gRPC answer. The trailers with the result of the call follow the answer.
@@ -52,10 +38,10 @@ pub(super) enum Outgoing {
 /// A future that produces the answers of a stream. The connection polls the future only while it
 /// sends the response. If the client cancels the call, the connection drops both the response and
 /// the handler.
-pub(super) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
+pub(crate) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
 /// A handler, with the answers that the connection has not sent yet.
-pub(super) struct Stream {
+pub(crate) struct Stream {
     handler: Option<Handler>,
     answers: Answers,
     /// The gRPC trailers, which follow the last answer. `None` until the handler has ended.
@@ -65,11 +51,11 @@ pub(super) struct Stream {
 /// Collects the answers of a stream until the connection sends them. All clones add answers to the
 /// same stream.
 #[derive(Clone)]
-pub(super) struct Answers(Arc<Buffer>);
+pub(crate) struct Answers(Arc<Buffer>);
 
 struct Buffer {
     encoding: Encoding,
-    unsent: Unsent,
+    backpressure: Backpressure,
     state: Mutex<State>,
 }
 
@@ -83,31 +69,17 @@ struct State {
     reader: Option<Waker>,
 }
 
-impl Encoding {
-    /// Encodes a complete message, and appends it to `out`.
-    pub(super) fn write<M: Message + Serialize>(self, message: &M, out: &mut Vec<u8>) {
-        match self {
-            Self::Grpc => {
-                let length = message.encoded_len();
-                out.reserve(PREFIX_BYTES + length);
-                out.extend_from_slice(&prefix(length));
-                message.encode_raw(out);
-            }
-            Self::Json => serde_json::to_writer(out, message).expect("messages are always JSON"),
-        }
-    }
-}
-
-/// Returns the fields before a gRPC message of `length` bytes.
-pub(super) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
-    let [a, b, c, d] = u32::try_from(length).expect("an answer is shorter than 4 GiB").to_be_bytes();
-    [0, a, b, c, d]
+/// A response that contains only a text.
+pub(crate) fn text(status: StatusCode, text: &'static str) -> Response<Outgoing> {
+    let mut response = Response::new(Outgoing::Text(Bytes::from_static(text.as_bytes())));
+    *response.status_mut() = status;
+    response
 }
 
 /// Runs a handler as its own task, which ends when the returned future is dropped. A handler that
-/// calls [`Answers::room_soon`] needs its own task, because the connection stops polling a stream
-/// while the client does not read. Without the task, the timeout in `room_soon` would never fire.
-pub(super) fn in_task(
+/// calls [`Answers::ready_or_stalled`] needs its own task, because the connection stops polling a stream
+/// while the client does not read. Without the task, the timeout in `ready_or_stalled` would never fire.
+pub(crate) fn in_task(
     handler: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> impl Future<Output = Result<(), Status>> {
     let mut task = JoinSet::from_iter([handler]);
@@ -115,21 +87,21 @@ pub(super) fn in_task(
 }
 
 impl Answers {
-    pub(super) fn new(encoding: Encoding, unsent: Unsent) -> Self {
-        Self(Arc::new(Buffer { encoding, unsent, state: Mutex::default() }))
+    pub(crate) fn new(encoding: Encoding, backpressure: Backpressure) -> Self {
+        Self(Arc::new(Buffer { encoding, backpressure, state: Mutex::default() }))
     }
 
     /// The counter for the bytes of this stream that the client has not read yet.
-    pub(super) fn unsent(&self) -> Unsent {
-        self.0.unsent.clone()
+    pub(crate) fn backpressure(&self) -> Backpressure {
+        self.0.backpressure.clone()
     }
 
-    pub(super) fn encoding(&self) -> Encoding {
+    pub(crate) fn encoding(&self) -> Encoding {
         self.0.encoding
     }
 
     /// Adds a message to the stream.
-    pub(super) fn send<M: Message + Serialize>(&self, message: &M) {
+    pub(crate) fn send<M: Message + Serialize>(&self, message: &M) {
         self.add(|State { bytes: out, has_lines, .. }| match self.0.encoding {
             Encoding::Grpc => Encoding::Grpc.write(message, out),
             Encoding::Json => {
@@ -142,27 +114,27 @@ impl Answers {
     }
 
     /// Adds an encoded part of a message to the stream.
-    pub(super) fn send_part(&self, part: &[u8]) {
+    pub(crate) fn send_part(&self, part: &[u8]) {
         self.add(|state| state.bytes.extend_from_slice(part));
     }
 
-    /// Waits until the client has read enough of its earlier answers. See [`Unsent::room`].
-    pub(super) async fn room(&self) {
-        self.0.unsent.room().await;
+    /// Waits until the client has read enough of its earlier answers. See [`Backpressure::ready`].
+    pub(crate) async fn ready(&self) {
+        self.0.backpressure.ready().await;
     }
 
-    /// Like [`room`](Self::room), but fails if the client reads nothing for a minute. The handler then ends,
+    /// Like [`ready`](Self::ready), but fails if the client reads nothing for a minute. The handler then ends,
     /// and releases the copy of the store from which it was answering.
-    pub(super) async fn room_soon(&self) -> Result<(), Status> {
+    pub(crate) async fn ready_or_stalled(&self) -> Result<(), Status> {
         let late = |_elapsed| Status::new(Code::DeadlineExceeded, "the client does not read the answer");
-        timeout(STALL_TIMEOUT, self.room()).await.map_err(late)
+        timeout(STALL_TIMEOUT, self.ready()).await.map_err(late)
     }
 
     fn add(&self, write: impl FnOnce(&mut State)) {
         let mut state = self.state();
         let before = state.bytes.len();
         write(&mut state);
-        self.0.unsent.add(state.bytes.len() - before);
+        self.0.backpressure.add(state.bytes.len() - before);
         if let Some(reader) = state.reader.take() {
             drop(state);
             reader.wake();
@@ -191,7 +163,7 @@ impl Answers {
     fn take(&self) -> Option<Bytes> {
         let mut state = self.state();
         if state.ready.is_empty() && !state.bytes.is_empty() {
-            state.ready = self.0.unsent.counted(mem::take(&mut state.bytes));
+            state.ready = self.0.backpressure.counted(mem::take(&mut state.bytes));
         }
         if state.has_lines
             && let Some(end) = state.ready.iter().position(|byte| *byte == b'\n')
@@ -206,17 +178,17 @@ impl Answers {
 impl Drop for Buffer {
     fn drop(&mut self) {
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        self.unsent.remove(state.bytes.len());
+        self.backpressure.remove(state.bytes.len());
     }
 }
 
 impl Stream {
-    pub(super) fn new(handler: Handler, answers: Answers) -> Self {
+    pub(crate) fn new(handler: Handler, answers: Answers) -> Self {
         Self { handler: Some(handler), answers, trailers: None }
     }
 
     /// Runs the handler until it has added an answer, or has ended.
-    pub(super) fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(handler) = self.handler.as_mut().filter(|_| self.answers.poll_filled(context).is_pending())
         else {
             return Poll::Ready(());
@@ -297,11 +269,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_handler_releases_its_data_although_its_stream_is_never_polled() {
-        let (answers, data) = (Answers::new(Encoding::Grpc, Unsent::default()), Arc::new([0; 1 << 16]));
+        let (answers, data) = (Answers::new(Encoding::Grpc, Backpressure::default()), Arc::new([0; 1 << 16]));
         let kept = Arc::downgrade(&data);
         let stream = in_task(async move {
             loop {
-                answers.room_soon().await?;
+                answers.ready_or_stalled().await?;
                 answers.send_part(&*data);
             }
         });
@@ -312,7 +284,7 @@ mod tests {
 
     #[test]
     fn each_json_message_has_its_own_frame() {
-        let answers = Answers::new(Encoding::Json, Unsent::default());
+        let answers = Answers::new(Encoding::Json, Backpressure::default());
         answers.send(&1_u32);
         answers.send(&2_u32);
         assert_eq!(answers.take().unwrap(), "{\"result\":1}\n");

@@ -12,7 +12,7 @@ const TEXT_BYTES: usize = 512;
 
 /// The gRPC status codes that the node uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Code {
+pub(crate) enum Code {
     Unknown = 2,
     InvalidArgument = 3,
     DeadlineExceeded = 4,
@@ -30,13 +30,13 @@ pub(super) enum Code {
 /// The error of a failed call. Clients recognise some errors by their texts, so these texts must be identical
 /// to those of etcd.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Status {
-    pub(super) code: Code,
-    pub(super) text: Cow<'static, str>,
+pub(crate) struct Status {
+    pub(crate) code: Code,
+    pub(crate) text: Cow<'static, str>,
 }
 
 impl Status {
-    pub(super) fn new(code: Code, text: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn new(code: Code, text: impl Into<Cow<'static, str>>) -> Self {
         let mut text = text.into();
         if text.len() > TEXT_BYTES {
             text = format!("{}…", &text[..text.floor_char_boundary(TEXT_BYTES)]).into();
@@ -45,7 +45,7 @@ impl Status {
     }
 
     /// Returns the HTTP status of the response to a JSON client.
-    pub(super) const fn http(&self) -> StatusCode {
+    pub(crate) const fn http(&self) -> StatusCode {
         match self.code {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
             Code::NotFound => StatusCode::NOT_FOUND,
@@ -61,7 +61,7 @@ impl Status {
 }
 
 /// Adds the result of a call to the headers or trailers of an answer.
-pub(super) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
+pub(crate) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
     const STATUS: HeaderName = HeaderName::from_static("grpc-status");
     const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
     match result {

@@ -18,7 +18,7 @@ const GUARDED: &[u8] = b"guarded";
 #[derive(Debug, Default)]
 pub(super) struct Lock {
     /// The encoded entries that no leader has proposed yet.
-    pub(super) unsent: Vec<Vec<u8>>,
+    pub(super) pending: Vec<Vec<u8>>,
     /// The key and the fencing token of the current lock holder.
     holder: Option<(Vec<u8>, u64)>,
     /// The newest revision at which the candidates have read the lock.
@@ -82,6 +82,6 @@ impl Lock {
     }
 
     fn send(&mut self, transaction: Transaction<'_>) {
-        self.unsent.push(encode(None, 0, &Command::Transaction(transaction)));
+        self.pending.push(encode(None, 0, &Command::Transaction(transaction)));
     }
 }

@@ -1,5 +1,5 @@
 //! The part of a simulated node that depends on time. The type [`Server`] does the same as three parts of a
-//! real node: [`clock::keep`](crate::clock::keep), [`LeaseTimes::keep`](crate::leases::LeaseTimes::keep) and
+//! real node: [`clock::keep`](crate::tasks::clock::keep), [`LeaseTimes::keep`](crate::tasks::lease_expiry::LeaseTimes::keep) and
 //! the handler for lease renewals.
 
 use std::collections::BTreeMap;
@@ -14,9 +14,9 @@ use raft_core::types::{LogIndex, Term};
 
 use super::witness::Witness;
 use super::{commands, lock};
-use crate::clock::ClusterTime;
-use crate::leases::{Renewal, Times};
 use crate::store::Store;
+use crate::tasks::clock::ClusterTime;
+use crate::tasks::lease_expiry::{Renewal, Times};
 
 /// The time between two checks of the leases.
 const TICK: Duration = Duration::from_millis(100);
@@ -65,13 +65,17 @@ enum Stage {
 }
 
 impl Server {
-    pub(super) fn new(store: Arc<Mutex<Store>>, witness: Arc<Mutex<Witness>>, patience: Duration) -> Self {
+    pub(super) fn new(
+        store: Arc<Mutex<Store>>,
+        witness: Arc<Mutex<Witness>>,
+        longest_step: Duration,
+    ) -> Self {
         let process = lock(&witness).next_process();
         Self {
             store,
             witness,
             dice: Dice::new(process, 0),
-            clock: ClusterTime::new(patience, Time::ZERO),
+            clock: ClusterTime::new(longest_step, Time::ZERO),
             reading: None,
             reads_at: Time::ZERO,
             times: Times::default(),
@@ -85,7 +89,7 @@ impl Server {
         commands::encode(None, self.clock.micros(term, now), command)
     }
 
-    fn keep_time(&mut self, view: View, requests: &mut Vec<Request>) {
+    fn tick_clock(&mut self, view: View, requests: &mut Vec<Request>) {
         self.clock.tick(view.now);
         let is_needed = view.leads && !self.clock.is_anchored(view.term) && self.reading.is_none();
         if is_needed && self.reads_at <= view.now {
@@ -186,13 +190,13 @@ impl Service for Server {
                 _ => drop(self.renewals.remove(&number)),
             }
         }
-        self.keep_time(view, requests);
+        self.tick_clock(view, requests);
         self.end_leases(view, store, requests);
         self.read_leases(view, requests);
         let witness = &mut *lock(&self.witness);
         witness.watch(store, &mut self.dice)?;
         while view.leads
-            && let Some(entry) = witness.lock.unsent.pop()
+            && let Some(entry) = witness.lock.pending.pop()
         {
             self.last_request += 1;
             requests.push(Request::Propose(self.last_request, entry));

@@ -157,11 +157,11 @@ impl Client {
         path: &str,
         request: &Q,
     ) -> Result<A, Code> {
-        let (needs_leader, patience) = (self.dice.chance(300), self.dice.pick(&[150, 300, 300, 600, 2500]));
+        let (needs_leader, limit) = (self.dice.chance(300), self.dice.pick(&[150, 300, 300, 600, 2500]));
         let mut call = self.open::<Q, A>(node, path, needs_leader).await?;
         call.send(request);
         call.end();
-        let answer = timeout(Duration::from_millis(patience), call.next()).await.map_err(|_| UNAVAILABLE)?;
+        let answer = timeout(Duration::from_millis(limit), call.next()).await.map_err(|_| UNAVAILABLE)?;
         Ok(answer.map_err(|error| self.failed(node, &error))?.expect("a call without an error has an answer"))
     }
 

@@ -29,8 +29,8 @@ use super::machine::Machine;
 use super::network::Network;
 use crate::config::Config;
 use crate::daemon::{Daemon, Ports, RunError};
-use crate::data_folder::{DataFolder, FolderError, LOG};
 use crate::replica::Host;
+use crate::replica::data_folder::{DataFolder, FolderError, LOG};
 use crate::store::Store;
 
 pub(super) struct Node {
@@ -99,7 +99,7 @@ impl Node {
         let ports = Ports {
             client: network.listen(self.number, config.client_listen.to_string()),
             peer: network.listen(self.number, config.peer_listen.to_string()),
-            network: crate::network::Network::over(network.connector(self.number)),
+            network: crate::replica::network::Network::over(network.connector(self.number)),
         };
         let (machine, host) =
             (Machine::new(seed, now), SimHost { fs: self.fs.clone(), stores: stores.clone(), seed });

@@ -21,7 +21,7 @@ use crate::config::Config;
 const FAULTS_FOR: Duration = Duration::from_secs(16);
 
 /// The time limit for each of the other phases.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The time after a fault in which the cluster may still have no working leader.
 const RECOVERY: Duration = Duration::from_secs(2);
@@ -108,13 +108,13 @@ impl World {
     }
 
     fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Result<(), Violation> {
-        let deadline = self.now + PATIENCE;
+        let deadline = self.now + TIMEOUT;
         while !is_reached(self) {
             require!(
                 self.ledger.borrow(),
                 self.now < deadline,
                 "Progress",
-                "expected that {goal} within {PATIENCE:?}"
+                "expected that {goal} within {TIMEOUT:?}"
             );
             self.step()?;
         }

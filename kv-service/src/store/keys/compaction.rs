@@ -10,7 +10,7 @@
 use kv_client::command::KeyRange;
 
 use super::Keys;
-use super::changes::Changes;
+use super::history::History;
 use super::tree::Tree;
 
 /// The maximum number of keys that the check of a compacted watch visits, so that the check is quick.
@@ -87,7 +87,7 @@ impl Keys {
     /// previous one.
     pub(in crate::store) fn skip_to(&mut self, horizon: Horizon) {
         self.gone = Tree::default();
-        self.changes = Changes::new(horizon.oldest);
+        self.changes = History::new(horizon.oldest);
         self.horizon = horizon;
     }
 }

@@ -32,7 +32,7 @@ const LONGEST_LINKED_GAP: u64 = 1 << 16;
 ///
 /// Invariant (ends): `ends` has an item for every readable revision.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct Changes {
+pub(in crate::store) struct History {
     changes: Queue<Option<Change>>,
     ends: Queue<End>,
     /// The oldest revision that can be read.
@@ -48,7 +48,7 @@ pub(in crate::store) struct Changes {
 struct End {
     /// The position after the last change of the revision.
     position: u64,
-    /// The estimated memory of all changes through the revision, in bytes. See [`Changes::added`].
+    /// The estimated memory of all changes through the revision, in bytes. See [`History::added`].
     added: u64,
     /// The last revision through this one that has deleted a key, or 0 if none is known.
     deletion: u64,
@@ -77,7 +77,7 @@ pub(in crate::store) struct Draft {
     changes: SmallVec<[Change; 1]>,
 }
 
-impl Changes {
+impl History {
     /// Creates an empty history that starts at `revision`.
     pub(super) fn new(revision: u64) -> Self {
         let (changes, mut ends) = (Queue::new(NOWHERE + 1), Queue::new(revision));

@@ -1,7 +1,7 @@
 use kv_client::command::{Comparison, SESSION_WINDOW, Target};
 
-use super::super::MAX_SESSIONS;
 use super::*;
+use crate::store::MAX_SESSIONS;
 
 const APPEND: Operation<'static> = Operation::Append { key: b"k", value: b"x" };
 

@@ -2,8 +2,8 @@ use std::io;
 
 use kv_client::command::{Delete, Keys};
 
-use super::super::RestoreError;
 use super::*;
+use crate::store::RestoreError;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

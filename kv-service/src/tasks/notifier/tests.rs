@@ -9,7 +9,7 @@ fn put(store: &mut Store, key: &[u8]) {
 
 #[test]
 fn a_compaction_in_the_batch_of_a_change_wakes_only_the_watches_of_that_change() {
-    let (watches, inbox) = (Watches::default(), Arc::<Inbox>::default());
+    let (watches, inbox) = (Notifier::default(), Arc::<Inbox>::default());
     let mut store = store_of_version_2().with_backlog(watches.backlog());
     let register = |key, label| watches.register(&store, &WatchQuery::key(key), &inbox, label);
     let [idle, passed, later] = [register(b"idle", 1), register(b"passed", 2), register(b"later", 3)];
@@ -25,7 +25,7 @@ fn a_compaction_in_the_batch_of_a_change_wakes_only_the_watches_of_that_change()
 
 #[test]
 fn a_watch_does_not_wait_before_a_change_that_the_notifier_has_seen() {
-    let (watches, inbox, mut store) = (Watches::default(), Arc::<Inbox>::default(), Store::new());
+    let (watches, inbox, mut store) = (Notifier::default(), Arc::<Inbox>::default(), Store::new());
     put(&mut store, b"a");
     let watch = watches.register(&store, &WatchQuery::key(b"a"), &inbox, 7);
     assert!(!watch.wait_from(2), "the change came before the registration");

@@ -19,7 +19,7 @@ use raft_log::LogOptions;
 
 use super::{Backup, BackupError};
 use crate::CLUSTER_VERSION;
-use crate::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
+use crate::replica::data_folder::{DataFolder, FORMAT, LOG, Peers, SNAPSHOTS, error_sinks, mint_cluster_id};
 use crate::store::Stats;
 
 /// The folder that contains the new files until they are complete.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::commands::Words;
 use super::{InspectError, members, readable};
-use crate::data_folder::LOG;
+use crate::replica::data_folder::LOG;
 use crate::store::{Entry, format_0};
 
 fn read(dir: &Path) -> Result<Inspection<StdFs>, InspectError> {

@@ -12,10 +12,10 @@ use kv_client::protocol::{Durations, MemberStatus, NodeStatus, Role, times};
 use kv_client::{Client, Expect};
 use tokio::time::{Instant, sleep};
 
-use crate::advice;
+use crate::diagnosis;
+use crate::diagnosis::{Asked, ask_all, check_login};
 use crate::exit::Kind;
 use crate::options::Global;
-use crate::status::{Asked, ask_all, check_login};
 
 /// An fsync that takes longer than this is reported as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
@@ -86,7 +86,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let asked_at = now();
     let after = ask_all(client, &global.endpoints).await;
     let own_clock_ms = asked_at..now();
-    let advice = advice::of(&after);
+    let advice = diagnosis::remedy(&after);
     let mut findings = unreachable(&after);
     let nodes = pairs(before, after, &own_clock_ms);
     if !nodes.iter().any(|node| node.after.role == Role::Leader) {

@@ -8,12 +8,11 @@ use anyhow::{Context, Result};
 use clap::Args;
 use kv_client::{Client, Scan};
 
-use crate::format;
 use crate::jsonl::Pair;
 use crate::new_file::NewFile;
 use crate::options::{Global, ReadArgs};
-use crate::progress;
 use crate::value::Key;
+use crate::{format, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use kv_client::Client;
 use serde_json::json;
 
+use super::member::{Roster, parse_id};
 use crate::format::{self, Format};
-use crate::member::{Roster, parse_id};
 use crate::options::Global;
 
 #[derive(Debug, Subcommand)]

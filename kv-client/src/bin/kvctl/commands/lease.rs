@@ -72,7 +72,7 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
             }
         }
         LeaseCommand::Renew { lease, keep: false } => _ = client.renew_lease(lease).await?,
-        LeaseCommand::Renew { lease, keep: true } => keep(client, lease).await?,
+        LeaseCommand::Renew { lease, keep: true } => keep_alive(client, lease).await?,
         LeaseCommand::Revoke { lease } => drop(client.revoke_lease(lease).await?),
         LeaseCommand::Keys { lease } => {
             for key in client.show_lease(lease).await?.1 {
@@ -90,7 +90,7 @@ pub(crate) async fn lease(client: &Client, output: Option<Format>, command: Leas
 
 /// Keeps renewing a lease for as long as it exists. Retries while the cluster is unavailable, because the
 /// lease may still exist when the cluster recovers.
-async fn keep(client: &Client, lease: u64) -> Result<()> {
+async fn keep_alive(client: &Client, lease: u64) -> Result<()> {
     loop {
         let pause = match client.renew_lease(lease).await {
             Ok(ttl) => ttl / 3,

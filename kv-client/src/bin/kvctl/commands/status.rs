@@ -4,27 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use anyhow::Result;
-use kv_client::protocol::{HelloRefusal, NodeStatus, Refusal, Role, StateHash};
-use kv_client::{Cause, Client, Error, NodeError, Problem};
+use kv_client::protocol::{NodeStatus, Role, StateHash};
+use kv_client::{Client, NodeError, Problem};
 use serde::Serialize;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 
-use crate::advice;
+use crate::diagnosis::{self, Asked, ask_all, check_login};
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
 
 /// The number of hash digits that the table shows.
 const HASH_DIGITS: usize = 8;
-
-/// The result of a request for a node's status.
-#[derive(Debug)]
-pub(crate) struct Asked {
-    /// The address to which `kvctl` has sent the request.
-    pub(crate) address: String,
-    pub(crate) status: Result<NodeStatus, NodeError>,
-}
 
 /// A node of the cluster in the output.
 #[derive(Debug)]
@@ -48,7 +39,7 @@ struct Mismatch {
 pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let asked = ask_all(client, &global.endpoints).await;
     check_login(&asked)?;
-    let advice = advice::of(&asked);
+    let advice = diagnosis::remedy(&asked);
     let rows = rows(asked);
     let mismatches = mismatches(rows.iter().flat_map(|row| &row.status));
     let mut out = io::stdout().lock();
@@ -90,45 +81,6 @@ fn of_one_cluster(rows: &[Row]) -> u8 {
     }
     eprintln!("error: nodes of another cluster: {}", strays.join(", "));
     Kind::Other.into()
-}
-
-/// Fails if all status requests have failed, and at least one node has refused the user or the credentials.
-pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
-    let is_login = |error: &&NodeError| {
-        matches!(
-            error.problem,
-            Problem::Refused(Refusal::Access(_)) | Problem::HelloRefused(HelloRefusal::Credentials { .. })
-        )
-    };
-    let refused = asked.iter().filter_map(|node| node.status.as_ref().err()).find(is_login);
-    match refused.filter(|_| asked.iter().all(|node| node.status.is_err())) {
-        Some(refused) => Err(Error::NotApplied(Cause::Refused(Box::new(refused.clone())))),
-        None => Ok(()),
-    }
-}
-
-/// Requests the status of all endpoints in parallel. If an answer lists members that were not asked
-/// yet, requests their status too.
-pub(crate) async fn ask_all(client: &Client, endpoints: &[String]) -> Vec<Asked> {
-    let mut known: BTreeSet<String> = endpoints.iter().cloned().collect();
-    let mut asking: JoinSet<_> = known.iter().map(|address| ask(client, address)).collect();
-    let mut nodes = Vec::new();
-    while let Some(joined) = asking.join_next().await {
-        let node = joined.expect("asking neither panics nor is aborted");
-        let members = node.status.iter().flat_map(|status| &status.members);
-        for address in members.map(|member| &member.client_address) {
-            if known.insert(address.clone()) {
-                asking.spawn(ask(client, address));
-            }
-        }
-        nodes.push(node);
-    }
-    nodes
-}
-
-fn ask(client: &Client, address: &str) -> impl Future<Output = Asked> + use<> {
-    let (client, address) = (client.clone(), address.to_owned());
-    async move { Asked { status: client.status(&address).await, address } }
 }
 
 /// Creates one row for each node, sorted by name. A node with several addresses gets one row. Nodes

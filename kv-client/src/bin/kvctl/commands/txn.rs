@@ -13,10 +13,11 @@ use kv_client::command::{
 use kv_client::{Record, Response};
 use serde_json::{Value, json};
 
+use super::lease;
 use crate::exit::{ConditionsFailed, InvalidStep, MoreKeys};
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
-use crate::{lease, words};
+use crate::words;
 
 const EXAMPLES: &str = "\
 Conditions (PROPERTY is value, version, created, modified or lease; RELATION is =, !=, < or >):

@@ -27,7 +27,7 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
     /// Delete the key when this lease ends
-    #[arg(long, value_name = "ID", value_parser = crate::lease::id, conflicts_with_all = ["if_absent", "if_revision"])]
+    #[arg(long, value_name = "ID", value_parser = crate::commands::lease::id, conflicts_with_all = ["if_absent", "if_revision"])]
     lease: Option<u64>,
 }
 

@@ -17,9 +17,9 @@ use kv_client::etcd::etcdserverpb::{
 };
 
 use super::{bound, keys, pair};
-use crate::etcd::call::{results_too_long, unexpected};
-use crate::etcd::errors::{self, invalid};
-use crate::etcd::status::Status;
+use crate::server::rpc::call::{results_too_long, unexpected};
+use crate::server::rpc::errors::{self, invalid};
+use crate::server::rpc::status::Status;
 
 pub(super) fn put(request: &PutRequest) -> Result<Operation<'_>, Status> {
     let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;

@@ -5,7 +5,7 @@
 use bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-use crate::etcd::answers::Encoding;
+use crate::server::rpc::framing::Encoding;
 
 /// The maximum number of parts. The store has a lower limit, and returns a more precise error for a
 /// transaction between the two limits.
@@ -18,7 +18,7 @@ const DEEPEST: usize = 100;
 const NESTED: u32 = 4;
 
 /// Whether an encoded transaction has too many comparisons and operations.
-pub(in crate::etcd) fn too_many(encoding: Encoding, message: &[u8]) -> bool {
+pub(crate) fn too_many(encoding: Encoding, message: &[u8]) -> bool {
     match encoding {
         // Keys and values are in Base64, so each `{` starts a JSON object. The factor 3 allows for
         // operations that consist of several objects.

@@ -18,12 +18,12 @@ use prost::Message;
 use tokio::task::spawn_blocking;
 
 use super::{key_value, operation};
-use crate::etcd::Api;
-use crate::etcd::answers::{Answers, Encoding, Outgoing, in_task, prefix};
-use crate::etcd::call::{Call, Served, unexpected};
-use crate::etcd::errors;
-use crate::etcd::exchange::Exchange;
-use crate::etcd::status::{Code, Status};
+use crate::server::rpc::call::{Call, Served, unexpected};
+use crate::server::rpc::exchange::Exchange;
+use crate::server::rpc::framing::{Encoding, prefix};
+use crate::server::rpc::responses::{Answers, Outgoing, in_task};
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
 use crate::store::Store;
 
 /// The maximum length of a gRPC message, in bytes.
@@ -55,7 +55,7 @@ enum Found {
 }
 
 /// Answers a `Range` call.
-pub(in crate::etcd) async fn range(exchange: Exchange) -> Response<Outgoing> {
+pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
     let (api, encoding) = (Arc::clone(&exchange.api), exchange.encoding);
     let found = match exchange.only::<RangeRequest>().await {
         Ok((call, request)) => read(call, request).await,
@@ -65,10 +65,10 @@ pub(in crate::etcd) async fn range(exchange: Exchange) -> Response<Outgoing> {
         Ok(Found::Whole(response)) => {
             let mut bytes = Vec::new();
             encoding.write(&response, &mut bytes);
-            encoding.whole(api.unsent.count(bytes))
+            encoding.whole(api.backpressure.count(bytes))
         }
         Ok(Found::Long(long)) => {
-            encoding.stream(api.unsent.clone(), |answers| in_task(long.send(encoding, answers)))
+            encoding.stream(api.backpressure.clone(), |answers| in_task(long.send(encoding, answers)))
         }
         Err(status) => encoding.failed(&status),
     }
@@ -174,7 +174,7 @@ impl Long {
         answers.send_part(&head.encode_to_vec());
         let mut following = pages.read().await?;
         while let Some((kvs, pages)) = following {
-            answers.room_soon().await?;
+            answers.ready_or_stalled().await?;
             answers.send_part(&part(kvs).encode_to_vec());
             following = pages.read().await?;
         }
@@ -199,7 +199,7 @@ async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Res
             }
             Encoding::Json.write(&pair, &mut text);
         }
-        answers.room_soon().await?;
+        answers.ready_or_stalled().await?;
         answers.send_part(&mem::take(&mut text));
         following = pages.read().await?;
     }

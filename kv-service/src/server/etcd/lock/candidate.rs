@@ -20,9 +20,9 @@ use kv_client::protocol::WatchQuery;
 use tokio::time::{Instant, sleep};
 
 use super::{PAUSE, is_repeatable, next_changes, oldest, prefix};
-use crate::etcd::call::{Call, Needs, unexpected};
-use crate::etcd::status::{Code, Status};
-use crate::etcd::{Api, errors};
+use crate::server::rpc::call::{Call, Needs, unexpected};
+use crate::server::rpc::status::{Code, Status};
+use crate::server::rpc::{Api, errors};
 
 /// The time to live of a lease that the node creates for a candidate without a lease, in
 /// milliseconds.

@@ -5,13 +5,13 @@ use kv_client::command::{ChangeRecord, ChangeRecords, KeyValue};
 use kv_client::etcd::mvccpb::event::EventType;
 use kv_client::etcd::mvccpb::{self, Event};
 
-use crate::etcd::call::unexpected;
-use crate::etcd::kv::key_value;
-use crate::etcd::status::Status;
+use crate::server::etcd::kv::key_value;
+use crate::server::rpc::call::unexpected;
+use crate::server::rpc::status::Status;
 
 /// Converts the changes in an answer of the store. The events refer to the memory of `data`, so
 /// keys and values are not copied.
-pub(in crate::etcd) fn events(data: &Bytes) -> Result<Vec<Event>, Status> {
+pub(crate) fn events(data: &Bytes) -> Result<Vec<Event>, Status> {
     let pair = |found: KeyValue<'_>| -> mvccpb::KeyValue {
         key_value(data.slice_ref(found.key), data.slice_ref(found.value), found.meta)
     };
@@ -24,6 +24,6 @@ pub(in crate::etcd) fn events(data: &Bytes) -> Result<Vec<Event>, Status> {
 }
 
 /// The revision of an event.
-pub(in crate::etcd) fn revision(event: &Event) -> u64 {
+pub(crate) fn revision(event: &Event) -> u64 {
     event.kv.as_ref().map_or(0, |pair| pair.mod_revision.cast_unsigned())
 }

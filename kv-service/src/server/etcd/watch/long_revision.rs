@@ -13,10 +13,11 @@ use prost::Message;
 use tokio::task::yield_now;
 
 use super::events::{events, revision};
-use crate::etcd::Api;
-use crate::etcd::answers::{Answers, Encoding, prefix};
-use crate::etcd::call::unexpected;
-use crate::etcd::status::{Code, Status};
+use crate::server::rpc::Api;
+use crate::server::rpc::call::unexpected;
+use crate::server::rpc::framing::{Encoding, prefix};
+use crate::server::rpc::responses::Answers;
+use crate::server::rpc::status::{Code, Status};
 use crate::store::{Changed, Store};
 
 /// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
@@ -149,5 +150,5 @@ impl LongRevision {
 /// Waits until the client has read enough. If it reads nothing for a long time, the stream ends, and releases its copy
 /// of the store. The code of the error makes the client resume its watches.
 async fn wait_for_client(answers: &Answers) -> Result<(), Status> {
-    answers.room_soon().await.map_err(|status| Status { code: Code::Unavailable, ..status })
+    answers.ready_or_stalled().await.map_err(|status| Status { code: Code::Unavailable, ..status })
 }

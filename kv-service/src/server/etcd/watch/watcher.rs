@@ -11,9 +11,11 @@ use kv_client::protocol::WatchQuery;
 
 use super::DENIED;
 use super::long_revision::LongRevision;
-use crate::etcd::{Api, errors, kv};
-use crate::service::{Inbox, Registration, Share, Unsent};
+use crate::server::etcd::kv;
+use crate::server::rpc::{Api, errors};
+use crate::service::{Backpressure, Share};
 use crate::store::{Changed, Store};
+use crate::tasks::notifier::{Inbox, Registration};
 
 /// The approximate memory that one open stream or one watch uses, in bytes. The watched keys are
 /// counted separately.
@@ -109,18 +111,18 @@ impl Watcher {
     }
 
     /// Reads the next changes, and waits for those after them. Must run on the node's task. So no compaction comes
-    /// between the two steps, and the changes count towards `unsent` before another watch checks that limit.
-    pub(super) fn read(&mut self, store: &Store, user: UserId, unsent: &Unsent) -> Found {
-        let found = self.advance(store, user, unsent);
+    /// between the two steps, and the changes count towards `backpressure` before another watch checks that limit.
+    pub(super) fn read(&mut self, store: &Store, user: UserId, backpressure: &Backpressure) -> Found {
+        let found = self.advance(store, user, backpressure);
         self.wait();
         found
     }
 
-    fn advance(&mut self, store: &Store, user: UserId, unsent: &Unsent) -> Found {
+    fn advance(&mut self, store: &Store, user: UserId, backpressure: &Backpressure) -> Found {
         if let Err(error) = store.may_watch(user, &self.query) {
             return Found::Denied(error);
         }
-        if !unsent.has_room() {
+        if !backpressure.is_ready() {
             return Found::Changes(Bytes::new());
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
@@ -133,7 +135,7 @@ impl Watcher {
             return Found::Long(Box::new(long));
         }
         self.query.revision = next.revision;
-        Found::Changes(unsent.count(records))
+        Found::Changes(backpressure.count(records))
     }
 
     /// Records that the watch has sent the changes of `revision`.

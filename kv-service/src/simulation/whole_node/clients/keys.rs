@@ -10,7 +10,7 @@ use kv_client::etcd::etcdserverpb::*;
 use kv_client::etcd::mvccpb::event::EventType;
 
 use super::{Client, Code, OUT_OF_RANGE, end_of};
-use crate::whole_node::ledger::require;
+use crate::simulation::whole_node::ledger::require;
 
 /// A few values of this length make a revision too long for one response.
 const BULK_BYTES: usize = 24 << 10;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::keys::transaction;
 use super::{Client, Code, UNAVAILABLE};
-use crate::whole_node::ledger::require;
+use crate::simulation::whole_node::ledger::require;
 
 /// The Go client checks at this interval which leases it must renew.
 const RENEW_EVERY: Duration = Duration::from_millis(500);

@@ -7,10 +7,10 @@ use kv_client::{Error, Options};
 use tokio::time::timeout;
 
 use super::Client;
-use crate::whole_node::ledger::require;
-use crate::whole_node::network::client_address;
+use crate::simulation::whole_node::ledger::require;
+use crate::simulation::whole_node::network::client_address;
 
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Client {
     pub(super) async fn use_native_protocol(&mut self) {
@@ -18,7 +18,7 @@ impl Client {
         let client =
             kv_client::Client::with_connector(addresses, Options::default(), Arc::clone(&self.connector))
                 .unwrap();
-        let (client, key) = (client.with_deadline(PATIENCE), format!("k/native{}", self.host));
+        let (client, key) = (client.with_deadline(TIMEOUT), format!("k/native{}", self.host));
         while self.has_time() {
             // An error can be a compaction that has passed the watch, so the client starts with a new watch.
             _ = self.write_and_watch(&client, &key).await;
@@ -32,7 +32,7 @@ impl Client {
         while self.has_time() {
             let written = self.write_and_read(client, key).await?;
             while position <= written {
-                let Ok(update) = timeout(PATIENCE, watch.next()).await else { return Ok(()) };
+                let Ok(update) = timeout(TIMEOUT, watch.next()).await else { return Ok(()) };
                 let change = update?;
                 let mut ledger = self.ledger.borrow_mut();
                 let expected = ledger

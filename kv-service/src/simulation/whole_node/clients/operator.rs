@@ -6,7 +6,7 @@ use prost::Message;
 
 use super::keys::{range, transaction};
 use super::{Client, INVALID_ARGUMENT, NOT_FOUND, UNAVAILABLE};
-use crate::whole_node::ledger::require;
+use crate::simulation::whole_node::ledger::require;
 
 impl Client {
     /// Repeats a call until the cluster answers it or refuses it.

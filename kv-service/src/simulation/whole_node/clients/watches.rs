@@ -12,7 +12,7 @@ use kv_client::grpc::Call;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Client, Code, UNAVAILABLE, end_of};
-use crate::whole_node::ledger::{Ledger, Phase, require};
+use crate::simulation::whole_node::ledger::{Ledger, Phase, require};
 
 const MOST_WATCHES: usize = 5;
 
@@ -34,7 +34,7 @@ struct Watch {
 
 /// The watches of the client.
 #[derive(Default)]
-struct Watches {
+struct Notifier {
     creating: VecDeque<Watch>,
     open: BTreeMap<i64, Watch>,
     /// The merged fragments of an incomplete response.
@@ -49,7 +49,7 @@ fn send(stream: &Stream, request: RequestUnion) {
 
 impl Client {
     pub(super) async fn watch(&mut self) {
-        let mut watches = Watches::default();
+        let mut watches = Notifier::default();
         loop {
             let node = self.any_node();
             let Err(code) = self.follow(node, &mut watches).await else { return };
@@ -65,10 +65,10 @@ impl Client {
     }
 
     /// Resumes all watches on a new stream, and uses it until it fails or until the run is over.
-    async fn follow(&mut self, node: usize, watches: &mut Watches) -> Result<(), Code> {
+    async fn follow(&mut self, node: usize, watches: &mut Notifier) -> Result<(), Code> {
         let needs_leader = self.dice.chance(500);
         let mut stream: Stream = self.open(node, "etcdserverpb.Watch/Watch", needs_leader).await?;
-        let Watches { creating, open, .. } = std::mem::take(watches);
+        let Notifier { creating, open, .. } = std::mem::take(watches);
         for watch in open.into_values().chain(creating).filter(|watch| !watch.is_cancelled) {
             self.create(&stream, node, watch.request, watches);
         }
@@ -85,7 +85,7 @@ impl Client {
         Ok(())
     }
 
-    fn create(&self, stream: &Stream, node: usize, request: WatchCreateRequest, watches: &mut Watches) {
+    fn create(&self, stream: &Stream, node: usize, request: WatchCreateRequest, watches: &mut Notifier) {
         send(stream, RequestUnion::CreateRequest(request.clone()));
         let (position, loads) = (request.start_revision, self.ledger.borrow().loads[node]);
         watches.creating.push_back(Watch {
@@ -97,7 +97,7 @@ impl Client {
         });
     }
 
-    fn act(&mut self, stream: &Stream, node: usize, watches: &mut Watches) -> Result<(), Code> {
+    fn act(&mut self, stream: &Stream, node: usize, watches: &mut Notifier) -> Result<(), Code> {
         match self.dice.below(40) {
             0 => return Err(UNAVAILABLE),
             1..6 => {
@@ -134,7 +134,7 @@ impl Client {
     }
 }
 
-impl Watches {
+impl Notifier {
     /// Whether the run is over, and all watches have all their events.
     fn are_complete(&self, ledger: &Ledger) -> bool {
         let Phase::Over { revision } = ledger.phase else { return false };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Ledger, require};
-use crate::whole_node::machine::TICK;
+use crate::simulation::whole_node::machine::TICK;
 
 #[derive(Default)]
 pub(super) struct Leases {
@@ -33,7 +33,12 @@ struct Alive {
 
 impl Ledger {
     /// Advances the time. `term` is that of the leader, if there is one. `is_calm` is true if no fault has an effect.
-    pub(in crate::whole_node) fn tick(&mut self, now: Duration, term: Option<u64>, is_calm: bool) {
+    pub(in crate::simulation::whole_node) fn tick(
+        &mut self,
+        now: Duration,
+        term: Option<u64>,
+        is_calm: bool,
+    ) {
         self.now = now;
         let has_changed = term > Some(self.leases.term);
         self.leases.term = self.leases.term.max(term.unwrap_or(0));
@@ -77,7 +82,7 @@ impl Ledger {
     }
 
     /// Records that the cluster has promised that a lease lives until this time.
-    pub(in crate::whole_node) fn promise(&mut self, id: i64, until: Duration) {
+    pub(in crate::simulation::whole_node) fn promise(&mut self, id: i64, until: Duration) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
             lease.promised = lease.promised.max(until);
         }
@@ -92,25 +97,25 @@ impl Ledger {
     }
 
     /// Records that a renewal is on its way, or was until now.
-    pub(in crate::whole_node) fn renewing(&mut self, id: i64) {
+    pub(in crate::simulation::whole_node) fn renewing(&mut self, id: i64) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
             (lease.age, lease.changes, lease.was_renewed) = (Duration::ZERO, 0, true);
         }
     }
 
-    pub(in crate::whole_node) fn revoking(&mut self, id: i64) {
+    pub(in crate::simulation::whole_node) fn revoking(&mut self, id: i64) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
             lease.is_revoked = true;
         }
     }
 
-    pub(in crate::whole_node) fn is_alive(&self, lease: i64) -> bool {
+    pub(in crate::simulation::whole_node) fn is_alive(&self, lease: i64) -> bool {
         self.leases.alive.contains_key(&lease)
     }
 
     /// Records that a client has got the lock with this name. It holds the lock until its lease ends, or until it
     /// calls [`releasing`](Self::releasing).
-    pub(in crate::whole_node) fn locked(&mut self, name: &[u8], key: Bytes, lease: i64) {
+    pub(in crate::simulation::whole_node) fn locked(&mut self, name: &[u8], key: Bytes, lease: i64) {
         if !self.is_alive(lease) {
             return;
         }
@@ -139,7 +144,7 @@ impl Ledger {
         self.count("locks");
     }
 
-    pub(in crate::whole_node) fn releasing(&mut self, lease: i64) {
+    pub(in crate::simulation::whole_node) fn releasing(&mut self, lease: i64) {
         self.leases.holder.take_if(|(_, holder)| *holder == lease);
     }
 

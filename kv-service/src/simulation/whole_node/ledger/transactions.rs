@@ -17,7 +17,7 @@ type Results = (bool, Vec<Vec<KeyValue>>);
 
 impl Ledger {
     /// Checks the answer to a transaction that began at the revision `began`.
-    pub(in crate::whole_node) fn check_transaction(
+    pub(in crate::simulation::whole_node) fn check_transaction(
         &mut self,
         began: i64,
         request: &TxnRequest,
@@ -58,7 +58,7 @@ impl Ledger {
     }
 
     /// Records that a write, which began at the revision `began`, has created `revision`.
-    pub(in crate::whole_node) fn claim(&mut self, began: i64, revision: i64) {
+    pub(in crate::simulation::whole_node) fn claim(&mut self, began: i64, revision: i64) {
         let is_new = revision > began && self.claimed.insert(revision);
         require!(
             self,
@@ -69,7 +69,7 @@ impl Ledger {
     }
 
     /// Records that the cluster has refused to write `value`.
-    pub(in crate::whole_node) fn refuse(&mut self, value: Bytes) {
+    pub(in crate::simulation::whole_node) fn refuse(&mut self, value: Bytes) {
         require!(
             self,
             self.used_values.insert(value.clone()),

@@ -7,20 +7,19 @@ use kv_client::Client;
 use kv_client::protocol::{MemberStatus, NodeStatus, Role};
 use serde_json::{Value, json};
 
-use crate::advice;
+use crate::diagnosis;
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
-use crate::status;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];
 
 /// Prints the leader's list of members. If there is no leader, uses the list of the node with the latest
 /// term.
 pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
-    let asked = status::ask_all(client, &global.endpoints).await;
-    status::check_login(&asked)?;
-    let advice = advice::of(&asked);
+    let asked = diagnosis::ask_all(client, &global.endpoints).await;
+    diagnosis::check_login(&asked)?;
+    let advice = diagnosis::remedy(&asked);
     let statuses = asked.into_iter().filter_map(|node| node.status.ok());
     let best = statuses
         .filter(|status| !status.members.is_empty())

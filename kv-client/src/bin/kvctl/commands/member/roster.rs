@@ -7,9 +7,9 @@ use kv_client::Client;
 use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus, Role, WishedMember, WishedRole};
 use tokio::time::{Instant, sleep};
 
+use crate::diagnosis;
 use crate::exit::{NoLeader, NoSuchMember};
 use crate::options::Global;
-use crate::status;
 
 /// The pause before the next search for a leader.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -31,8 +31,8 @@ impl Roster {
     pub(crate) async fn of(client: &Client, global: &Global) -> Result<Self> {
         let end = Instant::now() + global.timeout;
         loop {
-            let asked = status::ask_all(client, &global.endpoints).await;
-            status::check_login(&asked)?;
+            let asked = diagnosis::ask_all(client, &global.endpoints).await;
+            diagnosis::check_login(&asked)?;
             if let Some(leader) = leader(asked) {
                 return Ok(Self { leader });
             }
@@ -73,7 +73,7 @@ pub(crate) const fn is_about_to_go(member: &MemberStatus) -> bool {
 }
 
 /// Returns the status of the leader with the latest term.
-fn leader(asked: Vec<status::Asked>) -> Option<NodeStatus> {
+fn leader(asked: Vec<diagnosis::Asked>) -> Option<NodeStatus> {
     let statuses = asked.into_iter().filter_map(|node| node.status.ok());
     statuses.filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
 }

@@ -13,10 +13,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::error::ConnectionError;
-use super::limits::{
-    FAREWELL_TIMEOUT, HELLO_LIMITS, HELLO_TIMEOUT, READ_BYTES, REPLY_LIMITS, REQUEST_LIMITS,
-};
-use crate::etcd::Version;
+use super::limits::{CLOSE_TIMEOUT, HELLO_LIMITS, HELLO_TIMEOUT, READ_BYTES, REPLY_LIMITS, REQUEST_LIMITS};
+use crate::server::http::Version;
 use crate::service::{self, Service};
 
 /// A protocol that this port supports.
@@ -24,7 +22,7 @@ use crate::service::{self, Service};
 enum Protocol {
     /// The protocol of `kv_client::protocol`.
     Native,
-    /// The protocol of `crate::etcd`.
+    /// The protocol of `crate::server::rpc`.
     Http(Version),
 }
 
@@ -51,11 +49,11 @@ pub(crate) enum Caller {
 
 /// Whether the node can accept another connection without exceeding its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Room {
+pub(crate) enum Capacity {
     /// The connection is accepted.
     Free,
     /// The connection is refused. An HTTP client can still check the health of the node.
-    None { most: u32 },
+    Full { most: u32 },
 }
 
 /// A connection, and the bytes that were already read from it.
@@ -78,7 +76,7 @@ pub(crate) async fn introduce(
     stream: BoxStream,
     access: &Access,
     service: &Service,
-    room: Room,
+    capacity: Capacity,
 ) -> Result<Caller, ConnectionError> {
     let decoder = FrameDecoder::new(HELLO_LIMITS);
     let mut caller = Introduced {
@@ -88,14 +86,14 @@ pub(crate) async fn introduce(
         caller: service::Caller::default(),
         secret: None,
     };
-    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, room)).await {
+    match timeout(HELLO_TIMEOUT, caller.exchange(access, service, capacity)).await {
         Ok(Ok(Protocol::Native)) => Ok(Caller::Native(caller)),
         Ok(Ok(Protocol::Http(version))) => {
             Ok(Caller::Http { version, stream: caller.stream, first: caller.inbox })
         }
         Ok(Err(error)) => {
-            if let Err(farewell) = timeout(FAREWELL_TIMEOUT, take_leave(caller.stream)).await {
-                tracing::debug!(%farewell, "the client did not close the refused connection");
+            if let Err(error) = timeout(CLOSE_TIMEOUT, close_gracefully(caller.stream)).await {
+                tracing::debug!(%error, "the client did not close the refused connection");
             }
             Err(error)
         }
@@ -108,10 +106,10 @@ impl Introduced {
         &mut self,
         access: &Access,
         service: &Service,
-        room: Room,
+        capacity: Capacity,
     ) -> Result<Protocol, ConnectionError> {
         let first = self.first_bytes().await?;
-        match (recognise(first), room) {
+        match (recognise(first), capacity) {
             (Some(Protocol::Native), _) => self.inbox.advance(PREAMBLE.len()),
             // An HTTP client is accepted even above the connection limit, for health checks.
             (Some(http), _) => return Ok(http),
@@ -122,7 +120,7 @@ impl Introduced {
         let (client, node) =
             (ClientHello::versions(&head).unwrap_or(ProtocolRange::OURS), ProtocolRange::OURS);
         let judged = match node.common(client) {
-            Some(protocol) => judge(&decode_head(&head)?, protocol, access, service, room).await,
+            Some(protocol) => judge(&decode_head(&head)?, protocol, access, service, capacity).await,
             None => Err(HelloRefusal::Protocol { name: service.local().name.clone(), client, node }),
         };
         self.secret = service.access().secret().copied();
@@ -183,7 +181,7 @@ async fn judge(
     protocol: u16,
     access: &Access,
     service: &Service,
-    room: Room,
+    capacity: Capacity,
 ) -> Result<(Welcome, service::Caller), HelloRefusal> {
     let local = service.local();
     let name = local.name.clone();
@@ -191,7 +189,7 @@ async fn judge(
         let reason = "the client needs a certificate of the cluster's authority".to_owned();
         return Err(HelloRefusal::Credentials { name, reason });
     }
-    if let Room::None { most } = room {
+    if let Capacity::Full { most } = capacity {
         return Err(HelloRefusal::TooManyConnections { name, most });
     }
     let user = match &hello.credentials {
@@ -212,7 +210,7 @@ async fn judge(
 /// Closes the node's side of the stream, and waits until the client closes the other side. Without
 /// this wait, the system would reset a connection with unread bytes, and the client might not
 /// receive the reason for the refusal.
-async fn take_leave(mut stream: BoxStream) {
+async fn close_gracefully(mut stream: BoxStream) {
     let mut ignored = vec![0; 4096];
     if stream.shutdown().await.is_ok() {
         while matches!(stream.read(&mut ignored).await, Ok(1..)) {}

@@ -44,4 +44,4 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for a refused client to close its connection.
-pub(crate) const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

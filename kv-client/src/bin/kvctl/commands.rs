@@ -1,0 +1,18 @@
+//! The subcommands, with one module for each group.
+
+pub(crate) mod access;
+pub(crate) mod bench;
+pub(crate) mod cert;
+pub(crate) mod doctor;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod leader;
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod member;
+pub(crate) mod read;
+pub(crate) mod snapshot;
+pub(crate) mod status;
+pub(crate) mod txn;
+pub(crate) mod watch;
+pub(crate) mod write;

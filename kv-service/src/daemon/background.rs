@@ -1,0 +1,45 @@
+//! Runs the background tasks of a node.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+
+use raft_core::fs::Fs;
+use raft_log::Reserve;
+
+use crate::CLUSTER_VERSION;
+use crate::replica::bootstrap::{Note, join_cluster};
+use crate::replica::disk_space;
+use crate::service::{Parts, Service, Shared, removal, upgrade};
+use crate::tasks::{clock, retention};
+
+/// Runs all tasks until the caller drops the future. The tasks take their handles from the parts of the service.
+pub(super) async fn run(
+    service: Arc<Service>,
+    fs: impl Fs,
+    limits: retention::Limits,
+    log_reserve: Reserve,
+    note: Note,
+) -> Infallible {
+    let Parts { node, local, connector, dir, shared, election_timeout, .. } = service.parts();
+    let Shared { clock, quota, leases, watches, health, .. } = shared.clone();
+    let membership = async {
+        if local.cluster_id.is_none() {
+            join_cluster(local.clone(), Arc::clone(connector), node.clone(), &note).await;
+        }
+        removal::run(node.clone(), Arc::clone(&service), note, *election_timeout).await;
+    };
+    tokio::join!(
+        membership,
+        upgrade::report(Arc::clone(&service), local.node_id, CLUSTER_VERSION),
+        clock::run(clock.clone(), node.clone(), *election_timeout),
+        retention::run(limits, quota, clock.clone(), node.clone()),
+        health.run(node.clone(), watches.clone(), *election_timeout),
+        watches.run(node.clone()),
+        leases.run(node.clone(), clock),
+        disk_space::run(fs, dir.clone(), node.clone(), log_reserve),
+        service.detect_divergence(),
+        service.run_access_saving(),
+    );
+    pending().await
+}

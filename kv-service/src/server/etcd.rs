@@ -1,0 +1,16 @@
+//! The handlers of the etcd v3 API, so that clients of etcd work without changes.
+//!
+//! Each handler converts a call to requests for the [`Service`](crate::service::Service), and its answers to
+//! etcd's responses. Every node serves every call. `http::routes` has the table of calls.
+
+pub(super) mod auth;
+pub(super) mod cluster;
+pub(super) mod kv;
+pub(super) mod lease;
+pub(super) mod lock;
+pub(super) mod maintenance;
+pub(super) mod snapshot;
+pub(super) mod watch;
+
+/// The etcd version that the node reports. Clients derive the available calls from this version.
+pub(super) const ETCD_VERSION: &str = "3.6.0";

@@ -1,0 +1,11 @@
+//! HTTP on the client port: the connections, the routes of the etcd API, and the pages for operators.
+
+mod authority;
+mod calls;
+mod connection;
+mod health;
+mod pages;
+mod routes;
+mod ui;
+
+pub(super) use connection::{Version, serve};

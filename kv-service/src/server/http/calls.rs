@@ -1,0 +1,150 @@
+//! The table of etcd's calls, with the paths and the handler of each.
+
+use std::future::ready;
+use std::pin::Pin;
+
+use hyper::Response;
+
+use crate::server::etcd::{auth, cluster, kv, lease, lock, maintenance, snapshot, watch};
+use crate::server::rpc::exchange::Exchange;
+use crate::server::rpc::framing::Encoding;
+use crate::server::rpc::responses::Outgoing;
+use crate::server::rpc::status::{Code, Status};
+
+/// The most frequent calls come first, because the search is linear.
+#[rustfmt::skip]
+static CALLS: &[Row] = &[
+    row("/etcdserverpb.KV/Put", &["kv/put"], Route::Put),
+    row("/etcdserverpb.KV/Range", &["kv/range"], Route::Range),
+    row("/etcdserverpb.KV/Txn", &["kv/txn"], Route::Transaction),
+    row("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call| boxed(call.unary(kv::delete))),
+    row("/etcdserverpb.KV/Compact", &["kv/compaction"], |call| boxed(call.unary(kv::compact))),
+    row("/etcdserverpb.Watch/Watch", &["watch"], |call| boxed(call.watch(watch::serve))),
+    row("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call| boxed(call.unary(lease::grant))),
+    row("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call| boxed(call.unary(lease::revoke))),
+    row("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], |call| answered(call.stream(false, lease::keep_alive))),
+    row("/etcdserverpb.Lease/LeaseTimeToLive", &["lease/timetolive", "kv/lease/timetolive"], |call| boxed(call.unary(lease::time_to_live))),
+    row("/etcdserverpb.Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"], |call| boxed(call.unary(lease::leases))),
+    row("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], |call| boxed(call.unary(cluster::list))),
+    row("/etcdserverpb.Cluster/MemberAdd", &["cluster/member/add"], |call| boxed(call.unary(cluster::add))),
+    row("/etcdserverpb.Cluster/MemberRemove", &["cluster/member/remove"], |call| boxed(call.unary(cluster::remove))),
+    row("/etcdserverpb.Cluster/MemberUpdate", &["cluster/member/update"], |call| boxed(call.unary(cluster::update))),
+    row("/etcdserverpb.Cluster/MemberPromote", &["cluster/member/promote"], |call| boxed(call.unary(cluster::promote))),
+    row("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |call| boxed(call.unary(maintenance::status))),
+    row("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call| boxed(call.unary(maintenance::alarm))),
+    row("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call| boxed(call.unary(maintenance::defragment))),
+    row("/etcdserverpb.Maintenance/Hash", &["maintenance/hash"], |call| boxed(call.unary(maintenance::hash))),
+    row("/etcdserverpb.Maintenance/HashKV", &["maintenance/hashkv"], |call| boxed(call.unary(maintenance::hash_kv))),
+    row("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |call| answered(call.stream(false, snapshot::stream))),
+    row("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |call| boxed(call.unary(maintenance::move_leader))),
+    row("/etcdserverpb.Maintenance/Downgrade", &["maintenance/downgrade"], |call| unknown(call.encoding, "/etcdserverpb.Maintenance/Downgrade")),
+    row("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call| boxed(call.unary(auth::status))),
+    row("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |call| boxed(call.unary(auth::enable))),
+    row("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |call| boxed(call.unary(auth::disable))),
+    row("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call| boxed(call.unary(auth::authenticate))).without_login(),
+    row("/etcdserverpb.Auth/UserAdd", &["auth/user/add"], |call| boxed(call.unary(auth::add_user))),
+    row("/etcdserverpb.Auth/UserGet", &["auth/user/get"], |call| boxed(call.unary(auth::user))),
+    row("/etcdserverpb.Auth/UserList", &["auth/user/list"], |call| boxed(call.unary(auth::users))),
+    row("/etcdserverpb.Auth/UserDelete", &["auth/user/delete"], |call| boxed(call.unary(auth::remove_user))),
+    row("/etcdserverpb.Auth/UserChangePassword", &["auth/user/changepw"], |call| boxed(call.unary(auth::change_password))),
+    row("/etcdserverpb.Auth/UserGrantRole", &["auth/user/grant"], |call| boxed(call.unary(auth::grant_role))),
+    row("/etcdserverpb.Auth/UserRevokeRole", &["auth/user/revoke"], |call| boxed(call.unary(auth::revoke_role))),
+    row("/etcdserverpb.Auth/RoleAdd", &["auth/role/add"], |call| boxed(call.unary(auth::add_role))),
+    row("/etcdserverpb.Auth/RoleGet", &["auth/role/get"], |call| boxed(call.unary(auth::role))),
+    row("/etcdserverpb.Auth/RoleList", &["auth/role/list"], |call| boxed(call.unary(auth::roles))),
+    row("/etcdserverpb.Auth/RoleDelete", &["auth/role/delete"], |call| boxed(call.unary(auth::remove_role))),
+    row("/etcdserverpb.Auth/RoleGrantPermission", &["auth/role/grant"], |call| boxed(call.unary(auth::permit))),
+    row("/etcdserverpb.Auth/RoleRevokePermission", &["auth/role/revoke"], |call| boxed(call.unary(auth::forbid))),
+    row("/v3lockpb.Lock/Lock", &["lock/lock"], |call| boxed(call.unary(lock::lock))),
+    row("/v3lockpb.Lock/Unlock", &["lock/unlock"], |call| boxed(call.unary(lock::unlock))),
+    row("/v3electionpb.Election/Campaign", &["election/campaign"], |call| boxed(call.unary(lock::campaign))),
+    row("/v3electionpb.Election/Proclaim", &["election/proclaim"], |call| boxed(call.unary(lock::proclaim))),
+    row("/v3electionpb.Election/Leader", &["election/leader"], |call| boxed(call.unary(lock::leader))),
+    row("/v3electionpb.Election/Observe", &["election/observe"], |call| answered(call.stream(true, lock::observe))),
+    row("/v3electionpb.Election/Resign", &["election/resign"], |call| boxed(call.unary(lock::resign))),
+];
+
+/// One call of the etcd API.
+pub(super) struct Row {
+    grpc_path: &'static str,
+    /// The paths of the call in the JSON API, after `/v3/`.
+    json_paths: &'static [&'static str],
+    pub(super) needs_login: bool,
+    pub(super) handler: fn(Exchange) -> Route,
+}
+
+const fn row(
+    grpc_path: &'static str,
+    json_paths: &'static [&'static str],
+    handler: fn(Exchange) -> Route,
+) -> Row {
+    Row { grpc_path, json_paths, needs_login: true, handler }
+}
+
+impl Row {
+    const fn without_login(self) -> Self {
+        Self { needs_login: false, ..self }
+    }
+
+    pub(super) fn of_grpc(path: &str) -> Option<&'static Self> {
+        CALLS.iter().find(|row| row.grpc_path == path)
+    }
+
+    pub(super) fn of_json(path: &str) -> Option<&'static Self> {
+        CALLS.iter().find(|row| row.json_paths.contains(&path))
+    }
+}
+
+/// The handler for a request. The three most frequent calls have their own variants, which need no
+/// allocation.
+pub(super) enum Route {
+    Put(Exchange),
+    Range(Exchange),
+    Transaction(Exchange),
+    /// Any other request. The futures of these requests are larger, so they are allocated on the heap.
+    Other(Pin<Box<dyn Future<Output = Response<Outgoing>> + Send>>),
+}
+
+impl Route {
+    pub(super) async fn follow(self) -> Response<Outgoing> {
+        match self {
+            Self::Put(exchange) => exchange.unary(kv::put).await,
+            Self::Range(exchange) => kv::range(exchange).await,
+            Self::Transaction(exchange) => kv::transact(exchange).await,
+            Self::Other(answer) => answer.await,
+        }
+    }
+}
+
+pub(super) fn boxed(answer: impl Future<Output = Response<Outgoing>> + Send + 'static) -> Route {
+    Route::Other(Box::pin(answer))
+}
+
+pub(super) fn answered(response: Response<Outgoing>) -> Route {
+    boxed(ready(response))
+}
+
+/// Refuses a call that the node does not implement.
+pub(super) fn unknown(encoding: Encoding, grpc_path: &str) -> Route {
+    let (service, method) =
+        grpc_path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
+    let status = Status::new(Code::Unimplemented, format!("unknown method {method} for service {service}"));
+    answered(encoding.failed(&status))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ptr;
+
+    use super::*;
+
+    #[test]
+    fn each_path_belongs_to_one_call() {
+        for row in CALLS {
+            assert!(ptr::eq(Row::of_grpc(row.grpc_path).unwrap(), row), "{}", row.grpc_path);
+            for path in row.json_paths {
+                assert!(ptr::eq(Row::of_json(path).unwrap(), row), "{path}");
+            }
+        }
+    }
+}

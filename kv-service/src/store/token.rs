@@ -1,0 +1,55 @@
+//! The tokens with which clients prove their login. A token is signed with a replicated secret.
+
+use kv_client::command::{Secret, UserId};
+use kv_client::protocol::encode_head;
+use ring::hmac;
+
+use super::Access;
+
+/// Creates a token for a user. The token is valid on all nodes until the user gets a new password.
+pub(crate) fn token(access: &Access, user: UserId) -> Option<Secret> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
+    let signature = hmac::sign(&key, &signed(access, user)?);
+    let signature: String = signature.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    Some(Secret(format!("{:x}.{signature}", user.0)))
+}
+
+/// Returns the user of a valid token.
+pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
+    let (user, signature) = text.split_once('.')?;
+    let user = UserId(u64::from_str_radix(user, 16).ok()?);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
+    let signature: Option<Vec<u8>> = signature
+        .as_bytes()
+        .chunks(2)
+        .map(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok())
+        .collect();
+    // The comparison takes constant time, to prevent timing attacks.
+    hmac::verify(&key, &signed(access, user)?, &signature?).ok()?;
+    Some(user)
+}
+
+/// Returns the bytes that a token's signature covers: the id and the name of its user. The name is
+/// included because another user can get the same id after `kvd recover`.
+fn signed(access: &Access, user: UserId) -> Option<Vec<u8>> {
+    let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
+    Some(encode_head(&(user, name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::tests::access_with_user;
+
+    #[test]
+    fn a_token_is_valid_until_its_user_is_removed() {
+        let (access, ann) = access_with_user("ann");
+        let Secret(token) = token(&access, ann).unwrap();
+        assert_eq!(user_of(&access, &token), Some(ann));
+        assert_eq!(user_of(&access_with_user("bob").0, &token), None, "the token of another cluster");
+        assert_eq!(user_of(&access, &token.replacen(&format!("{:x}", ann.0), "ffffffffffffffff", 1)), None);
+        for wrong in ["", ".", "1.", &token[1..], &token[..token.len() - 2], "1.é"] {
+            assert_eq!(user_of(&access, wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Reads the file of a backup.
+
+use std::fmt;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::BackupError;
+use crate::store::backup::{self, ReadError};
+use crate::store::{SNAPSHOT_FORMAT, Store};
+
+/// A complete backup that was read into memory.
+#[derive(Debug)]
+pub struct Backup {
+    path: PathBuf,
+    pub(super) store: Store,
+}
+
+impl Backup {
+    /// Reads a backup, and verifies all of it. Needs as much memory as a node that holds the same state.
+    ///
+    /// # Errors
+    /// [`BackupError`]: the file is not a backup, or it is damaged.
+    pub fn read(path: &Path) -> Result<Self, BackupError> {
+        let failed = |source| BackupError::Read { path: path.to_owned(), source };
+        let file = File::open(path).map_err(failed)?;
+        let metadata = file.metadata().map_err(failed)?;
+        if !metadata.is_file() {
+            return Err(failed(io::Error::other("not a regular file; save the backup to a file first")));
+        }
+        let found = metadata.len();
+        let store = backup::read(file, found).map_err(|error| match error {
+            ReadError::Io(source) => failed(source),
+            ReadError::Length => BackupError::Length { path: path.to_owned(), found },
+            ReadError::Damaged(reason) => BackupError::Damaged { path: path.to_owned(), reason },
+            ReadError::Newer(format) => BackupError::Newer {
+                path: path.to_owned(),
+                found: format.into(),
+                newest: SNAPSHOT_FORMAT.into(),
+            },
+        })?;
+        Ok(Self { path: path.to_owned(), store })
+    }
+
+    /// The file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The saved state.
+    #[must_use]
+    pub const fn store(&self) -> &Store {
+        &self.store
+    }
+}
+
+impl fmt::Display for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let stats = self.store.stats();
+        writeln!(f, "{}: the backup is intact\n", self.path.display())?;
+        writeln!(f, "  keys       {}", stats.keys)?;
+        writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
+        writeln!(f, "  revisions  {} to {}", stats.oldest_revision, stats.revision)?;
+        writeln!(f, "  leases     {}", stats.leases)?;
+        write!(f, "  sessions   {}", stats.sessions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use raft_core::state_machine::StateMachine;
+    use sha2::{Digest, Sha256};
+
+    use super::*;
+    use crate::store::backup::{Contents, HASH_BYTES, write};
+
+    fn saved() -> Vec<u8> {
+        let contents = Contents::of(Store::new().freeze()).unwrap();
+        let mut bytes = Vec::new();
+        write(&contents, &mut bytes).unwrap();
+        assert_eq!(bytes.len() as u64, contents.length());
+        bytes
+    }
+
+    fn read(bytes: &[u8]) -> Result<Backup, BackupError> {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("backup");
+        fs::write(&path, bytes).unwrap();
+        Backup::read(&path)
+    }
+
+    #[test]
+    fn a_backup_contains_the_state() {
+        assert_eq!(read(&saved()).unwrap().store().checkpoint(), Store::new().checkpoint());
+    }
+
+    #[test]
+    fn a_backup_of_a_newer_program_is_not_called_damaged() {
+        let mut bytes = saved();
+        bytes.truncate(bytes.len() - HASH_BYTES as usize);
+        assert_eq!(bytes[1], 1);
+        bytes[1] = 9;
+        bytes.extend(Sha256::digest(&bytes));
+        let error = read(&bytes).unwrap_err();
+        assert!(matches!(error, BackupError::Newer { found: 9, .. }), "{error}");
+        assert!(error.to_string().ends_with("upgrade this program"), "{error}");
+    }
+
+    #[test]
+    fn each_changed_byte_is_detected() {
+        let bytes = saved();
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert!(matches!(read(&changed), Err(BackupError::Damaged { .. })), "byte {at}");
+        }
+        let cut = &bytes[..bytes.len() - 1];
+        assert!(matches!(read(cut), Err(BackupError::Length { found, .. }) if found == cut.len() as u64));
+        assert!(matches!(read(&bytes[512..]), Err(BackupError::Damaged { .. })));
+    }
+}
