@@ -52,6 +52,7 @@ pub(crate) mod expect;
 mod fields;
 mod key_value;
 mod outcome;
+mod properties;
 mod query;
 pub(crate) mod records;
 mod results;
@@ -77,6 +78,8 @@ pub use transaction::{Comparison, Delete, Operation, Put, Relation, Target, Tran
 
 #[doc(hidden)]
 pub use expect::Expect;
+#[doc(hidden)]
+pub use properties::Properties;
 
 #[doc(hidden)]
 #[deprecated(note = "`Client::delete_range` has no such limit")]

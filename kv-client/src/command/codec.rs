@@ -203,14 +203,6 @@ impl<'a> Command<'a> {
         Ok(command)
     }
 
-    /// The lowest cluster version (the format version that all members support) that allows this command. In
-    /// a cluster with a lower version, the server refuses the command. Each new kind of command or operation
-    /// needs a new cluster version.
-    #[must_use]
-    pub const fn needed_version(&self) -> u32 {
-        1
-    }
-
     /// Whether applying an encoded command may be slow, because it visits many keys or copies values. The
     /// method checks only the first bytes, so the result is also true for some fast commands.
     #[must_use]
@@ -221,30 +213,6 @@ impl<'a> Command<'a> {
             [_, OPERATION | TRANSACTION | REVOKE_LEASE | EXPIRE_LEASES, ..] => true,
             _ => false,
         }
-    }
-
-    /// Whether the command can make the store larger. If disks are full, the cluster refuses
-    /// commands that can make the store larger, and applies all other commands.
-    #[must_use]
-    pub fn needs_room(&self) -> bool {
-        let grows = |operation: &Operation<'_>| {
-            matches!(operation, Operation::Put(_) | Operation::Append { .. } | Operation::Increment { .. })
-        };
-        match self {
-            Self::Transaction(transaction) => transaction.any(grows),
-            Self::GrantLease { .. } => true,
-            _ => false,
-        }
-    }
-
-    /// Whether the command copies an existing value. Such a command can add many more bytes to the
-    /// store than its own length.
-    #[must_use]
-    pub fn copies_values(&self) -> bool {
-        let copies = |operation: &Operation<'_>| {
-            matches!(operation, Operation::Put(Put { value: None, .. }) | Operation::Append { .. })
-        };
-        matches!(self, Self::Transaction(transaction) if transaction.any(copies))
     }
 
     fn check_limits(&self) -> Result<(), CommandError> {
@@ -303,19 +271,13 @@ impl<'a> Transaction<'a> {
             }
         }
         for operation in self.then.iter().chain(&self.or_else) {
-            match operation {
-                Operation::Put(Put { key, value, .. }) => {
-                    check_key(key)?;
-                    check_value(Field::Value, value.unwrap_or_default())?;
-                }
-                Operation::Append { key, value } => {
-                    check_key(key)?;
-                    check_value(Field::Value, value)?;
-                }
-                Operation::Increment { key, .. } => check_key(key)?,
-                Operation::Delete(delete) => check_keys(&delete.keys)?,
-                Operation::Read(query) => query.check()?,
-                Operation::Transaction(nested) => nested.check_limits(count, depth + 1)?,
+            if let Operation::Transaction(nested) = operation {
+                nested.check_limits(count, depth + 1)?;
+            } else if let Operation::Read(query) = operation {
+                query.check()?;
+            } else if let Some(write) = operation.properties() {
+                check_keys(&write.keys)?;
+                check_value(Field::Value, write.value)?;
             }
         }
         Ok(())

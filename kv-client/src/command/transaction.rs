@@ -154,12 +154,6 @@ impl<'a> Transaction<'a> {
         if succeeded { &self.then } else { &self.or_else }
     }
 
-    /// Whether no operation can change the store. A read-only transaction needs no log entry.
-    #[must_use]
-    pub fn is_read_only(&self) -> bool {
-        !self.any(|operation| !matches!(operation, Operation::Read(_)))
-    }
-
     /// Returns the ranges that the transaction and its nested transactions may delete, compare or
     /// read.
     pub fn ranges(&self) -> Vec<KeyRange<'_>> {
@@ -183,14 +177,6 @@ impl<'a> Transaction<'a> {
             }
         }
         ranges
-    }
-
-    /// Whether `wanted` is true for an operation of the transaction or of a nested one.
-    pub(super) fn any(&self, wanted: fn(&Operation<'_>) -> bool) -> bool {
-        self.then.iter().chain(&self.or_else).any(|operation| match operation {
-            Operation::Transaction(nested) => nested.any(wanted),
-            other => wanted(other),
-        })
     }
 
     /// Checks that neither `then` nor `or_else` changes a key twice, as the invariant on `Transaction`

@@ -9,8 +9,8 @@ use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use kv_client::command::{
-    AccessChange, AccessError, AccessList, Command, Delete, KeyRange, Keys, Operation, PasswordHash,
-    Permission, Put, Query, ROOT, Transaction, UserId,
+    AccessChange, AccessError, AccessList, Command, KeyRange, Keys, Operation, PasswordHash, Permission,
+    Query, ROOT, Transaction, UserId,
 };
 use kv_client::protocol::WatchQuery;
 use serde::{Deserialize, Serialize};
@@ -294,19 +294,15 @@ impl Rights<'_> {
         lease: &dyn Fn(u64) -> Result<(), AccessError>,
     ) -> Result<(), AccessError> {
         transaction.compare.iter().try_for_each(|comparison| self.read(comparison.keys))?;
-        transaction.then.iter().chain(&transaction.or_else).try_for_each(|operation| match operation {
-            Operation::Put(Put { key, previous, lease: id, .. }) => {
-                // Without this check, a user could attach a key to another user's lease. If the lease's owner
-                // may not write that key, the owner could no longer renew or revoke the lease.
-                id.map_or(Ok(()), lease)?;
-                self.write(Keys::One(key), *previous)
+        transaction.then.iter().chain(&transaction.or_else).try_for_each(|operation| {
+            if let Operation::Transaction(nested) = operation {
+                return self.transaction(nested, lease);
             }
-            Operation::Delete(Delete { keys, previous }) => self.write(*keys, *previous),
-            Operation::Append { key, .. } => self.write(Keys::One(key), false),
-            // The user also needs the permission to read, because the result contains the value.
-            Operation::Increment { key, .. } => self.write(Keys::One(key), true),
-            Operation::Read(query) => self.query(query),
-            Operation::Transaction(nested) => self.transaction(nested, lease),
+            let used = operation.properties().expect("only a transaction has no properties");
+            // Without this check, a user could attach a key to another user's lease. If the lease's owner
+            // may not write that key, the owner could no longer renew or revoke the lease.
+            used.lease.map_or(Ok(()), lease)?;
+            if used.writes { self.write(used.keys, used.returns_values) } else { self.read(used.keys) }
         })
     }
 
@@ -438,7 +434,7 @@ impl SharedAccess {
 mod tests {
     use std::cell::Cell;
 
-    use kv_client::command::{Comparison, Target};
+    use kv_client::command::{Comparison, Put, Target};
 
     use super::*;
 

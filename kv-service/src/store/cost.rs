@@ -4,7 +4,7 @@
 //! estimate itself is fast, because it stops when it has reached [`LONG_COST`].
 
 use kv_client::command::{
-    Command, Delete, KeyRange, Keys as Selection, Operation, Put, Query, SortBy, Target, Transaction,
+    Command, KeyRange, Keys as Selection, Operation, Properties, Query, SortBy, Target, Transaction,
 };
 use raft_core::state_machine::LONG_COST;
 
@@ -44,16 +44,6 @@ impl Estimate<'_> {
         }
         for operation in transaction.then.iter().chain(&transaction.or_else) {
             match operation {
-                Operation::Put(Put { key, value, lease, previous }) => {
-                    self.keys(Selection::One(key), (*previous || value.is_none()).then_some(0));
-                    // With access control, the store checks the user's permission for all keys of the lease.
-                    if let Some(lease) = lease.filter(|_| self.state.access.is_enabled()) {
-                        self.lease(lease);
-                    }
-                }
-                Operation::Delete(Delete { keys, previous }) => self.keys(*keys, previous.then_some(0)),
-                Operation::Append { key, .. } => self.keys(Selection::One(key), Some(0)),
-                Operation::Increment { key, .. } => self.keys(Selection::One(key), None),
                 Operation::Read(Query::Get { key, revision }) => {
                     self.keys(Selection::One(key), Some(*revision))
                 }
@@ -63,7 +53,16 @@ impl Estimate<'_> {
                     self.keys(Selection::Range(range), reads_values.then_some(query.revision));
                 }
                 Operation::Transaction(nested) => self.transaction(nested),
+                write => self.write(write.properties().expect("only a transaction has no properties")),
             }
+        }
+    }
+
+    fn write(&mut self, write: Properties<'_>) {
+        self.keys(write.keys, (write.returns_values || write.copies_value).then_some(0));
+        // With access control, the store checks the user's permission for all keys of the lease.
+        if let Some(lease) = write.lease.filter(|_| self.state.access.is_enabled()) {
+            self.lease(lease);
         }
     }
 

@@ -155,12 +155,8 @@ fn failure(keys: &Keys, operation: &Operation<'_>) -> Option<Outcome> {
 
 /// Returns the length of the existing value that an operation copies, in bytes.
 fn copied_by(keys: &Keys, operation: &Operation<'_>) -> u64 {
-    match operation {
-        Operation::Put(Put { key, value: None, .. }) | Operation::Append { key, .. } => {
-            keys.get(key).map_or(0, |old| old.value().len() as u64)
-        }
-        _ => 0,
-    }
+    let copying = operation.properties().filter(|properties| properties.copies_value);
+    copying.map_or(0, |copying| keys.select(&copying.keys).map(|old| old.value().len() as u64).sum())
 }
 
 /// Adds the length of the existing value that an operation copies to `copied`. Returns an error if

@@ -215,11 +215,8 @@ impl Api {
 
 /// Whether the transaction reads a range that the store could divide into pages.
 fn has_long_range(transaction: &Transaction<'_>) -> bool {
-    transaction.then.iter().chain(&transaction.or_else).any(|operation| match operation {
-        Operation::Read(Query::Range(range)) => range.limit != 1,
-        Operation::Transaction(nested) => has_long_range(nested),
-        _ => false,
-    })
+    transaction
+        .any(&|operation| matches!(operation, Operation::Read(Query::Range(range)) if range.limit != 1))
 }
 
 /// The error for a transaction whose results are too long for one answer.

@@ -8,6 +8,7 @@ use kv_client::command::{
 use kv_client::layout::Reader;
 use kv_client::model::{self, Model};
 use proptest::prelude::*;
+use proptest::strategy::ValueTree;
 use proptest::test_runner::TestCaseError;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
@@ -100,6 +101,25 @@ fn operation() -> impl Strategy<Value = Operation<'static>> {
         3 => (key(), any::<i64>()).prop_map(|(key, delta)| Operation::Increment { key, delta }),
         3 => query().prop_map(Operation::Read),
     ]
+}
+
+#[test]
+fn the_generator_creates_each_kind_of_operation() {
+    let (mut runner, mut missing) = (proptest::test_runner::TestRunner::deterministic(), [true; 6]);
+    for _ in 0..200 {
+        for operation in transaction().new_tree(&mut runner).unwrap().current().then {
+            // A new operation needs an arm here, and then a case in `operation`.
+            missing[match operation {
+                Operation::Put(_) => 0,
+                Operation::Delete(_) => 1,
+                Operation::Append { .. } => 2,
+                Operation::Increment { .. } => 3,
+                Operation::Read(_) => 4,
+                Operation::Transaction(_) => 5,
+            }] = false;
+        }
+    }
+    assert!(!missing.contains(&true), "{missing:?}");
 }
 
 fn transaction() -> impl Strategy<Value = Transaction<'static>> {

@@ -1,0 +1,186 @@
+//! Describes each operation once, for all rules that do not run it: limits, permissions, the quota and costs.
+
+use super::{Command, Delete, KeyRange, Keys, Operation, Put, Query, Transaction};
+
+/// What an operation does to its keys.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Properties<'a> {
+    /// The keys that the operation uses.
+    pub keys: Keys<'a>,
+    /// Whether the operation can change its keys.
+    pub writes: bool,
+    /// Whether the operation creates its key, and so can make the store larger.
+    pub grows: bool,
+    /// Whether the result tells the client about existing values.
+    pub returns_values: bool,
+    /// Whether the new value contains the existing one.
+    pub copies_value: bool,
+    /// The bytes of a value that the operation contains.
+    pub value: &'a [u8],
+    /// The lease to which the operation attaches its key, with 0 for no lease. `None` if the lease stays.
+    pub lease: Option<u64>,
+    /// The lowest cluster version that allows the operation.
+    pub version: u32,
+}
+
+impl Operation<'_> {
+    /// Returns `None` for a nested transaction, whose operations have their own properties.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn properties(&self) -> Option<Properties<'_>> {
+        // The match has no wildcard and no default values, so the compiler asks each question about a new operation.
+        Some(match self {
+            Self::Put(Put { key, value, lease, previous }) => Properties {
+                keys: Keys::One(key),
+                writes: true,
+                grows: true,
+                returns_values: *previous,
+                copies_value: value.is_none(),
+                value: if let Some(value) = value { value } else { &[] },
+                lease: *lease,
+                version: 1,
+            },
+            Self::Delete(Delete { keys, previous }) => Properties {
+                keys: *keys,
+                writes: true,
+                grows: false,
+                returns_values: *previous,
+                copies_value: false,
+                value: &[],
+                lease: None,
+                version: 1,
+            },
+            Self::Append { key, value } => Properties {
+                keys: Keys::One(key),
+                writes: true,
+                grows: true,
+                returns_values: false,
+                copies_value: true,
+                value,
+                lease: None,
+                version: 1,
+            },
+            Self::Increment { key, .. } => Properties {
+                keys: Keys::One(key),
+                writes: true,
+                grows: true,
+                returns_values: true,
+                copies_value: false,
+                value: &[],
+                lease: None,
+                version: 1,
+            },
+            Self::Read(query) => Properties {
+                keys: keys_of(query),
+                writes: false,
+                grows: false,
+                returns_values: true,
+                copies_value: false,
+                value: &[],
+                lease: None,
+                version: 1,
+            },
+            Self::Transaction(_) => return None,
+        })
+    }
+}
+
+const fn keys_of(query: &Query) -> Keys<'_> {
+    match query {
+        Query::Get { key, .. } => Keys::One(key.as_slice()),
+        Query::Range(range) => {
+            Keys::Range(KeyRange { start: range.start.as_slice(), end: range.end.as_slice() })
+        }
+    }
+}
+
+impl<'a> Transaction<'a> {
+    /// Whether `wanted` is true for an operation of the transaction or of a nested one.
+    #[doc(hidden)]
+    pub fn any(&self, wanted: &impl Fn(&Operation<'_>) -> bool) -> bool {
+        self.then.iter().chain(&self.or_else).any(|operation| match operation {
+            Operation::Transaction(nested) => nested.any(wanted),
+            other => wanted(other),
+        })
+    }
+
+    /// Whether an operation has a property.
+    fn has(&self, property: impl Fn(Properties<'_>) -> bool) -> bool {
+        self.any(&|operation| operation.properties().is_some_and(&property))
+    }
+
+    /// Whether no operation can change the store. A read-only transaction needs no log entry.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        !self.has(|operation| operation.writes)
+    }
+
+    const fn needed_version(&self) -> u32 {
+        version_of(self.then.as_slice(), version_of(self.or_else.as_slice(), 1))
+    }
+}
+
+/// Returns the highest of `version` and the versions that the operations need. A `const fn` has no iterators.
+const fn version_of(mut operations: &[Operation<'_>], mut version: u32) -> u32 {
+    while let [operation, rest @ ..] = operations {
+        let needed = match operation {
+            Operation::Transaction(nested) => nested.needed_version(),
+            other => other.properties().expect("only a transaction has no properties").version,
+        };
+        if needed > version {
+            version = needed;
+        }
+        operations = rest;
+    }
+    version
+}
+
+impl<'a> Command<'a> {
+    /// Whether the command can make the store larger. If disks are full, the cluster refuses
+    /// commands that can make the store larger, and applies all other commands.
+    #[must_use]
+    pub fn needs_room(&self) -> bool {
+        match self {
+            Self::Transaction(transaction) => transaction.has(|operation| operation.grows),
+            Self::GrantLease { .. } => true,
+            Self::Compact { .. }
+            | Self::OpenSession
+            | Self::CloseSession { .. }
+            | Self::RevokeLease { .. }
+            | Self::ExpireLeases { .. }
+            | Self::SetDeadlines { .. }
+            | Self::EndSessions { .. }
+            | Self::ChangeAccess { .. }
+            | Self::SkipRevisions { .. } => false,
+        }
+    }
+
+    /// Whether the command copies an existing value. Such a command can add many more bytes to the
+    /// store than its own length.
+    #[must_use]
+    pub fn copies_values(&self) -> bool {
+        matches!(self, Self::Transaction(transaction) if transaction.has(|operation| operation.copies_value))
+    }
+
+    /// The lowest cluster version (the format version that all members support) that allows this command. In
+    /// a cluster with a lower version, the server refuses the command. Each new kind of command or operation
+    /// needs a new cluster version.
+    #[must_use]
+    pub const fn needed_version(&self) -> u32 {
+        match self {
+            Self::Transaction(transaction) => transaction.needed_version(),
+            Self::Compact { .. }
+            | Self::OpenSession
+            | Self::CloseSession { .. }
+            | Self::GrantLease { .. }
+            | Self::RevokeLease { .. }
+            | Self::ExpireLeases { .. }
+            | Self::SetDeadlines { .. }
+            | Self::EndSessions { .. }
+            | Self::ChangeAccess { .. }
+            | Self::SkipRevisions { .. } => 1,
+        }
+    }
+}
