@@ -15,9 +15,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::runtime::Handle;
 
 use crate::clients::Shared;
+use crate::nodes::{NODES, name};
 use crate::sandbox;
 
-pub(crate) const NODES: usize = 5;
 /// The initial members are the nodes 0 to 2. All other nodes are spare nodes, which the test can add to the
 /// cluster later.
 const FIRST_MEMBERS: usize = 3;
@@ -320,11 +320,6 @@ impl Cluster {
         }
         Ok(())
     }
-}
-
-/// Returns the name of a node. The nodes have the positions 0 to 4 and the names `n1` to `n5`.
-pub(crate) fn name(node: usize) -> String {
-    format!("n{}", node + 1)
 }
 
 /// Returns the folder with `kvd` and `kvctl`. Cargo builds this program in a subfolder of that

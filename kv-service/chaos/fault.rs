@@ -6,15 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Result, ensure};
 
-use crate::nemesis::{Nemesis, Target};
-
-#[derive(Debug)]
-pub(crate) struct Fault {
-    pub(crate) name: &'static str,
-    help: &'static str,
-    /// The function that starts the fault and ends it.
-    pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
-}
+use crate::nemesis::{Fault, Nemesis, Target};
 
 /// A group of faults that are injected with the same external programs.
 struct Group {

@@ -11,6 +11,7 @@ mod fault;
 mod history;
 mod judge;
 mod nemesis;
+mod nodes;
 mod record;
 mod report;
 mod sandbox;
@@ -27,11 +28,11 @@ use raft_core::rng::Rng;
 use tokio::runtime::Runtime;
 
 use clients::Clients;
-use cluster::{Cluster, NODES, name};
-use fault::Fault;
+use cluster::Cluster;
 use history::Historian;
 use judge::GrpcCounts;
-use nemesis::Nemesis;
+use nemesis::{Fault, Nemesis};
+use nodes::{NODES, name};
 use report::Report;
 
 /// Runs a cluster of real processes under faults, while clients read, write, watch, renew leases

@@ -14,8 +14,8 @@ use anyhow::Result;
 use raft_core::rng::Rng;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, name};
-use crate::fault::Fault;
+use crate::cluster::Cluster;
+use crate::nodes::name;
 
 /// The time limit for [`WRITES`] successful writes after the end of a fault.
 const SERVE_LIMIT: Duration = Duration::from_secs(10);
@@ -23,6 +23,15 @@ const SERVE_LIMIT: Duration = Duration::from_secs(10);
 const GIVE_UP: Duration = Duration::from_secs(60);
 /// The number of successful writes after which the cluster counts as available again.
 const WRITES: u64 = 20;
+
+/// A kind of fault. The module `fault` lists them.
+#[derive(Debug)]
+pub(crate) struct Fault {
+    pub(crate) name: &'static str,
+    pub(crate) help: &'static str,
+    /// The function that starts the fault and ends it.
+    pub(crate) inject: fn(&mut Nemesis) -> Result<()>,
+}
 
 /// A fault that was injected, with its start and its end.
 pub(crate) struct Injected {

@@ -13,7 +13,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::cluster::NODES;
+use crate::nodes::NODES;
 
 /// The first three bytes of all IP addresses. Node 1 has the address 10.77.0.1.
 pub(crate) const NETWORK: &str = "10.77.0";

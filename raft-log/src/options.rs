@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::page::{PAGE, page_multiple};
-use crate::tail::least_capacity;
+use crate::segment::least_capacity;
 
 const IDLE_MARK: Duration = Duration::from_millis(20);
 

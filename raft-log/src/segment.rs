@@ -42,6 +42,16 @@ const EIO: i32 = 5;
 /// Offset of the first batch.
 pub(crate) const FIRST_BATCH: u64 = PAGE as u64;
 
+/// Number of pages at the end of a segment that are reserved for four empty batches: a *mark*, which records
+/// earlier batches as durable, a reset, its mark, and the *seal*, which closes the segment. So the log can open,
+/// close, and reset itself once, even if the segment and the disk are full.
+pub(crate) const RESERVED_PAGES: u64 = 4;
+
+/// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.
+pub(crate) const fn least_capacity(batch_bytes: u64) -> u64 {
+    FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64
+}
+
 /// The fields of a segment's first page.
 #[derive(Clone, Copy)]
 pub(crate) struct Header {

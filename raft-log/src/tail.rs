@@ -24,18 +24,8 @@ use crate::error::IoFailure;
 use crate::index::{Change, Position};
 use crate::options::LogOptions;
 use crate::page::PAGE;
-use crate::segment::{FIRST_BATCH, Segment};
+use crate::segment::{FIRST_BATCH, RESERVED_PAGES, Segment, least_capacity};
 use crate::stats::LogStats;
-
-/// Number of pages at the end of a segment that are reserved for four empty batches: a *mark*, which records
-/// earlier batches as durable, a reset, its mark, and the *seal*, which closes the segment. So the log can open,
-/// close, and reset itself once, even if the segment and the disk are full.
-const RESERVED_PAGES: u64 = 4;
-
-/// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.
-pub(crate) const fn least_capacity(batch_bytes: u64) -> u64 {
-    FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64
-}
 
 /// The log warns about a sync that takes at least this long.
 const LONG_SYNC: Duration = Duration::from_millis(500);

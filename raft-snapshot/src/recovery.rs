@@ -28,6 +28,36 @@ use crate::store::SnapshotFiles;
 const ADVICE: &str = "an older snapshot and the log, or another node, can replace a damaged snapshot. \
     Never replace the whole folder by an older copy, which lacks votes and acknowledged entries";
 
+impl<F: Fs> SnapshotFiles<F> {
+    /// Opens the snapshots in `dir`. Creates the folder if it does not exist. The parent of `dir` should
+    /// already be synced to disk. The store reports the result of each job to `events`.
+    ///
+    /// Opening reads and verifies the whole newest snapshot. If this snapshot is damaged, the store renames
+    /// it, lists it in the [`OpenReport`], and uses the next older one. If you also open a log, call
+    /// [`look`](Self::look) instead, so that nothing changes if the log cannot be opened.
+    ///
+    /// # Errors
+    /// See [`OpenError`]. On an error, all snapshots are unchanged.
+    pub fn open(
+        dir: &Path,
+        fs: F,
+        options: Options,
+        events: Sink<SnapshotEvent>,
+    ) -> Result<(Self, OpenReport), OpenError> {
+        Ok(Self::look(dir, fs, options)?.repair(events))
+    }
+
+    /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This function
+    /// creates only the folder and its lock file. Call [`Findings::repair`] after you have opened your other
+    /// storage, such as the log.
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub fn look(dir: &Path, fs: F, options: Options) -> Result<Findings<F>, OpenError> {
+        Findings::of(dir, fs, options)
+    }
+}
+
 /// What the store found and cleaned up when it was opened.
 #[derive(Debug, Default)]
 pub struct OpenReport {

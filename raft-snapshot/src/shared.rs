@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use raft_core::fs::{File, Fs};
-use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, SnapshotOffer};
+use raft_core::snapshot::{ChunkSource, SnapshotInfo, SnapshotMeta};
 use raft_core::types::EntryId;
 
 use crate::error::{Closing, FsError};
@@ -18,7 +18,6 @@ use crate::name::Name;
 use crate::options::Options;
 use crate::reader::BodyReader;
 use crate::scan::Verified;
-use crate::sink::FileSink;
 use crate::source::Sources;
 
 /// While the store verifies a new file, it drops the file from the page cache each time it has read this many
@@ -132,10 +131,9 @@ impl<F: Fs> Shared<F> {
         Some((meta, Box::new(BodyReader::new(path, snapshot, self.options.state_version))))
     }
 
-    /// Implements [`SnapshotStore::sink`](raft_core::storage::SnapshotStore::sink).
-    pub(crate) fn sink(self: &Arc<Self>, offer: &SnapshotOffer) -> Box<dyn ChunkSink> {
-        let ticket = self.sinks.fetch_add(1, Ordering::Relaxed) + 1;
-        Box::new(FileSink::new(Arc::clone(self), offer.info.clone(), ticket))
+    /// Returns the ticket of a new sink, which is higher than that of all earlier sinks.
+    pub(crate) fn next_ticket(&self) -> u64 {
+        self.sinks.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     fn path_of(&self, snapshot: &Verified<F::File>) -> PathBuf {

@@ -57,7 +57,8 @@ enum Stage<F> {
 }
 
 impl<F: Fs> FileSink<F> {
-    pub(crate) fn new(shared: Arc<Shared<F>>, info: SnapshotInfo, ticket: u64) -> Self {
+    pub(crate) fn new(shared: Arc<Shared<F>>, info: SnapshotInfo) -> Self {
+        let ticket = shared.next_ticket();
         Self { shared, info, ticket: Arc::new(ticket), stage: Stage::Offered }
     }
 

@@ -4,7 +4,6 @@
 
 use std::collections::VecDeque;
 use std::io::Read;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -13,12 +12,12 @@ use raft_core::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotMeta, Sn
 use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 use raft_core::types::EntryId;
 
-use crate::error::{JobError, OpenError};
+use crate::error::JobError;
 use crate::folder::Folder;
 use crate::options::Options;
-use crate::recovery::{Findings, OpenReport};
 use crate::scan::Verified;
 use crate::shared::Shared;
+use crate::sink::FileSink;
 use crate::worker::{Job, Worker};
 
 /// The maximum number of waiting jobs. Further jobs fail at once. The limit exists because a waiting job can
@@ -33,34 +32,6 @@ pub struct SnapshotFiles<F: Fs> {
 }
 
 impl<F: Fs> SnapshotFiles<F> {
-    /// Opens the snapshots in `dir`. Creates the folder if it does not exist. The parent of `dir` should
-    /// already be synced to disk. The store reports the result of each job to `events`.
-    ///
-    /// Opening reads and verifies the whole newest snapshot. If this snapshot is damaged, the store renames
-    /// it, lists it in the [`OpenReport`], and uses the next older one. If you also open a log, call
-    /// [`look`](Self::look) instead, so that nothing changes if the log cannot be opened.
-    ///
-    /// # Errors
-    /// See [`OpenError`]. On an error, all snapshots are unchanged.
-    pub fn open(
-        dir: &Path,
-        fs: F,
-        options: Options,
-        events: Sink<SnapshotEvent>,
-    ) -> Result<(Self, OpenReport), OpenError> {
-        Ok(Self::look(dir, fs, options)?.repair(events))
-    }
-
-    /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This function
-    /// creates only the folder and its lock file. Call [`Findings::repair`] after you have opened your other
-    /// storage, such as the log.
-    ///
-    /// # Errors
-    /// See [`OpenError`].
-    pub fn look(dir: &Path, fs: F, options: Options) -> Result<Findings<F>, OpenError> {
-        Findings::of(dir, fs, options)
-    }
-
     pub(crate) fn new(
         folder: Folder<F>,
         options: Options,
@@ -110,7 +81,7 @@ impl<F: Fs> SnapshotStore for SnapshotFiles<F> {
     }
 
     fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink> {
-        self.shared.sink(offer)
+        Box::new(FileSink::new(Arc::clone(&self.shared), offer.info.clone()))
     }
 
     fn publish(&mut self, info: SnapshotInfo) {

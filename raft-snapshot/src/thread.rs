@@ -12,6 +12,7 @@ use raft_core::storage::{Sink, SnapshotEvent, SnapshotStore, StoreError};
 
 use crate::error::JobError;
 use crate::shared::Shared;
+use crate::sink::FileSink;
 use crate::store::{MAX_WAITING, SnapshotFiles, busy};
 use crate::worker::Job;
 
@@ -89,7 +90,7 @@ impl<F: Fs> SnapshotStore for SnapshotThread<F> {
     }
 
     fn sink(&mut self, offer: &SnapshotOffer) -> Box<dyn ChunkSink> {
-        self.shared.sink(offer)
+        Box::new(FileSink::new(Arc::clone(&self.shared), offer.info.clone()))
     }
 
     fn publish(&mut self, info: SnapshotInfo) {

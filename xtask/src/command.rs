@@ -6,27 +6,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 
-use crate::workspace;
-
-/// Creates a cargo command in the workspace root. Removes the environment variables set by the `cargo run`
-/// that started xtask. Otherwise cargo would rerun the build scripts that read these variables.
-pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command {
-    let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
-            command.env_remove(&name);
-        }
-    }
-    if let Some(target) = std::env::var_os("CARGO_TARGET_DIR")
-        && let Ok(target) = std::path::absolute(target)
-    {
-        command.env("CARGO_TARGET_DIR", target);
-    }
-    command.current_dir(workspace::root()).args(arguments);
-    command
-}
+use crate::workspace::{self, cargo};
 
 /// Prints a command as it would be typed in a shell.
 pub(crate) fn echo(command: &Command) {

@@ -2,16 +2,35 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
-
-use crate::command;
 
 /// The folder of the root manifest.
 pub(crate) fn root() -> &'static Path {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().expect("xtask lies in the workspace root")
+}
+
+/// Creates a cargo command in the workspace root. Removes the environment variables set by the `cargo run`
+/// that started xtask. Otherwise cargo would rerun the build scripts that read these variables.
+pub(crate) fn cargo<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Command {
+    let program = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
+    let mut command = Command::new(program);
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    if let Some(target) = std::env::var_os("CARGO_TARGET_DIR")
+        && let Ok(target) = std::path::absolute(target)
+    {
+        command.env("CARGO_TARGET_DIR", target);
+    }
+    command.current_dir(root()).args(arguments);
+    command
 }
 
 /// The output of `cargo metadata --no-deps`.
@@ -75,7 +94,7 @@ impl Dependency {
 /// # Errors
 /// Cargo cannot be started, or rejects a manifest.
 pub(crate) fn metadata(root: &Path) -> Result<Metadata> {
-    let mut command = command::cargo(["metadata", "--no-deps", "--format-version=1", "--offline"]);
+    let mut command = cargo(["metadata", "--no-deps", "--format-version=1", "--offline"]);
     command.arg("--manifest-path").arg(root.join("Cargo.toml"));
     let output = command.output().context("cannot start cargo")?;
     if !output.status.success() {

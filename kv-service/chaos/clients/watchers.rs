@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::{PATIENCE, Shared, compacted};
-use crate::cluster::NODES;
+use crate::nodes::NODES;
 use crate::record::{Protocol, Received, Watched};
 
 /// The prefix that each watcher watches, indexed by the node to which the watcher connects first.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kv_client::{Change, Update};
 
-use crate::cluster::name;
+use crate::nodes::name;
 use crate::record::{Changes, Received, Record, Watched, describe};
 
 pub(super) fn judge(record: &Record) -> Vec<String> {

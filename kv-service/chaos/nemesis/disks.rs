@@ -11,7 +11,8 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Nemesis, Target};
-use crate::cluster::{Cluster, name};
+use crate::cluster::Cluster;
+use crate::nodes::name;
 use crate::sandbox;
 
 /// The time limit for a restarted node to receive the committed entries that it lacks. After this

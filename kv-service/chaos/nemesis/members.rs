@@ -7,7 +7,7 @@ use anyhow::Result;
 use rustix::process::Signal;
 
 use super::{Nemesis, Target};
-use crate::cluster::{NODES, name};
+use crate::nodes::{NODES, name};
 
 /// The maximum number of attempts for a command. The cluster refuses some changes until the effects
 /// of a fault have ended.

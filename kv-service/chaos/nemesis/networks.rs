@@ -3,7 +3,8 @@
 use anyhow::Result;
 
 use super::{Nemesis, Target};
-use crate::cluster::{Cluster, NODES, name};
+use crate::cluster::Cluster;
+use crate::nodes::{NODES, name};
 use crate::sandbox::{self, CLIENTS, NETWORK};
 
 impl Nemesis {

@@ -24,7 +24,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let built = workspace::metadata(workspace::root())?.target_directory.join("debug/examples/chaos");
         return command::status(Command::new(built).args(&args.arguments));
     }
-    let mut build = command::cargo(["build", "--release", "-p", "kv-service", "--bin", "kvd"]);
+    let mut build = workspace::cargo(["build", "--release", "-p", "kv-service", "--bin", "kvd"]);
     build.args(["-p", "kv-client", "--bin", "kvctl", "--features", "kv-client/cli"]);
     command::run(&mut build)?;
     command::run_example(&["-p", "kv-service"], "chaos", &args.arguments)

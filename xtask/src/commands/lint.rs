@@ -9,9 +9,9 @@ use crate::command;
 use crate::workspace::{self, Package};
 
 pub(crate) fn run() -> Result<ExitCode> {
-    command::run(&mut command::cargo(["fmt", "--all", "--check"]))?;
+    command::run(&mut workspace::cargo(["fmt", "--all", "--check"]))?;
     let clippy = ["clippy", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"];
-    command::run(&mut command::cargo(clippy))?;
+    command::run(&mut workspace::cargo(clippy))?;
     for package in workspace::metadata(workspace::root())?.packages {
         check_features(&package)?;
     }
@@ -19,7 +19,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     if api::run(&api::Args::default())? != ExitCode::SUCCESS {
         return Ok(ExitCode::FAILURE);
     }
-    let mut doc = command::cargo(["doc", "--workspace", "--no-deps", "--all-features"]);
+    let mut doc = workspace::cargo(["doc", "--workspace", "--no-deps", "--all-features"]);
     command::run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
     tidy::run(&tidy::Args::default())
 }
@@ -31,9 +31,9 @@ fn check_features(package: &Package) -> Result<()> {
         return Ok(());
     }
     let check = ["check", "-p", &package.name, "--no-default-features"];
-    command::run(&mut command::cargo(check))?;
+    command::run(&mut workspace::cargo(check))?;
     for feature in package.features.keys().filter(|feature| *feature != "default") {
-        command::run(command::cargo(check).args(["--features", feature]))?;
+        command::run(workspace::cargo(check).args(["--features", feature]))?;
     }
     Ok(())
 }

@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let begin = Instant::now();
     // Build programs and tests together, with cargo's `test` profile. The tests can then start any program,
     // even one whose crate has no tests.
-    let mut build = command::cargo(["build", "--profile", "test", "--all-features"]);
+    let mut build = workspace::cargo(["build", "--profile", "test", "--all-features"]);
     build.args(selection(&with_programs(&args.packages))).args(["--bins", "--tests", "--examples"]);
     command::run(&mut build)?;
     let built = Instant::now();
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if args.clients.is_set() {
         return clients::run(&args.clients, &bin_dir);
     }
-    let mut test = command::cargo(["test", "--all-features", "--no-fail-fast"]);
+    let mut test = workspace::cargo(["test", "--all-features", "--no-fail-fast"]);
     test.args(selection(&args.packages)).args(&args.arguments);
     test.env("KVD", bin_dir.join("kvd")).env("KVCTL", bin_dir.join("kvctl"));
     if args.packages.is_empty() && package::is_possible() {

@@ -59,7 +59,7 @@ impl Copy {
         // The test profile takes much less time to build than the release profile, and the programs run
         // equally fast.
         let mut build =
-            command::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
+            workspace::cargo(["build", "--profile", "test", "-p", "raft-core", "--features", "testing"]);
         build.args(["--example", "sim", "--example", "explore"]).current_dir(&folder);
         // The build uses the target folder of the workspace, which already contains most dependencies. The
         // next build of raft-core overwrites the programs in the target folder, so the loop below copies them
@@ -106,7 +106,7 @@ impl Copy {
                 .with_context(|| format!("cannot link {name} in {}", folder.display()))?;
         }
 
-        let mut build = command::cargo([
+        let mut build = workspace::cargo([
             "test",
             "--no-run",
             "--workspace",

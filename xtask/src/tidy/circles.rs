@@ -1,6 +1,6 @@
 //! The rule about circular imports: no import cycle among the modules with the same parent contains two
-//! folders. A cycle also counts if it passes through modules that are single files. In the root of raft-core,
-//! the rule forbids every cycle.
+//! folders. A cycle also counts if it passes through modules that are single files. Among the top-level
+//! modules of a crate, the rule forbids every cycle.
 //!
 //! A folder and the folder that contains it may use each other.
 
@@ -29,10 +29,10 @@ fn circles(tree: &Tree, root: &str) -> Vec<Finding> {
     let modules: BTreeSet<Module> =
         tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect();
     let imports = sibling_imports(tree, root, &modules);
-    // A cycle is forbidden if it contains two folders, or two modules in the root of raft-core.
+    // A cycle is forbidden if it contains two folders, or two top-level modules.
     let is_folder =
         |module: &Module| modules.iter().any(|other| other.len() > module.len() && other.starts_with(module));
-    let counts = |module: &Module| is_folder(module) || root == "raft-core/src/" && module.len() == 1;
+    let counts = |module: &Module| is_folder(module) || module.len() == 1;
     let counted: BTreeSet<&Module> =
         imports.keys().map(|(from, _)| from).filter(|from| counts(from)).collect();
     let mut findings = Vec::new();

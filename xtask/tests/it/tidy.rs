@@ -223,6 +223,15 @@ const VIOLATIONS: &[Violation] = &[
         },
     },
     Violation {
+        rule: "import-circles",
+        at: "raft-log/src/log.rs:2",
+        edit: |files| {
+            append(files, "raft-log/src/log.rs", "//! Uses a file.\nuse crate::map::X;\n");
+            append(files, "raft-log/src/map.rs", "use crate::log::Y;\n");
+            replace(files, "ARCHITECTURE.md", "`map`", "`map`, `log`");
+        },
+    },
+    Violation {
         rule: "seeded-bugs",
         at: "raft-core/tests/seeded-bugs.txt:4",
         edit: |files| {

@@ -10,7 +10,7 @@ use raft_core::rng::Rng;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::Shared;
-use crate::cluster::NODES;
+use crate::nodes::NODES;
 
 const CONNECT_LIMIT: Duration = Duration::from_millis(300);
 /// The time for which a client prefers other nodes after a failure. Some endpoints are spare nodes, at which

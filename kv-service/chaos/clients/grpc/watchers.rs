@@ -13,7 +13,7 @@ use super::endpoints::{Endpoints, Failure};
 use super::messages::{bound, updates};
 use crate::clients::Shared;
 use crate::clients::watchers::{CHECK, LIMIT};
-use crate::cluster::{NODES, name};
+use crate::nodes::{NODES, name};
 use crate::record::{Protocol, Received, Watched};
 
 /// The prefix that each watcher watches. The keys of the lock rarely change, so their watcher mostly resumes

@@ -19,7 +19,7 @@ pub(super) struct Library<'a> {
 
 /// Documents all libraries with all features. Cargo shares the checked dependencies with `cargo doc`.
 pub(super) fn read(metadata: &Metadata) -> Result<Vec<Library<'_>>> {
-    let mut doc = command::cargo(["doc", "--workspace", "--lib", "--no-deps", "--all-features"]);
+    let mut doc = workspace::cargo(["doc", "--workspace", "--lib", "--no-deps", "--all-features"]);
     doc.current_dir(&metadata.workspace_root);
     doc.env("RUSTDOC", workspace::root().join("xtask/rustdoc-json.sh"));
     let flags = "-Z unstable-options --output-format json --document-hidden-items --cap-lints allow";

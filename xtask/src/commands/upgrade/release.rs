@@ -28,7 +28,7 @@ pub(super) fn build(dir: &Path) -> Result<PathBuf> {
         )
     })?;
     command::run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
-    let mut build = command::cargo(["build", "--locked", "-p", "kv-service", "-p", "kv-client"]);
+    let mut build = workspace::cargo(["build", "--locked", "-p", "kv-service", "-p", "kv-client"]);
     build
         .args(["--features", "kv-client/cli", "--bin", "kvd", "--bin", "kvctl", "--target-dir"])
         .arg(&target);
