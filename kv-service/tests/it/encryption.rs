@@ -16,10 +16,10 @@ use crate::http::{PAGES, calls, exchange, request};
 use crate::operator::Said;
 
 /// A folder with a certificate authority, and the certificates that the authority has signed.
-struct Certificates(PathBuf);
+pub(crate) struct Certificates(PathBuf);
 
 impl Certificates {
-    fn new(dir: PathBuf) -> Self {
+    pub(crate) fn new(dir: PathBuf) -> Self {
         let new = Self(dir);
         new.create(&["node", "node1", "--host", "127.0.0.1"]).succeeds();
         new.create(&["client", "alice"]).succeeds();
@@ -43,7 +43,7 @@ impl Certificates {
     }
 
     /// Connects with the certificate of `name`, or without one.
-    fn connector(&self, name: Option<&str>) -> TlsConnector<TcpConnector> {
+    pub(crate) fn connector(&self, name: Option<&str>) -> TlsConnector<TcpConnector> {
         let path = |file: String| PathBuf::from(self.file(&file));
         let identity = name.map(|name| (path(format!("{name}.pem")), path(format!("{name}-key.pem"))));
         let files = TlsFiles { authority: path("ca.pem".to_owned()), identity };
@@ -56,7 +56,7 @@ impl Certificates {
     }
 }
 
-fn start(certificates: &Certificates) -> Cluster {
+pub(crate) fn start(certificates: &Certificates) -> Cluster {
     let flags = certificates.flags();
     Cluster::start_with(3, &flags.iter().map(String::as_str).collect::<Vec<_>>())
 }

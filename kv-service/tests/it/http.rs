@@ -13,11 +13,13 @@ pub(crate) const PAGES: [&str; 9] =
 /// Returns the JSON path and the gRPC path of each call. The list comes from the node's source
 /// code, so that the tests also cover new calls.
 pub(crate) fn calls() -> Vec<(String, &'static str)> {
-    let call = |line: &'static str| {
-        let (json, grpc) = line.trim().strip_prefix("(\"")?.strip_suffix("\"),")?.split_once("\", \"/")?;
-        Some((format!("/v3/{json}"), grpc))
+    let row = |line: &'static str| {
+        let (grpc, rest) = line.trim().strip_prefix("row(\"/")?.split_once("\", &[")?;
+        let json_paths = rest.split_once(']')?.0.split(", ");
+        Some(json_paths.map(move |json| (format!("/v3/{}", json.trim_matches('"')), grpc)))
     };
-    let calls: Vec<_> = include_str!("../../src/etcd/routes.rs").lines().filter_map(call).collect();
+    let calls: Vec<_> =
+        include_str!("../../src/server/http/calls.rs").lines().filter_map(row).flatten().collect();
     assert!(calls.len() > 50, "the table of the calls has moved");
     calls
 }

@@ -31,6 +31,7 @@ mod page;
 mod raw;
 mod reads;
 mod real_input;
+mod references;
 mod releases;
 mod replica;
 mod rolling;
