@@ -204,12 +204,11 @@ const VIOLATIONS: &[Violation] = &[
     },
     Violation {
         rule: "import-circles",
-        at: "raft-log/src/one/inner.rs:2",
+        at: "raft-log/src/map/one/inner.rs:2",
         edit: |files| {
-            append(files, "raft-log/src/one/inner.rs", "//! Uses a file.\nuse crate::map::X;\n");
-            append(files, "raft-log/src/map.rs", "use crate::two::inner::Y;\n");
-            append(files, "raft-log/src/two/inner.rs", "//! Uses one.\nuse crate::one::inner::Z;\n");
-            replace(files, "ARCHITECTURE.md", "`map`", "`map`, one/ and two/");
+            append(files, "raft-log/src/map/one/inner.rs", "//! Uses a file.\nuse crate::map::file::X;\n");
+            append(files, "raft-log/src/map/file.rs", "//! Uses two.\nuse super::two::inner::Y;\n");
+            append(files, "raft-log/src/map/two/inner.rs", "//! Uses one.\nuse crate::map::one::inner::Z;\n");
         },
     },
     Violation {
