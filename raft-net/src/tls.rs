@@ -9,6 +9,7 @@
 
 mod accepting;
 mod files;
+mod pem;
 mod validity;
 
 use std::io;
@@ -19,6 +20,8 @@ use rustls::pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector as Handshake};
 
 pub use files::{Tls, TlsError, TlsFiles};
+#[doc(hidden)]
+pub use pem::read_pem;
 
 use crate::connector::{Accepted, Access, BoxStream, Connector, Listener};
 use accepting::Accepting;

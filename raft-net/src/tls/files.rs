@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
+use super::pem::read_pem;
 use super::validity::end_of_validity;
 use super::{Callers, NODE_NAME};
 
@@ -212,13 +213,15 @@ impl TlsFiles {
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let failed = failed(path, "certificate");
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let found = read.map_err(&failed)?;
+    let text = read_pem(path).map_err(|error| failed(rustls::pki_types::pem::Error::Io(error)))?;
+    let found =
+        CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(&failed)?;
     if found.is_empty() { Err(failed(rustls::pki_types::pem::Error::NoItemsFound)) } else { Ok(found) }
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(path).map_err(failed(path, "private key"))
+    let text = read_pem(path).map_err(rustls::pki_types::pem::Error::Io);
+    text.and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes())).map_err(failed(path, "private key"))
 }
 
 /// Converts a PEM error without quoting the file's contents, which may include a private key.

@@ -1,0 +1,132 @@
+//! Reads PEM files as editors save them, and as `cat` joins them.
+//!
+//! The parser of rustls skips each line that it does not recognise, and so can lose a certificate of a bundle.
+//! This module gives the parser a clean text, and refuses a file with a damaged section.
+
+use std::path::Path;
+use std::{fs, io};
+
+const BEGIN: &str = "-----BEGIN ";
+const END: &str = "-----END ";
+const DASHES: &str = "-----";
+
+/// The labels of sections that contain certificates in a form that rustls skips.
+const OTHER_FORMS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
+
+/// Returns the sections of a PEM file, each with its markers on lines of their own.
+///
+/// # Errors
+/// The file cannot be read, or a section is damaged or has another form. The error never quotes the file,
+/// which may contain a private key.
+pub fn read_pem(path: &Path) -> io::Result<String> {
+    sections(&fs::read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+}
+
+fn sections(file: &[u8]) -> Result<String, String> {
+    // A certificate in DER starts with two nested sequences.
+    if file.windows(6).any(|part| matches!(part, [0x30, 0x82, _, _, 0x30, 0x81 | 0x82])) {
+        return Err(
+            "the file contains DER (expected PEM): convert it with openssl x509 -inform der".to_owned()
+        );
+    }
+    // PEM is ASCII. This filter removes byte order marks and the 0 bytes of UTF-16, even if the parts of a
+    // bundle have different encodings.
+    let text: String =
+        file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect();
+    let (mut clean, mut open) = (String::new(), None);
+    for (line, number) in text.lines().zip(1..) {
+        let damaged = |what| format!("line {number}: a section {what}: copy the whole section again");
+        for piece in line.split('\r').flat_map(pieces) {
+            let label = |marker| piece.strip_prefix(marker)?.strip_suffix(DASHES);
+            match (label(BEGIN), label(END), open) {
+                (Some(label), ..) if OTHER_FORMS.contains(&label) => {
+                    let tool = if label == "PKCS7" { "pkcs7 -print_certs" } else { "x509" };
+                    return Err(format!(
+                        "line {number}: the section is a {label} (expected a CERTIFICATE): convert it with \
+                         openssl {tool}"
+                    ));
+                }
+                (Some(_), _, Some(_)) => return Err(damaged("begins before the previous one ends")),
+                (Some(label), _, None) => open = Some(label),
+                (_, Some(label), _) if open == Some(label) => open = None,
+                (_, Some(_), _) => return Err(damaged("ends without its BEGIN line")),
+                (None, None, None) => continue,
+                (None, None, Some(_)) => {}
+            }
+            clean.extend([piece, "\n"]);
+        }
+    }
+    match open {
+        Some(_) => Err("the last section has no END line: copy the whole section again".to_owned()),
+        None => Ok(clean),
+    }
+}
+
+/// Splits a line into its markers and the text between them. Leaves out a comment, because people disable a
+/// certificate with `#` at the start of its lines.
+fn pieces(mut line: &str) -> Vec<&str> {
+    let mut pieces = Vec::new();
+    loop {
+        line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            return pieces;
+        }
+        let length = match [BEGIN, END].iter().filter_map(|marker| line.find(marker)).min() {
+            Some(0) => line[DASHES.len()..].find(DASHES).map_or(line.len(), |at| at + 2 * DASHES.len()),
+            Some(start) => start,
+            None => line.len(),
+        };
+        pieces.push(line[..length].trim());
+        line = &line[length..];
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: &str = "-----BEGIN CERTIFICATE-----\nQUFB\n-----END CERTIFICATE-----\n";
+    const B: &str = "-----BEGIN CERTIFICATE-----\nQkJC\n-----END CERTIFICATE-----\n";
+
+    #[test]
+    fn a_bundle_keeps_both_parts_however_each_is_saved() {
+        let forms = |text: &str| -> [Vec<u8>; 9] {
+            [
+                text.into(),
+                text.trim().into(),
+                format!("\u{feff}{text}").into(),
+                text.replace('\n', "\r\n").into(),
+                text.replace('\n', "\r").into(),
+                text.replace('\n', " ").into(),
+                format!("subject=é\n  {}", text.replace('\n', " \n  ")).into(),
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+                text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            ]
+        };
+        for first in forms(A) {
+            for second in forms(B) {
+                assert_eq!(sections(&[&first[..], &second].concat()).unwrap(), [A, B].concat());
+            }
+        }
+    }
+
+    #[test]
+    fn a_certificate_in_a_comment_is_not_trusted() {
+        let disabled: String = A.lines().map(|line| format!("# {line}\n")).collect();
+        assert_eq!(sections(format!("{disabled}{B}").as_bytes()).unwrap(), B);
+    }
+
+    #[test]
+    fn a_part_that_cannot_be_used_is_named() {
+        for (bundle, reason) in [
+            (format!("{}{B}", &A[..33]), "line 3: a section begins before"),
+            (format!("{A}{}", &B[1..]), "line 6: a section ends without"),
+            (format!("{A}{}", &B[..33]), "no END line"),
+            (format!("{A}{}", B.replace("CERT", "TRUSTED CERT")), "line 4: the section is a TRUSTED CERT"),
+        ] {
+            let error = sections(bundle.as_bytes()).unwrap_err();
+            assert!(error.contains(reason), "{error}");
+        }
+        assert!(sections(&[A.as_bytes(), b"\x30\x82\x01\x80\x30\x82"].concat()).unwrap_err().contains("DER"));
+    }
+}
