@@ -9,6 +9,8 @@ use clap::ValueEnum;
 use comfy_table::{Table, presets};
 use serde::Serialize;
 
+use crate::escape::printable;
+
 /// The maximum length of a text in a table cell, in characters.
 const MOST_CELL_CHARS: usize = 60;
 
@@ -41,8 +43,9 @@ pub fn json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     out.write_all(b"\n")
 }
 
-/// Formats a table without borders.
+/// Formats a table without borders. Escapes the control characters in its cells.
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    let rows = rows.into_iter().map(|row| row.map(|cell| printable(&cell).into_owned()));
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(header).add_rows(rows);
     for column in table.column_iter_mut() {

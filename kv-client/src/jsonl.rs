@@ -2,9 +2,11 @@
 //! the field `key_b64` or `value_b64` contains its bytes in base64.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::command::KeyMeta;
+use crate::input::text::without_mark;
 
 /// A key-value pair that can be written as JSON, with or without the metadata of the key.
 #[derive(Debug, Serialize)]
@@ -85,14 +87,40 @@ struct Line {
     key_b64: Option<String>,
     value: Option<String>,
     value_b64: Option<String>,
+    // `Pair::with_meta` writes these fields. The store chooses them anew for each put.
+    #[serde(rename = "create_revision")]
+    _create_revision: Option<IgnoredAny>,
+    #[serde(rename = "mod_revision")]
+    _mod_revision: Option<IgnoredAny>,
+    #[serde(rename = "version")]
+    _version: Option<IgnoredAny>,
+    #[serde(rename = "lease")]
+    _lease: Option<IgnoredAny>,
 }
 
-/// Parses a line. Returns the key and the value.
+type KeyAndValue = (Vec<u8>, Vec<u8>);
+
+/// Parses a line. Returns the key and the value, and ignores the metadata of the key.
 ///
 /// # Errors
 /// [`LineError`]: the line is not a key-value pair.
 pub fn parse(line: &[u8]) -> Result<(Vec<u8>, Vec<u8>), LineError> {
-    let line: Line = serde_json::from_slice(line)?;
+    pair(serde_json::from_slice(without_mark(line))?)
+}
+
+/// Removes the first pair from a line, and returns its key and its value. Returns `None` if the line is blank.
+/// A line has several pairs if `cat` has joined files without a final line end. A comma can follow a pair.
+#[doc(hidden)]
+pub fn parse_next(line: &mut &[u8]) -> Option<Result<KeyAndValue, LineError>> {
+    *line = without_mark(line.trim_ascii_start());
+    let mut pairs = serde_json::Deserializer::from_slice(line).into_iter();
+    let first = pairs.next()?;
+    let rest = line[pairs.byte_offset()..].trim_ascii_start();
+    *line = rest.strip_prefix(b",").unwrap_or(rest);
+    Some(first.map_err(LineError::Json).and_then(pair))
+}
+
+fn pair(line: Line) -> Result<KeyAndValue, LineError> {
     let key = bytes("key", line.key, line.key_b64)?;
     let value = bytes("value", line.value, line.value_b64)?;
     Ok((key, value))

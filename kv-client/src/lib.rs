@@ -37,12 +37,18 @@ pub mod command;
 mod compat;
 mod connection;
 mod error;
+#[cfg(feature = "format")]
+#[doc(hidden)]
+pub mod escape;
 #[cfg(feature = "etcd")]
 pub mod etcd;
 #[cfg(feature = "format")]
 pub mod format;
 #[cfg(feature = "grpc")]
 pub mod grpc;
+#[cfg(feature = "format")]
+#[doc(hidden)]
+pub mod input;
 mod jitter;
 #[cfg(feature = "format")]
 pub mod jsonl;

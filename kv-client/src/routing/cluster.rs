@@ -48,7 +48,7 @@ impl Cluster {
         options: Options,
         connector: impl Connector,
     ) -> Result<Self, NoEndpoints> {
-        let nodes: Vec<_> = endpoints.into_iter().map(|address| Node::new(address.as_ref())).collect();
+        let nodes: Vec<_> = endpoints.into_iter().map(|address| Node::new(address.as_ref().trim())).collect();
         if nodes.is_empty() {
             return Err(NoEndpoints);
         }

@@ -30,7 +30,7 @@ pub(crate) struct Bed {
 pub(crate) struct Run {
     code: i32,
     pub(crate) stdout: Vec<u8>,
-    stderr: String,
+    pub(crate) stderr: String,
 }
 
 impl Bed {
@@ -55,17 +55,17 @@ impl Bed {
         Self { fake, addresses, folder: TempDir::new().unwrap(), runtime }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
 
-    fn file(&self, name: &str, content: impl AsRef<[u8]>) -> String {
+    pub(crate) fn file(&self, name: &str, content: impl AsRef<[u8]>) -> String {
         fs::write(self.path(name), content).unwrap();
         self.path(name).to_str().unwrap().to_owned()
     }
 
     /// Runs `kvctl` with all nodes as its endpoints.
-    fn run(&self, arguments: &[&str]) -> Run {
+    pub(crate) fn run(&self, arguments: &[&str]) -> Run {
         self.run_with(arguments, b"")
     }
 
@@ -85,7 +85,7 @@ impl Bed {
     }
 }
 
-fn run(command: &mut Command, stdin: &[u8]) -> Run {
+pub(crate) fn run(command: &mut Command, stdin: &[u8]) -> Run {
     let command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     child.stdin.take().unwrap().write_all(stdin).unwrap();

@@ -7,6 +7,7 @@ mod deadlines;
 mod failover;
 mod fake;
 mod hung_nodes;
+mod input;
 mod kvctl;
 mod leader;
 mod leases;

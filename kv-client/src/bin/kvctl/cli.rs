@@ -99,3 +99,37 @@ pub(crate) enum Command {
     /// Measure the throughput and latency of the cluster
     Bench(bench::BenchArgs),
 }
+
+impl Command {
+    /// Whether the command sends its writes with a session, which lets the client retry a write without
+    /// applying it twice. Without a session, a lost reply leaves the outcome unknown. The user can safely
+    /// repeat a put in that case, but not an increment.
+    pub(crate) const fn needs_session(&self) -> bool {
+        match self {
+            Self::Append(_)
+            | Self::Incr(_)
+            | Self::Txn(_)
+            | Self::Import(_)
+            | Self::Lock(_)
+            | Self::Elect(_) => true,
+            Self::Get(_)
+            | Self::Put(_)
+            | Self::Del(_)
+            | Self::Cas(_)
+            | Self::Watch(_)
+            | Self::Lease(_)
+            | Self::Compact { .. }
+            | Self::Status
+            | Self::Doctor(_)
+            | Self::Member(_)
+            | Self::Leader(_)
+            | Self::Export(_)
+            | Self::User(_)
+            | Self::Role(_)
+            | Self::Auth(_)
+            | Self::Cert(_)
+            | Self::Snapshot(_)
+            | Self::Bench(_) => false,
+        }
+    }
+}

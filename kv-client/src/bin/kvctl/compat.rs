@@ -3,15 +3,15 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+use clap::CommandFactory;
 use clap::error::ErrorKind;
-use clap::{CommandFactory, Parser};
 
 use crate::cli::Cli;
 
 /// Parses the command line. Ends the process if the command line is wrong.
 pub(crate) fn parse(mut words: Vec<OsString>) -> Cli {
     move_prefix(&mut words);
-    let mut cli = Cli::parse_from(words);
+    let mut cli: Cli = crate::parse::parse(words).unwrap_or_else(|error| error.exit());
     // A script that builds the list of endpoints often leaves a comma at its end.
     cli.global.endpoints.retain(|endpoint| !endpoint.is_empty());
     if cli.global.endpoints.is_empty() {

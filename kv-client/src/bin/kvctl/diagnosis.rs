@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kv_client::escape::printable;
 use kv_client::protocol::{HelloRefusal, NodeStatus, Refusal, Role};
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 use tokio::task::JoinSet;
@@ -87,7 +88,7 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
             "a majority of the {} voters must run, but there is no answer from {}: restart the nodes that have stopped (the end \
              of a node's log shows why); if nodes are permanently lost, see kvd recover --help",
             voters.len(),
-            down.into_iter().collect::<Vec<_>>().join(", "),
+            down.into_iter().map(printable).collect::<Vec<_>>().join(", "),
         );
     }
     let leader = answers().find(|status| status.role == Role::Leader);
@@ -99,8 +100,8 @@ pub(crate) fn remedy(asked: &[Asked]) -> String {
     };
     let note = answers().filter(matters).find_map(|status| Some((&status.name, status.note.as_ref()?)));
     match (note, leader) {
-        (Some((name, note)), _) => format!("{name}: {note}"),
-        (None, Some(leader)) => format!("{} leads: try again, or use a longer --timeout", leader.name),
+        (Some((name, note)), _) => format!("{}: {}", printable(name), printable(note)),
+        (None, Some(leader)) => format!("{} leads: try again, or use a longer --timeout", printable(&leader.name)),
         (None, None) => "enough voters answer, but none leads: try again; if that does not help, check that they can reach each \
                          other's peer addresses"
             .to_owned(),

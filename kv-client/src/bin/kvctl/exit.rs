@@ -4,6 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use kv_client::command::AccessError;
+use kv_client::escape::printable;
 use kv_client::protocol::{ChangeRefusal, HelloRefusal, MoveRefusal, Refusal};
 use kv_client::{Cause, Error, Problem, Rejection};
 
@@ -133,9 +134,9 @@ pub(crate) fn report(error: &anyhow::Error, advice: Option<&str>) -> u8 {
         // All nodes would give the same answer, so the message omits the node's address.
         text = text.replace(&format!("not applied: {}: ", refused.address), "");
     }
-    eprintln!("error: {text}");
+    eprintln!("error: {}", printable(&text));
     for hint in advice.into_iter().chain(hint(error)) {
-        eprintln!("hint: {hint}");
+        eprintln!("hint: {}", printable(hint));
     }
     kind(error).into()
 }

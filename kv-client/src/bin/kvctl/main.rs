@@ -10,8 +10,10 @@ mod commands;
 mod compat;
 mod diagnosis;
 mod exit;
+mod lines;
 mod new_file;
 mod options;
+mod parse;
 mod password;
 mod progress;
 mod run;
@@ -44,19 +46,7 @@ fn once(global: &Global, command: Command) -> Result<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let done = runtime.block_on(async {
-        // A session lets the client retry a write without applying it twice. Without a session, a lost reply
-        // leaves the outcome unknown. The user can safely repeat a put in that case, but commands such as an
-        // increment need a session.
-        let exactly_once = matches!(
-            command,
-            Command::Append(_)
-                | Command::Incr(_)
-                | Command::Txn(_)
-                | Command::Import(_)
-                | Command::Lock(_)
-                | Command::Elect(_)
-        );
-        let client = clients::connect(global, exactly_once)?;
+        let client = clients::connect(global, command.needs_session())?;
         let code = run::run(&client, global, command).await;
         clients::close(global, [client]).await;
         Ok(code)

@@ -1,10 +1,12 @@
 //! The options that many commands share: those of the connection, of reads, and of the shell.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use kv_client::ReadOptions;
+use kv_client::input::arguments::{trim, without_return};
 use kv_client::protocol::Credentials;
 
 use crate::format;
@@ -45,6 +47,10 @@ pub(crate) struct Global {
 
 /// Parses an address. Also accepts the URLs that `etcdctl` uses without TLS.
 fn endpoint(text: &str) -> Result<String, &'static str> {
+    let text = trim(text);
+    if text.contains(char::is_whitespace) {
+        return Err("expected HOST:PORT, with commas between several addresses");
+    }
     if text.is_empty() {
         // `compat::parse` removes empty entries from the list.
         return Ok(String::new());
@@ -55,6 +61,10 @@ fn endpoint(text: &str) -> Result<String, &'static str> {
         Some(Ok(1..)) => Ok(address.to_owned()),
         _ => Err("expected HOST:PORT; --tls-ca encrypts the connection"),
     }
+}
+
+fn user(text: &str) -> Result<String, Infallible> {
+    Ok(without_return(text))
 }
 
 /// The options for encrypted connections.
@@ -75,7 +85,7 @@ pub(crate) struct TlsArgs {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoginArgs {
     /// Name of the user, if the cluster requires one. The command asks for the password
-    #[arg(long, global = true, env = "KV_USER", value_name = "NAME")]
+    #[arg(long, global = true, env = "KV_USER", value_name = "NAME", value_parser = user)]
     pub(crate) user: Option<String>,
     /// File with the password of the user in its first line
     #[arg(long, global = true, env = "KV_PASSWORD_FILE", value_name = "FILE")]

@@ -7,6 +7,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use kv_client::command::Secret;
+use kv_client::escape::printable;
+use kv_client::input::text::first_line;
 use kv_client::protocol::Credentials;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use tokio::task::spawn_blocking;
@@ -65,7 +67,7 @@ fn ask(question: &str) -> Result<Secret> {
     let shown = tcgetattr(&terminal)?;
     let mut hidden = shown.clone();
     hidden.local_modes.remove(LocalModes::ECHO);
-    write!(terminal, "{question}")?;
+    write!(terminal, "{}", printable(question))?;
     tcsetattr(&terminal, OptionalActions::Flush, &hidden)?;
     let _restored = Restored { terminal: &terminal, modes: shown };
     Ok(line(BufReader::new(&terminal))?)
@@ -85,11 +87,8 @@ impl Drop for Restored<'_> {
     }
 }
 
-fn line(mut input: impl BufRead) -> io::Result<Secret> {
-    let mut line = String::new();
-    input.read_line(&mut line)?;
-    let length = line.trim_end_matches(['\r', '\n']).len();
-    line.truncate(length);
+fn line(input: impl BufRead) -> io::Result<Secret> {
+    let line = first_line(input)?;
     if line.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(Secret(line)) }
 }
 

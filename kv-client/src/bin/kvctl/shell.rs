@@ -13,7 +13,6 @@ use std::ops::ControlFlow;
 use std::process;
 
 use anyhow::{Context, Result};
-use clap::Parser;
 use kv_client::Client;
 use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::runtime::{Builder, Runtime};
@@ -23,7 +22,7 @@ use self::line::{Action, Line, PROGRAM};
 use crate::exit::Kind;
 use crate::options::{Global, ShellArgs};
 use crate::signals::{Signals, Stopped};
-use crate::{clients, run, words};
+use crate::{clients, parse, run, words};
 
 /// The escape sequence that turns off bracketed paste mode, which the line editor turns on.
 const END_OF_PASTE_MODE: &str = "\x1b[?2004l";
@@ -99,7 +98,7 @@ impl Shell {
         if words.first().is_none_or(|word| word != PROGRAM) {
             words.insert(0, PROGRAM.into());
         }
-        let Line { timeout, output, action } = match Line::try_parse_from(words) {
+        let Line { timeout, output, action } = match parse::parse(words) {
             Ok(line) => line,
             Err(error) => {
                 // Printing fails if the output is closed. That error is ignored, as it is for a normal

@@ -7,7 +7,10 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use kv_client::command::MAX_VALUE_BYTES;
+use kv_client::input::arguments;
+use tokio::process::Command;
 use tokio::task::spawn_blocking;
 
 use crate::exit::Usage;
@@ -56,7 +59,16 @@ pub(crate) async fn value(global: &Global, argument: OsString) -> Result<Vec<u8>
 }
 
 fn file(path: &Path) -> Result<Vec<u8>> {
-    File::open(path).map_err(Into::into).and_then(bounded).with_context(|| path.display().to_string())
+    let read = || bounded(File::open(arguments::path(path)?)?);
+    read().with_context(|| path.display().to_string())
+}
+
+/// Passes a key to a command, in the variables `NAME` and `NAME_B64`. A variable cannot contain a 0 byte, so
+/// `NAME` has `\0` instead. `NAME_B64` has the exact key in base64.
+pub(crate) fn pass_key(command: &mut Command, name: &str, key: &[u8]) {
+    let parts: Vec<_> = key.split(|byte| *byte == 0).collect();
+    command.env(name, OsStr::from_bytes(&parts.join(&br"\0"[..])));
+    command.env(format!("{name}_B64"), BASE64_STANDARD.encode(key));
 }
 
 /// Reads a value. Fails if the value is too long, after reading at most one byte beyond the maximum.

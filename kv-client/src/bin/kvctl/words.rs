@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::mem::take;
 use std::os::unix::ffi::OsStringExt;
 
+use kv_client::escape::is_plain_in_shell;
+
 /// A tokenizer that takes text one byte at a time, and returns the words of each complete command.
 #[derive(Debug, Default)]
 pub(crate) struct Splitter {
@@ -120,7 +122,7 @@ impl Typed {
 pub(crate) fn escaped(text: &str) -> String {
     let mut escaped = String::new();
     for character in text.chars() {
-        if character.is_ascii() && !character.is_ascii_alphanumeric() && !"%+,-./:=@_".contains(character) {
+        if !is_plain_in_shell(character) {
             escaped.push('\\');
         }
         escaped.push(character);

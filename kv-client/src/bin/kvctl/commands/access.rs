@@ -6,6 +6,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use kv_client::Client;
 use kv_client::command::{AccessChange, AccessList, Permission, prefix_end};
+use kv_client::input::arguments::items;
 use serde_json::json;
 
 use crate::format::{self, Format};
@@ -139,7 +140,7 @@ pub(crate) async fn user(client: &Client, output: Option<Format>, command: UserC
         UserCommand::Add { name, roles } => {
             let password = Some(password::new(&name).await?);
             client.change_access(AccessChange::AddUser { name: name.clone(), password }).await?;
-            for role in roles {
+            for role in items(roles) {
                 client.change_access(AccessChange::GrantRole { user: name.clone(), role }).await?;
             }
             return Ok(());

@@ -9,7 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
-use kv_client::tls::NODE_NAME;
+use kv_client::escape::printable;
+use kv_client::input::arguments::items;
+use kv_client::tls::{NODE_NAME, read_pem};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -64,7 +66,8 @@ pub(crate) struct Common {
 
 pub(crate) fn cert(command: CertCommand) -> Result<()> {
     let (common, names, usages) = match command {
-        CertCommand::Node { common, mut hosts } => {
+        CertCommand::Node { common, hosts } => {
+            let mut hosts = items(hosts);
             hosts.push(NODE_NAME.to_owned());
             // A node also connects to other nodes, so its certificate must be valid for a TLS client too.
             (common, hosts, vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth])
@@ -96,7 +99,7 @@ fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let [certificate, path] = files(dir, AUTHORITY_FILE);
-    let key = match std::fs::read_to_string(&path) {
+    let key = match read_pem(&path) {
         Ok(pem) => KeyPair::from_pem(&pem).with_context(|| path.display().to_string())?,
         Err(error) if error.kind() == ErrorKind::NotFound => {
             ensure!(
@@ -136,7 +139,7 @@ fn save(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> 
         let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(&path);
         let written = created.and_then(|mut file| file.write_all(text.as_bytes()));
         written.with_context(|| path.display().to_string())?;
-        println!("created {}", path.display());
+        println!("created {}", printable(&path.to_string_lossy()));
     }
     Ok(())
 }

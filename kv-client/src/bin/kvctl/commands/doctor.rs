@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 use clap::Args;
+use kv_client::escape::printable;
 use kv_client::protocol::{Durations, MemberStatus, NodeStatus, Role, times};
 use kv_client::{Client, Expect};
 use tokio::time::{Instant, sleep};
@@ -269,9 +270,9 @@ fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> O
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(node) = &self.node {
-            write!(f, "{node}: ")?;
+            write!(f, "{}: ", printable(node))?;
         }
-        write!(f, "{}\n  {}", self.problem, self.remedy)
+        write!(f, "{}\n  {}", printable(&self.problem), self.remedy)
     }
 }
 

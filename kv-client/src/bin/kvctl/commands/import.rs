@@ -3,25 +3,26 @@
 
 mod etcd;
 
-use std::collections::HashSet;
-use std::io;
+use std::collections::{HashSet, VecDeque};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::Args;
 use indicatif::ProgressBar;
 use kv_client::Client;
+use kv_client::input::text::checked;
 use tokio::fs::File;
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncRead, BufReader};
 use tokio::task::JoinSet;
 
+use crate::lines::Lines;
 use crate::options::Global;
 use crate::{jsonl, progress, value};
 pub(crate) use etcd::{EtcdArgs, follow};
 
 /// The maximum length of a line, in bytes. A longer line stops the import.
-const MOST_LINE_BYTES: u64 = 16 << 20;
+const MOST_LINE_BYTES: usize = 16 << 20;
 
 /// The approximate maximum size of the values of all puts in flight, in bytes.
 const MOST_BYTES_IN_FLIGHT: usize = 32 << 20;
@@ -34,7 +35,8 @@ pub(crate) struct ImportArgs {
     /// File with lines {"key":"..","value":".."}; - for standard input. Use key_b64 or value_b64 for base64
     ///
     /// Each line is one put. Lines with the same key are applied in their order, other lines in parallel. An
-    /// interrupted import can be repeated.
+    /// interrupted import can be repeated. The output of kvctl get -o json works too; its revisions, versions and
+    /// leases are ignored.
     #[arg(required_unless_present = "from_etcd")]
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -58,7 +60,8 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
             (Box::new(opened), meta.is_file().then_some(meta.len()))
         }
     };
-    let mut lines = Lines { input: BufReader::with_capacity(READ_BYTES, input), line: Vec::new(), number: 0 };
+    let lines = Lines::new(BufReader::with_capacity(READ_BYTES, input));
+    let mut pairs = Pairs { lines, parsed: VecDeque::new(), number: 0 };
     let mut import = Import {
         client,
         bar: progress::bytes(total),
@@ -70,7 +73,7 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
         first_error: None,
     };
     let started = Instant::now();
-    let read = import.run(&mut lines, usize::from(args.window)).await;
+    let read = import.run(&mut pairs, usize::from(args.window)).await;
     import.bar.finish_and_clear();
     let summary = import.summary(started.elapsed());
     if let Err(error) = read {
@@ -104,18 +107,18 @@ struct Import<'a> {
 impl Import<'_> {
     /// Reads lines and writes their keys until the end of the input or the first error. Then waits
     /// for all puts in flight.
-    async fn run(&mut self, lines: &mut Lines<impl AsyncBufRead + Unpin>, window: usize) -> Result<()> {
+    async fn run(&mut self, pairs: &mut Pairs<impl AsyncBufRead + Unpin>, window: usize) -> Result<()> {
         let mut read = Ok(());
         while self.first_error.is_none() {
-            match lines.next().await {
-                Ok(Some((key, value))) => self.put(lines.number, key, value, window).await,
+            match pairs.next().await {
+                Ok(Some((key, value))) => self.put(pairs.number, key, value, window).await,
                 Ok(None) => break,
                 Err(error) => {
                     read = Err(error);
                     break;
                 }
             }
-            self.bar.inc(lines.line.len() as u64);
+            self.bar.set_position(pairs.lines.bytes);
         }
         while self.finish_one().await {}
         match self.first_error.take() {
@@ -168,35 +171,54 @@ impl Import<'_> {
     }
 }
 
-/// Reads the lines of the input, and skips empty lines.
-struct Lines<R> {
-    input: R,
-    line: Vec<u8>,
+/// Reads the pairs of the input, and skips empty lines.
+struct Pairs<R> {
+    lines: Lines<R>,
+    /// The remaining keys and values of the current line.
+    parsed: VecDeque<(Vec<u8>, Vec<u8>)>,
     /// The number of the current line, starting from 1.
     number: u64,
 }
 
-impl<R: AsyncBufRead + Unpin> Lines<R> {
+impl<R: AsyncBufRead + Unpin> Pairs<R> {
     async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>> {
-        loop {
+        while self.parsed.is_empty() {
             self.number += 1;
             let number = self.number;
-            match self.read().await.with_context(|| format!("line {number}"))? {
-                0 => return Ok(None),
-                _ if self.line.trim_ascii().is_empty() => {}
-                _ => return jsonl::parse(&self.line).map(Some).with_context(|| format!("line {number}")),
+            if !self.read().await.with_context(|| format!("line {number}"))? {
+                break;
             }
         }
+        Ok(self.parsed.pop_front())
     }
 
-    async fn read(&mut self) -> io::Result<usize> {
-        self.line.clear();
-        let read = (&mut self.input).take(MOST_LINE_BYTES).read_until(b'\n', &mut self.line).await?;
-        if read as u64 == MOST_LINE_BYTES && self.line.last() != Some(&b'\n') {
-            let message =
-                format!("the line is longer than {MOST_LINE_BYTES} bytes, which is more than any pair needs");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    /// Parses the next line. Returns false at the end of the input.
+    async fn read(&mut self) -> Result<bool> {
+        let line = self.lines.next(MOST_LINE_BYTES).await?;
+        ensure!(
+            line.len() <= MOST_LINE_BYTES,
+            "the line is longer than {MOST_LINE_BYTES} bytes, which is more than any pair needs"
+        );
+        let mut rest = line;
+        while let Some(pair) = jsonl::parse_next(&mut rest) {
+            self.parsed.push_back(pair.map_err(|error| explain(line, error))?);
         }
-        Ok(read)
+        Ok(!line.is_empty())
+    }
+}
+
+/// Names the cause of an error if the input has another encoding, or is JSON with another layout.
+fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
+    match checked(line).map(str::trim) {
+        Err(encoding) => encoding.into(),
+        Ok(text) if text.starts_with('[') => {
+            anyhow!(
+                "not a pair: the input is a JSON array (expected one pair in each line): convert it with jq -c '.[]'"
+            )
+        }
+        Ok("{") => {
+            anyhow!("not a pair: the object has several lines (expected one): convert the input with jq -c .")
+        }
+        Ok(_) => error.into(),
     }
 }

@@ -5,6 +5,7 @@ use std::io;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use kv_client::Client;
+use kv_client::escape::printable;
 use serde_json::json;
 
 use super::member::{Roster, parse_id};
@@ -37,7 +38,7 @@ pub(crate) async fn leader(client: &Client, global: &Global, command: LeaderComm
         Some(Format::Json) => {
             format::json(&mut io::stdout().lock(), &json!({ "leader_id": leader, "name": name }))?;
         }
-        _ => println!("{name} ({leader}) leads"),
+        _ => println!("{} ({leader}) leads", printable(name)),
     }
     Ok(())
 }

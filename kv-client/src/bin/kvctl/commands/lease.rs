@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Subcommand;
+use kv_client::escape::printable;
+use kv_client::input::arguments::trim;
 use kv_client::{Client, Error};
 use serde_json::json;
 
@@ -52,12 +54,14 @@ pub(crate) enum LeaseCommand {
 
 /// Parses a duration. A number without a unit means seconds, as in `etcdctl`.
 fn time_to_live(text: &str) -> Result<Duration, humantime::DurationError> {
+    let text = trim(text);
     text.parse().map(Duration::from_secs).or_else(|_has_unit| humantime::parse_duration(text))
 }
 
 /// Parses the id of a lease.
 pub(crate) fn id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|error| format!("expected an id in hexadecimal digits: {error}"))
+    u64::from_str_radix(trim(text), 16)
+        .map_err(|error| format!("expected an id in hexadecimal digits: {error}"))
 }
 
 pub(crate) async fn lease(client: &Client, output: Option<Format>, command: LeaseCommand) -> Result<()> {
@@ -95,7 +99,7 @@ async fn keep_alive(client: &Client, lease: u64) -> Result<()> {
         let pause = match client.renew_lease(lease).await {
             Ok(ttl) => ttl / 3,
             Err(error) if error.is_retryable() || matches!(error, Error::Unknown(_)) => {
-                eprintln!("warning: cannot renew the lease, retrying: {error}");
+                eprintln!("warning: cannot renew the lease, retrying: {}", printable(&error.to_string()));
                 PAUSE
             }
             Err(error) => return Err(error.into()),

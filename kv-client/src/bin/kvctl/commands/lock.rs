@@ -2,7 +2,7 @@
 
 mod job;
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::process::ExitStatusExt;
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
+use kv_client::escape::{printable, printable_bytes};
 use kv_client::{Client, Lock};
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -83,14 +84,15 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
     };
     let mut command = Command::new(program);
     command.args(arguments);
-    command.env("KV_LOCK_KEY", OsStr::from_bytes(lock.key()));
+    value::pass_key(&mut command, "KV_LOCK_KEY", lock.key());
     command.env("KV_LOCK_TOKEN", lock.token().to_string());
     let job = Job::start(&mut command).with_context(|| format!("cannot start {}", program.display()))?;
     let code = guard(&lock, job, &mut signals, PATIENCE.min(args.ttl / 10)).await?;
     tokio::select! {
         _ = signals.next() => {}
         released = lock.release() => if let Err(error) = released {
-            eprintln!("warning: cannot release the lock, so it is free only after its time to live: {error}");
+            let error = error.to_string();
+            eprintln!("warning: cannot release the lock, so it is free only after its time to live: {}", printable(&error));
         },
     }
     Ok(code)
@@ -103,7 +105,7 @@ async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
     let taken = match timeout(SILENCE, &mut taking).await {
         Ok(taken) => taken,
         Err(_elapsed) => {
-            eprintln!("waiting for the lock {}", args.name.display());
+            eprintln!("waiting for the lock {}", printable_bytes(args.name.as_bytes()));
             taking.await
         }
     };
@@ -157,7 +159,8 @@ pub(crate) async fn elect(client: &Client, global: &Global, args: ElectArgs) -> 
                 let pair = crate::jsonl::Pair::new(&leader.key, Some(&leader.value));
                 format::json(&mut io::stdout(), &pair)?;
             }
-            _ => {
+            Format::Table => println!("{}", printable_bytes(&leader.value)),
+            Format::Raw => {
                 io::stdout().write_all(&leader.value)?;
                 println!();
             }

@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use kv_client::Client;
+use kv_client::escape::printable;
 use kv_client::protocol::{MemberChange, MemberRole, WishedRole};
 use serde_json::json;
 
@@ -77,7 +78,8 @@ pub(crate) struct Force {
 pub(crate) struct Patience {
     /// Maximum time to wait until the node has caught up (30s, 5m); after this time, the cluster
     /// continues the change without kvctl
-    #[arg(long = "wait", value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
+    #[arg(id = "wait", long = "wait", value_name = "TIME", default_value = "5m",
+          value_parser = humantime::parse_duration)]
     limit: Duration,
 }
 
@@ -126,7 +128,7 @@ fn tell(global: &Global, name: &str, id: &str, now: &str, index: Option<u64>) ->
                 role => format!("is a {role}"),
             };
             let entry = index.map_or_else(String::new, |index| format!(", since entry {index}"));
-            println!("{name} ({id}) {what}{entry}");
+            println!("{} ({id}) {what}{entry}", printable(name));
         }
     }
     Ok(())

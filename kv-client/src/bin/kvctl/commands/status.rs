@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
 use anyhow::Result;
+use kv_client::escape::printable;
 use kv_client::protocol::{NodeStatus, Role, StateHash};
 use kv_client::{Client, NodeError, Problem};
 use serde::Serialize;
@@ -50,7 +51,10 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     for Mismatch { index, hashes } in &mismatches {
         eprintln!("ALARM: states differ at index {index}:");
         for (hash, names) in hashes {
-            eprintln!("  {hash} on {}", names.iter().map(String::as_str).collect::<Vec<_>>().join(", "));
+            eprintln!(
+                "  {hash} on {}",
+                names.iter().map(|name| printable(name)).collect::<Vec<_>>().join(", ")
+            );
         }
     }
     if !mismatches.is_empty() {
@@ -79,7 +83,7 @@ fn of_one_cluster(rows: &[Row]) -> u8 {
     if strays.is_empty() {
         return 0;
     }
-    eprintln!("error: nodes of another cluster: {}", strays.join(", "));
+    eprintln!("error: nodes of another cluster: {}", printable(&strays.join(", ")));
     Kind::Other.into()
 }
 
@@ -168,12 +172,13 @@ const HEADER: [&str; 11] =
 fn print_table(out: &mut impl Write, rows: &[Row]) -> Result<()> {
     writeln!(out, "{}", format::table(HEADER, rows.iter().map(cells)))?;
     for row in rows {
-        match &row.status {
-            Ok(NodeStatus { note: Some(note), .. }) => writeln!(out, "{}: {note}", row.name())?,
-            Ok(_) => {}
-            Err(error) if row.is_stray() => writeln!(out, "{}: {}", row.name(), error.problem)?,
-            Err(error) => writeln!(out, "{} does not answer: {}", row.name(), error.problem)?,
-        }
+        let remark = match &row.status {
+            Ok(NodeStatus { note: Some(note), .. }) => format!("{}: {note}", row.name()),
+            Ok(_) => continue,
+            Err(error) if row.is_stray() => format!("{}: {}", row.name(), error.problem),
+            Err(error) => format!("{} does not answer: {}", row.name(), error.problem),
+        };
+        writeln!(out, "{}", printable(&remark))?;
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use kv_client::command::{
     Comparison, Delete, KeyRange, Keys, Operation, OperationResult, Query, RangeQuery, Relation, Target,
     Transaction, TransactionResult, prefix_end,
 };
+use kv_client::escape::printable_bytes;
 use kv_client::{Record, Response};
 use serde_json::{Value, json};
 
@@ -75,7 +76,8 @@ fn operations<'a>(steps: &'a [Vec<String>], ends: &'a [Vec<u8>]) -> Result<Vec<O
 
 /// Splits a condition or an operation into words.
 fn words(text: &str) -> Result<Vec<String>, InvalidStep> {
-    let commands = words::commands(text).and_then(|commands| <[_; 1]>::try_from(commands).ok());
+    let commands = words::commands(text.trim_start_matches('\u{feff}'))
+        .and_then(|commands| <[_; 1]>::try_from(commands).ok());
     let Some([words]) = commands else { return Err(InvalidStep(text.to_owned())) };
     let text = |word: OsString| word.into_string().expect("the words of a text are text");
     Ok(words.into_iter().map(text).collect())
@@ -157,10 +159,10 @@ fn print(format: Format, response: &Response<TransactionResult>) -> Result<()> {
             }
             OperationResult::Incremented { value } => writeln!(out, "{value}")?,
             OperationResult::Found(record) => {
-                record.iter().try_for_each(|record| pair(&mut out, record))?;
+                record.iter().try_for_each(|record| pair(&mut out, format, record))?;
             }
             OperationResult::Page(page) => {
-                page.records.iter().try_for_each(|record| pair(&mut out, record))?;
+                page.records.iter().try_for_each(|record| pair(&mut out, format, record))?;
             }
             OperationResult::Put { .. } | OperationResult::Transaction(_) => {}
         }
@@ -168,7 +170,10 @@ fn print(format: Format, response: &Response<TransactionResult>) -> Result<()> {
     Ok(())
 }
 
-fn pair(out: &mut impl Write, record: &Record) -> io::Result<()> {
+fn pair(out: &mut impl Write, format: Format, record: &Record) -> io::Result<()> {
+    if format == Format::Table {
+        return writeln!(out, "{}\t{}", printable_bytes(&record.key), printable_bytes(&record.value));
+    }
     out.write_all(&[&record.key[..], b"\t", &record.value, b"\n"].concat())
 }
 

@@ -16,7 +16,7 @@ use tokio::process::Command;
 use crate::exit::Usage;
 use crate::format::{self, Format};
 use crate::jsonl::Pair;
-use crate::value::Key;
+use crate::value::{Key, pass_key};
 
 /// The maximum length of a value in `KV_VALUE`. Linux refuses environment variables of 128 KiB or more.
 const VARIABLE_BYTES: usize = 100_000;
@@ -39,7 +39,8 @@ pub(crate) struct WatchArgs {
     only_deletes: bool,
     /// Run this command in a shell for each change. The variables KV_EVENT (put or delete), KV_KEY, KV_VALUE
     /// and KV_REVISION describe the change. Standard input also contains the value. KV_VALUE is unset if the
-    /// value has more than 100 kB, or contains a 0 byte. If the command fails, the watch continues
+    /// value has more than 100 kB, or contains a 0 byte. KV_KEY has \0 for a 0 byte, and KV_KEY_B64 has the
+    /// exact key in base64. If the command fails, the watch continues
     #[arg(long, value_name = "COMMAND")]
     exec: Option<OsString>,
 }
@@ -130,9 +131,10 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
     let mut shell = Command::new("sh");
     shell.arg("-c").arg(command).kill_on_drop(true);
     shell.env("KV_EVENT", event(change)).env("KV_REVISION", revision.to_string());
-    shell.env("KV_KEY", text(&change.key)).env_remove("KV_VALUE").stdin(Stdio::piped());
+    pass_key(&mut shell, "KV_KEY", &change.key);
+    shell.env_remove("KV_VALUE").stdin(Stdio::piped());
     if value.len() <= VARIABLE_BYTES && !value.contains(&0) {
-        shell.env("KV_VALUE", text(value));
+        shell.env("KV_VALUE", OsStr::from_bytes(value));
     }
     let mut shell = shell.spawn().context("cannot start sh")?;
     let mut input = shell.stdin.take().expect("it is piped");
@@ -145,10 +147,4 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
         eprintln!("warning: the command failed for revision {revision}: {status}");
     }
     Ok(())
-}
-
-/// Returns the bytes before the first 0 byte, because an environment variable cannot contain a 0
-/// byte.
-fn text(bytes: &[u8]) -> &OsStr {
-    OsStr::from_bytes(bytes.split(|byte| *byte == 0).next().unwrap_or_default())
 }

@@ -1,15 +1,19 @@
 //! Runs the commands from standard input, if standard input is not a terminal.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStringExt;
 
 use anyhow::{Context, Result};
-use tokio::io::{AsyncBufReadExt, BufReader};
+use kv_client::input::text::without_mark;
+use tokio::io::BufReader;
 
 use super::Shell;
 use crate::exit::{Kind, Usage};
+use crate::lines::Lines;
 use crate::signals::Signals;
 use crate::words::Splitter;
 
@@ -18,22 +22,18 @@ impl Shell {
     /// true.
     pub(super) async fn run_script(&self, keep_going: bool) -> Result<u8> {
         let mut signals = Signals::new().context("cannot watch for signals")?;
-        let mut script = BufReader::new(take_stdin().context("standard input")?);
-        let (mut splitter, mut line, mut last_failure) = (Splitter::default(), Vec::new(), 0);
+        let mut script = Lines::new(BufReader::new(take_stdin().context("standard input")?));
+        let (mut commands, mut last_failure) = (Commands::default(), 0);
         for number in 1.. {
-            line.clear();
-            let read = tokio::select! {
+            let line = tokio::select! {
                 biased;
                 stopped = signals.next() => return Ok(Kind::from(stopped).into()),
-                read = script.read_until(b'\n', &mut line) => read.context("standard input")?,
+                read = script.next(usize::MAX) => read.context("standard input")?,
             };
-            if read == 0 {
+            if line.is_empty() {
                 break;
             }
-            if line.last() != Some(&b'\n') {
-                line.push(b'\n');
-            }
-            let Some(words) = line.iter().find_map(|byte| splitter.push(*byte)) else { continue };
+            let Some(words) = commands.push(line) else { continue };
             match self.run(words).await {
                 ControlFlow::Continue(0) => {}
                 ControlFlow::Continue(code) => {
@@ -46,11 +46,40 @@ impl Shell {
                 ControlFlow::Break(()) => break,
             }
         }
-        if splitter.is_in_command() {
+        if commands.splitter.is_in_command() {
             return Err(Usage("the last command is not complete: close its quotes").into());
         }
         Ok(last_failure)
     }
+}
+
+/// Collects the lines of a script into commands, whether the lines end with LF or with CRLF.
+#[derive(Default)]
+struct Commands {
+    splitter: Splitter,
+    /// Whether the last line end was CRLF.
+    is_crlf: bool,
+}
+
+impl Commands {
+    /// Takes the next line. Returns the words of a command if the line completes one.
+    fn push(&mut self, line: &[u8]) -> Option<Vec<OsString>> {
+        let mut line = if self.splitter.is_in_command() { line } else { without_mark(line) };
+        if let Some(text) = line.strip_suffix(b"\n") {
+            self.is_crlf = text.ends_with(b"\r");
+            line = if text.ends_with(b"\\\r") { &text[..text.len() - 1] } else { text };
+        }
+        let words = line.iter().chain(b"\n").find_map(|byte| self.splitter.push(*byte))?;
+        // If the command ends with LF alone, a CRLF in its quotes is part of a value.
+        Some(if self.is_crlf { words.into_iter().map(with_lf).collect() } else { words })
+    }
+}
+
+/// Replaces each CRLF in a word by LF.
+fn with_lf(word: OsString) -> OsString {
+    let bytes = word.into_vec();
+    let kept = (0..bytes.len()).filter(|at| !bytes[*at..].starts_with(b"\r\n"));
+    OsString::from_vec(kept.map(|at| bytes[at]).collect())
 }
 
 /// Returns a duplicate of standard input, and redirects the original to `/dev/null`. Child processes of

@@ -1,9 +1,12 @@
 //! The commands `member add` and `member replace`, which make a node a member.
 
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
+use kv_client::escape::{printable, shell_operand};
+use kv_client::input::arguments::trim;
 use kv_client::protocol::{MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole};
 use kv_client::{Client, NodeError, Problem};
 
@@ -18,10 +21,10 @@ pub(crate) struct AddArgs {
     /// Name of the node, as in its --name option
     name: String,
     /// Address at which other members reach the node
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     peer: String,
     /// Address at which clients reach the node; kvctl requests the id of the node from this address
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     client: String,
     /// Id of the node; needed only if it does not run yet
     #[arg(long)]
@@ -47,10 +50,10 @@ pub(crate) struct ReplaceArgs {
     #[arg(long)]
     name: Option<String>,
     /// Address at which other members reach the new node [default: the old address]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     peer: Option<String>,
     /// Address at which clients reach the new node [default: the old address]
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     client: Option<String>,
     /// Id of the new node; needed only if it does not run yet
     #[arg(long)]
@@ -59,6 +62,10 @@ pub(crate) struct ReplaceArgs {
     force: Force,
     #[command(flatten)]
     patience: Patience,
+}
+
+fn address(text: &str) -> Result<String, Infallible> {
+    Ok(trim(text).to_owned())
 }
 
 /// The reason why a node cannot be added.
@@ -79,7 +86,8 @@ pub(crate) enum Misfit {
     )]
     Unconfirmed { client: String, id: String, problem: Problem },
     #[error(
-        "{name} is the name of member {id}: if that member has lost its data folder, run kvctl member replace {name}"
+        "{name} is the name of member {id}: if that member has lost its data folder, run kvctl member replace {}",
+        shell_operand(.name, "")
     )]
     NameTaken { name: String, id: String },
 }
@@ -169,7 +177,11 @@ async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Re
             let newcomer = args.name.as_ref().and_then(|name| roster.named(name));
             let is_there = |member: &&MemberStatus| args.client.as_ref() == Some(&member.client_address);
             let newcomer = newcomer.filter(is_there).ok_or(unknown)?;
-            eprintln!("note: {} is not a member, but {} is: nothing to change", args.old, newcomer.name);
+            eprintln!(
+                "note: {} is not a member, but {} is: nothing to change",
+                printable(&args.old),
+                printable(&newcomer.name)
+            );
             return Ok(Newcomer::found(newcomer));
         }
     };
@@ -186,7 +198,8 @@ async fn put_in_place(client: &Client, roster: &Roster, args: ReplaceArgs) -> Re
     if let Some(newcomer) = roster.with_id(&id) {
         if id == old.node_id || is_about_to_go(old) {
             eprintln!(
-                "note: the node at {asked} is member {id}, so its data folder is not lost: nothing to change"
+                "note: the node at {} is member {id}, so its data folder is not lost: nothing to change",
+                printable(&asked)
             );
             return Ok(Newcomer::found(newcomer));
         }

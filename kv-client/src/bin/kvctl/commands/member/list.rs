@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use anyhow::Result;
 use kv_client::Client;
+use kv_client::escape::printable;
 use kv_client::protocol::{MemberStatus, NodeStatus, Role};
 use serde_json::{Value, json};
 
@@ -41,7 +42,9 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
             writeln!(
                 out,
                 "cluster version {}, term {}, according to {}",
-                best.cluster_version, best.term, best.name
+                best.cluster_version,
+                best.term,
+                printable(&best.name)
             )?;
         }
     }
@@ -49,13 +52,13 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
         eprintln!(
             "ALARM: {} has lost entries that it had acknowledged: its disk lost synced data, or its data folder is an old \
              copy. The leader sends the entries again; check the disk",
-            member.name
+            printable(&member.name)
         );
     }
     if best.role == Role::Leader {
         return Ok(0);
     }
-    eprintln!("error: no leader: the list of {} may be outdated\nhint: {advice}", best.name);
+    eprintln!("error: no leader: the list of {} may be outdated\nhint: {advice}", printable(&best.name));
     Ok(Kind::Unavailable.into())
 }
 

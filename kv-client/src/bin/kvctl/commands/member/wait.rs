@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 use indicatif::ProgressBar;
 use kv_client::Client;
+use kv_client::escape::printable;
 use kv_client::protocol::{MemberRole, MemberStatus, NodeStatus};
 use tokio::time::{Instant, sleep};
 
@@ -71,7 +72,7 @@ async fn until(
 fn show(bar: &ProgressBar, leader: &NodeStatus, member: &MemberStatus) {
     bar.set_length(leader.log.last_index);
     bar.set_position(member.match_index.unwrap_or(0));
-    bar.set_message(Stands { leader, member }.to_string());
+    bar.set_message(printable(&Stands { leader, member }.to_string()).into_owned());
 }
 
 /// The progress of a member as text.

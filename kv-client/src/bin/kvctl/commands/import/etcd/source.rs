@@ -14,6 +14,7 @@ use kv_client::etcd::etcdserverpb::{
 };
 use kv_client::etcd::mvccpb::Event;
 use kv_client::grpc::{Call, Grpc, GrpcError};
+use kv_client::input::arguments::{items, without_return};
 use kv_client::tls::{Tls, TlsConnector, TlsFiles};
 use kv_client::{Connector, TcpConnector};
 use prost::Message;
@@ -53,6 +54,10 @@ pub(super) struct Source {
 
 impl Source {
     pub(super) async fn connect(mut args: EtcdArgs) -> Result<Self> {
+        args.from_etcd = items(&args.from_etcd);
+        if args.from_etcd.is_empty() {
+            return Err(Usage("--from-etcd is empty (expected HOST:PORT)").into());
+        }
         let is_encrypted = args.from_etcd.iter().any(|address| address.starts_with("https://"));
         if is_encrypted && args.from_ca.is_none() {
             return Err(Usage("etcd uses TLS: add --from-ca with the certificate of its authority").into());
@@ -211,10 +216,11 @@ async fn any_server(args: &mut EtcdArgs, connector: &dyn Connector) -> Result<Gr
 
 /// Connects to an etcd server. With `--from-user`, also logs in and attaches the token to all calls.
 async fn log_in(args: &EtcdArgs, connector: &dyn Connector, address: &str) -> Result<Grpc, GrpcError> {
-    let address = address.trim_start_matches("http://").trim_start_matches("https://");
+    let address = address.trim_start_matches("http://").trim_start_matches("https://").trim_end_matches('/');
     let grpc = Grpc::connect(connector, address).await?;
     let Some(name) = args.from_user.clone() else { return Ok(grpc) };
-    let request = AuthenticateRequest { name, password: env::var(PASSWORD).unwrap_or_default() };
+    let request =
+        AuthenticateRequest { name, password: without_return(&env::var(PASSWORD).unwrap_or_default()) };
     let answer: AuthenticateResponse = grpc.call("etcdserverpb.Auth/Authenticate", &request).await?;
     Ok(grpc.with_header("token", answer.token))
 }

@@ -1,0 +1,50 @@
+//! Reads the lines of an import or a script, in UTF-8 or UTF-16.
+
+use std::io;
+
+use kv_client::input::text::Decoder;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt};
+
+/// A reader that returns each line as soon as the line is complete.
+pub(crate) struct Lines<R> {
+    input: R,
+    decoder: Decoder,
+    /// The decoded text. The lines before `start` are already returned.
+    text: Vec<u8>,
+    start: usize,
+    has_ended: bool,
+    /// The number of bytes that were read from the input.
+    pub(crate) bytes: u64,
+}
+
+impl<R: AsyncBufRead + Unpin> Lines<R> {
+    pub(crate) fn new(input: R) -> Self {
+        Self { input, decoder: Decoder::default(), text: Vec::new(), start: 0, has_ended: false, bytes: 0 }
+    }
+
+    /// Returns the next line with its line end, or nothing at the end of the input. Returns an incomplete
+    /// line if the line has more than `most` bytes.
+    pub(crate) async fn next(&mut self, most: usize) -> io::Result<&[u8]> {
+        let mut searched = 0;
+        let length = loop {
+            let rest = &self.text[self.start..];
+            if let Some(at) = rest[searched..].iter().position(|byte| *byte == b'\n') {
+                break searched + at + 1;
+            }
+            searched = rest.len();
+            if self.has_ended || searched > most {
+                break searched;
+            }
+            self.text.drain(..self.start);
+            self.start = 0;
+            let piece = self.input.fill_buf().await?;
+            self.decoder.push(piece, &mut self.text)?;
+            let read = piece.len();
+            self.input.consume(read);
+            self.bytes += read as u64;
+            self.has_ended = read == 0;
+        };
+        self.start += length;
+        Ok(&self.text[self.start - length..self.start])
+    }
+}

@@ -1,0 +1,34 @@
+//! Parses a command line or a line of the shell, and warns about times that probably have a wrong unit.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use clap::{ArgMatches, Parser};
+use kv_client::input::arguments::{innermost, lenient, printable_error};
+use kv_client::input::units::time_warning;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+pub(crate) fn parse<P: Parser>(words: Vec<OsString>) -> Result<P, clap::Error> {
+    let mut command = lenient(P::command());
+    let matches = command.try_get_matches_from_mut(words).map_err(printable_error)?;
+    for warning in warnings(&matches) {
+        eprintln!("warning: {warning}");
+    }
+    P::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+}
+
+fn warnings(matches: &ArgMatches) -> impl Iterator<Item = String> {
+    let (is_lease, arguments) = (matches.subcommand_name() == Some("lease"), innermost(matches));
+    arguments.ids().filter_map(move |id| {
+        let time = *arguments.try_get_one::<Duration>(id.as_str()).ok()??;
+        let text = arguments.get_raw(id.as_str())?.next()?.to_str()?;
+        let (name, least, most) = match id.as_str() {
+            "ttl" if is_lease => ("the time to live".to_owned(), 100, 24 * 366 * HOUR),
+            "ttl" => ("--ttl".to_owned(), 100, HOUR),
+            "wait" => ("--wait".to_owned(), 50, 4 * HOUR),
+            other => (format!("--{other}"), 50, HOUR),
+        };
+        time_warning(&name, (text, time), Duration::from_millis(least)..=most, Duration::from_secs(5))
+    })
+}

@@ -1,0 +1,5 @@
+//! Reads input as people write it, for the programs `kvctl` and `kvd`.
+
+pub mod arguments;
+pub mod text;
+pub mod units;

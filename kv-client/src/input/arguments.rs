@@ -1,0 +1,131 @@
+//! Parses the values of flags and environment variables: paths, booleans and lists.
+
+use std::any::TypeId;
+use std::env;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use clap::builder::{PathBufValueParser, PossibleValue, TypedValueParser};
+use clap::error::ContextValue;
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use crate::escape::printable;
+
+/// Makes all paths and all boolean variables of a command and its subcommands follow the rules of this
+/// module.
+#[must_use]
+pub fn lenient(command: Command) -> Command {
+    let adapt = |argument: Arg| {
+        if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
+            argument.value_parser(PathBufValueParser::new().try_map(|written| path(&written)))
+        } else if matches!(argument.get_action(), ArgAction::SetTrue) && argument.get_env().is_some() {
+            argument.value_parser(boolean)
+        } else {
+            argument
+        }
+    };
+    command.mut_args(adapt).mut_subcommands(lenient)
+}
+
+/// Returns the arguments of the innermost subcommand, which include the global options.
+#[must_use]
+pub fn innermost(matches: &ArgMatches) -> &ArgMatches {
+    matches.subcommand().map_or(matches, |(_name, inner)| innermost(inner))
+}
+
+/// Escapes the arguments that an error quotes.
+#[must_use]
+pub fn printable_error(mut error: clap::Error) -> clap::Error {
+    let quoted = error.context().filter_map(|(kind, value)| match value {
+        ContextValue::String(text) => Some((kind, printable(text).into_owned())),
+        _ => None,
+    });
+    for (kind, text) in quoted.collect::<Vec<_>>() {
+        error.insert(kind, ContextValue::String(text));
+    }
+    error
+}
+
+/// Removes white space and byte order marks around a value.
+#[must_use]
+pub fn trim(text: &str) -> &str {
+    text.trim_matches(|character: char| character.is_whitespace() || character == '\u{feff}')
+}
+
+/// Trims the items of a list, and leaves out the empty ones.
+pub fn items(list: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+    list.into_iter().map(|item| trim(item.as_ref()).to_owned()).filter(|item| !item.is_empty()).collect()
+}
+
+/// Removes the carriage return that a file of variables with CRLF leaves at the end of a name or a password.
+#[must_use]
+pub fn without_return(text: &str) -> String {
+    text.strip_suffix('\r').unwrap_or(text).to_owned()
+}
+
+/// Returns a parser that trims a value before it passes the value to `parser`.
+pub fn trimmed<P: TypedValueParser>(parser: P) -> impl TypedValueParser<Value = P::Value> {
+    Trimmed(parser)
+}
+
+#[derive(Clone)]
+struct Trimmed<P>(P);
+
+impl<P: TypedValueParser> TypedValueParser for Trimmed<P> {
+    type Value = P::Value;
+
+    fn parse_ref(
+        &self,
+        command: &Command,
+        arg: Option<&Arg>,
+        value: &OsStr,
+    ) -> Result<P::Value, clap::Error> {
+        self.0.parse_ref(command, arg, value.to_str().map_or(value, |text| trim(text).as_ref()))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        self.0.possible_values()
+    }
+}
+
+fn boolean(text: &str) -> Result<bool, &'static str> {
+    match &*trim(text).to_ascii_lowercase() {
+        "1" | "true" | "yes" | "on" => Ok(true),
+        "0" | "false" | "no" | "off" | "" => Ok(false),
+        _ => Err("expected 1, true, yes or on; or 0, false, no or off"),
+    }
+}
+
+/// The reason why the `~` at the start of a path cannot be replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PathError {
+    /// The user has no home folder.
+    #[error("~ means the home folder, but HOME is not an absolute path: write the full path")]
+    NoHome,
+    /// The path starts with `~NAME/`.
+    #[error("only ~/ is expanded, and not the home folder of another user: write the full path")]
+    OtherUser,
+}
+
+/// Replaces `~` at the start of a path by the home folder, and removes a carriage return at its end. A path
+/// that exists as it is written stays unchanged, because it can be the data folder of a node.
+///
+/// # Errors
+/// [`PathError`]: the home folder is unknown.
+pub fn path(written: &Path) -> Result<PathBuf, PathError> {
+    let bytes = written.as_os_str().as_bytes();
+    // A folder with the name `~` is always a mistake, so `~` alone never refers to it.
+    if !matches!(bytes, b"~" | b"~/") && written.exists() {
+        return Ok(written.to_owned());
+    }
+    let home = || env::home_dir().filter(|home| home.is_absolute()).ok_or(PathError::NoHome);
+    let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);
+    let path = Path::new(OsStr::from_bytes(bytes));
+    match path.strip_prefix("~") {
+        Ok(rest) => Ok(home()?.join(rest)),
+        Err(_) if bytes.starts_with(b"~") && bytes.contains(&b'/') => Err(PathError::OtherUser),
+        Err(_) => Ok(path.to_owned()),
+    }
+}

@@ -1,0 +1,177 @@
+//! Decodes text as editors and shells save it: UTF-8 or UTF-16, with or without a byte order mark.
+
+use std::io::{self, BufRead};
+
+/// The byte order mark in UTF-8.
+pub const MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// The reason why bytes are not a text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TextError {
+    /// The first bytes are those of UTF-16, but later bytes are not.
+    #[error("the text starts as UTF-16, but is not valid UTF-16: save it as UTF-8")]
+    Utf16,
+    /// The text is not UTF-8, and does not start as UTF-16.
+    #[error("the text is not UTF-8, but perhaps Latin-1 or partly UTF-16: save it as UTF-8")]
+    NotUtf8,
+}
+
+impl From<TextError> for io::Error {
+    fn from(error: TextError) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Encoding {
+    Utf8,
+    Utf16Little,
+    Utf16Big,
+}
+
+impl Encoding {
+    /// Recognises the encoding by the first two bytes. Without a byte order mark, UTF-16 shows by the 0 byte
+    /// of a Latin character.
+    const fn of(start: &[u8]) -> Option<Self> {
+        match start {
+            [] | [_] => None,
+            [0xfe, 0xff, ..] | [0, _, ..] => Some(Self::Utf16Big),
+            [0xff, 0xfe, ..] | [_, 0, ..] => Some(Self::Utf16Little),
+            _ => Some(Self::Utf8),
+        }
+    }
+}
+
+/// Whether a text starts as UTF-16.
+#[must_use]
+pub const fn is_utf16(text: &[u8]) -> bool {
+    matches!(Encoding::of(text), Some(Encoding::Utf16Little | Encoding::Utf16Big))
+}
+
+/// Converts a text that arrives in pieces to UTF-8. Any text other than UTF-16 passes unchanged. A byte order
+/// mark becomes [`MARK`].
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Decoder {
+    encoding: Option<Encoding>,
+    /// The bytes that are not yet a whole character, or are too few to show the encoding.
+    pending: Vec<u8>,
+}
+
+impl Decoder {
+    /// Appends the next piece to `text`. An empty piece is the end of the input.
+    ///
+    /// # Errors
+    /// [`TextError::Utf16`]: the text is damaged.
+    pub fn push(&mut self, piece: &[u8], text: &mut Vec<u8>) -> Result<(), TextError> {
+        self.pending.extend_from_slice(piece);
+        self.encoding = self.encoding.or(Encoding::of(&self.pending));
+        let unit = match self.encoding {
+            None if !piece.is_empty() => return Ok(()),
+            None | Some(Encoding::Utf8) => {
+                text.append(&mut self.pending);
+                return Ok(());
+            }
+            Some(Encoding::Utf16Little) => u16::from_le_bytes,
+            Some(Encoding::Utf16Big) => u16::from_be_bytes,
+        };
+        let mut units: Vec<_> = self.pending.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
+        // The first half of a surrogate pair waits for the second half.
+        units.pop_if(|last| (0xd800..0xdc00).contains(last));
+        self.pending.drain(..2 * units.len());
+        // UTF-32 looks like UTF-16 with many 0 characters.
+        if units.contains(&0) || (piece.is_empty() && !self.pending.is_empty()) {
+            return Err(TextError::Utf16);
+        }
+        text.extend(String::from_utf16(&units).map_err(|_unpaired| TextError::Utf16)?.bytes());
+        Ok(())
+    }
+}
+
+/// Removes the byte order marks at the start of UTF-8 text.
+#[must_use]
+pub fn without_mark(mut text: &[u8]) -> &[u8] {
+    while let Some(rest) = text.strip_prefix(MARK) {
+        text = rest;
+    }
+    text
+}
+
+/// Checks the output of a [`Decoder`], and removes its byte order mark.
+///
+/// # Errors
+/// [`TextError::NotUtf8`]: the text has another encoding, or has the 0 bytes of a part in UTF-16.
+pub fn checked(text: &[u8]) -> Result<&str, TextError> {
+    str::from_utf8(without_mark(text)).ok().filter(|text| !text.contains('\0')).ok_or(TextError::NotUtf8)
+}
+
+/// Decodes a whole file. Each line of the result ends with `\n` alone.
+///
+/// # Errors
+/// [`TextError`]: the file is neither UTF-8 nor UTF-16.
+pub fn decode(file: &[u8]) -> Result<String, TextError> {
+    let (mut decoder, mut text) = (Decoder::default(), Vec::new());
+    decoder.push(file, &mut text)?;
+    decoder.push(&[], &mut text)?;
+    // Files that are joined with `cat` have their marks at the start of later lines.
+    Ok(checked(&text)?.replace("\r\n", "\n").replace("\n\u{feff}", "\n"))
+}
+
+/// Reads and decodes the first line, without its line end. Does not wait for more input after that line.
+///
+/// # Errors
+/// The input cannot be read, or is neither UTF-8 nor UTF-16.
+pub fn first_line(mut input: impl BufRead) -> io::Result<String> {
+    let (mut decoder, mut text) = (Decoder::default(), Vec::new());
+    while !text.contains(&b'\n') {
+        let piece = input.fill_buf()?;
+        // An empty line of a terminal is too short to show an encoding.
+        if piece == b"\n" && decoder.encoding.is_none() && decoder.pending.is_empty() {
+            break;
+        }
+        let length = piece.iter().position(|byte| *byte == b'\n').map_or(piece.len(), |at| at + 1);
+        decoder.push(&piece[..length], &mut text)?;
+        if length == 0 {
+            break;
+        }
+        input.consume(length);
+    }
+    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    Ok(checked(line)?.trim_end_matches('\r').to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encodings(text: &str) -> Vec<Vec<u8>> {
+        let forms = |text: String| {
+            let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
+            [utf16(u16::to_le_bytes), utf16(u16::to_be_bytes), text.clone().into_bytes()]
+        };
+        [text.to_owned(), format!("\u{feff}{text}")].into_iter().flat_map(forms).collect()
+    }
+
+    #[test]
+    fn each_encoding_gives_the_same_text_in_pieces_of_any_length() {
+        for file in encodings("a 上 é 🦀\r\nb") {
+            assert_eq!(decode(&file).unwrap(), "a 上 é 🦀\nb");
+            for length in 1..file.len() {
+                assert_eq!(first_line(io::BufReader::with_capacity(length, &file[..])).unwrap(), "a 上 é 🦀");
+            }
+        }
+        for (file, line) in [("", ""), ("\n", ""), ("a", "a"), ("a\n", "a")] {
+            assert_eq!(first_line(file.as_bytes()).unwrap(), line);
+        }
+    }
+
+    #[test]
+    fn other_encodings_are_named() {
+        assert_eq!(decode(b"caf\xe9"), Err(TextError::NotUtf8));
+        assert_eq!(decode(b"a\nb\0\n\0"), Err(TextError::NotUtf8));
+        for damaged in [&b"\xff\xfea\0b"[..], b"\xff\xfe\0\0a\0\0\0", b"a\0\x00\xd8", b"a\0\x00\xdc"] {
+            assert_eq!(decode(damaged), Err(TextError::Utf16));
+        }
+    }
+}
