@@ -2,14 +2,17 @@
 
 use std::env;
 use std::error::Error;
+use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use kv_client::escape::printable;
+use kv_client::input::text::first_line;
 use kv_client::manual;
 use kv_service::backup::{self, Backup, BackupError, NewNode};
 use kv_service::config::{
-    Cli, Command, Config, InspectCommand, Invocation, RecoverArgs, Settings, SnapshotCommand,
+    Cli, Command, Config, InspectCommand, Invocation, LogFormat, RecoverArgs, Settings, SnapshotCommand,
 };
 use kv_service::inspect::{self, InspectError};
 use kv_service::recover::{Outlook, Prospect, Survivor};
@@ -31,6 +34,9 @@ const EXIT_NOT_CONFIRMED: u8 = 4;
 /// damaged data.
 const EXIT_DAMAGED: u8 = 8;
 
+/// The smallest quota, in bytes. The store counts this many bytes for each key, in addition to its length.
+const LEAST_QUOTA: u64 = 100;
+
 fn main() -> ExitCode {
     end_on_panic();
     let invocation = Invocation::parse(env::args_os()).unwrap_or_else(|error| error.exit());
@@ -40,46 +46,76 @@ fn main() -> ExitCode {
         umask(Mode::RWXG | Mode::RWXO);
     }
     let done = match &invocation.command {
-        Command::Run(args) => return run(args.settings.clone()),
+        Command::Run(args) => return run(&invocation, args.settings.clone()),
         Command::Config(args) => config(&invocation, args.settings.clone()),
         Command::Inspect(command) => inspect(command),
-        Command::Snapshot(command) => snapshot(command),
+        Command::Snapshot(command) => snapshot(&invocation, command),
         Command::Recover(args) => recover(args),
         Command::Manual { dir } => {
             manual::write(&Cli::command(), dir).map(|()| ExitCode::SUCCESS).map_err(Into::into)
         }
     };
     done.unwrap_or_else(|error| {
-        eprintln!("kvd: {error}");
+        report(&error);
         ExitCode::FAILURE
     })
 }
 
-fn run(settings: Settings) -> ExitCode {
+fn run(invocation: &Invocation, settings: Settings) -> ExitCode {
     if let Err(error) = logging::start(&settings.log, settings.log_format) {
         usage(&format!("--log: {error}"));
     }
-    let config = Config::try_from(settings)
+    for warning in invocation.warnings() {
+        match tracing::enabled!(Level::WARN) || settings.log_format == LogFormat::Json {
+            true => tracing::warn!("{warning}"),
+            false => eprintln!("warning: {}", printable(&warning)),
+        }
+    }
+    let config = check(settings)
         .unwrap_or_else(|error| usage(&format!("{error}; kvd config shows where each setting comes from")));
     match daemon::run(config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             match tracing::enabled!(Level::ERROR) {
                 true => tracing::error!("{error}"),
-                false => eprintln!("kvd: {error}"),
+                false => report(&error),
             }
             ExitCode::FAILURE
         }
     }
 }
 
+/// Checks the settings. Only the program refuses a useless quota: a test that embeds a node may want one.
+fn check(settings: Settings) -> Result<Config, String> {
+    let quota = settings.quota.bytes();
+    if quota < LEAST_QUOTA {
+        let example = if quota == 0 { 8 } else { quota };
+        return Err(format!(
+            "--quota is {quota} bytes, which is too small for one key (expected a size with a unit, such as \
+             {example}GiB or {example}MiB)"
+        ));
+    }
+    Config::try_from(settings).map_err(|error| error.to_string())
+}
+
+fn warn(invocation: &Invocation) {
+    for warning in invocation.warnings() {
+        eprintln!("warning: {}", printable(&warning));
+    }
+}
+
+fn report(error: &impl Display) {
+    eprintln!("kvd: {}", printable(&error.to_string()));
+}
+
 /// Prints the settings even if they are invalid, so that the operator can see where a bad value comes from.
 fn config(invocation: &Invocation, settings: Settings) -> Result<ExitCode, Box<dyn Error>> {
-    let config = Config::try_from(settings);
+    warn(invocation);
+    let config = check(settings);
     io::stdout().write_all(invocation.effective(config.as_ref().ok()).as_bytes())?;
     match config {
         Ok(_) => Ok(ExitCode::SUCCESS),
-        Err(error) => usage(&error.to_string()),
+        Err(error) => usage(&error),
     }
 }
 
@@ -91,7 +127,7 @@ fn inspect(command: &InspectCommand) -> Result<ExitCode, Box<dyn Error>> {
     if inspect::is_in_use(dir)? {
         eprintln!(
             "note: a node is using {} now. It changes the files, so the newest data may be missing in this output",
-            dir.display()
+            printable(&dir.to_string_lossy())
         );
     }
     let mut out = BufWriter::new(io::stdout().lock());
@@ -111,19 +147,19 @@ fn inspect(command: &InspectCommand) -> Result<ExitCode, Box<dyn Error>> {
     }
 }
 
-fn snapshot(command: &SnapshotCommand) -> Result<ExitCode, Box<dyn Error>> {
+fn snapshot(invocation: &Invocation, command: &SnapshotCommand) -> Result<ExitCode, Box<dyn Error>> {
     let (SnapshotCommand::Verify { file } | SnapshotCommand::Restore { file, .. }) = command;
     // The settings are checked first, because reading a large backup takes long.
     let config = match command {
         SnapshotCommand::Verify { .. } => None,
         SnapshotCommand::Restore { args, .. } => {
-            let config = Config::try_from(args.settings.clone());
-            Some(config.unwrap_or_else(|error| usage(&error.to_string())))
+            warn(invocation);
+            Some(check(args.settings.clone()).unwrap_or_else(|error| usage(&error)))
         }
     };
     let backup = match Backup::read(file) {
         Err(error @ (BackupError::Damaged { .. } | BackupError::Length { .. })) => {
-            eprintln!("kvd: {error}");
+            report(&error);
             return Ok(EXIT_DAMAGED.into());
         }
         backup => backup?,
@@ -160,14 +196,12 @@ fn recover(args: &RecoverArgs) -> Result<ExitCode, Box<dyn Error>> {
 fn is_confirmed() -> io::Result<bool> {
     print!("Type yes to continue: ");
     io::stdout().flush()?;
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    Ok(answer.trim() == "yes")
+    Ok(first_line(io::stdin().lock())?.trim() == "yes")
 }
 
 /// Prints an error about the command line in the format of clap, and ends the process.
 fn usage(message: &str) -> ! {
-    Cli::command().error(clap::error::ErrorKind::ValueValidation, message).exit()
+    Cli::command().error(clap::error::ErrorKind::ValueValidation, printable(message)).exit()
 }
 
 /// Ends the process when a task or thread panics. Without this hook, the node would continue

@@ -16,8 +16,10 @@ use std::path::{Path, PathBuf};
 
 use clap::error::ContextKind;
 use clap::{Arg, ArgAction};
+use kv_client::input::text::decode;
 use toml::de::{DeTable, DeValue};
 
+use super::values::lenient;
 use super::{ByteSize, Settings};
 
 /// The settings that a settings file contains.
@@ -187,7 +189,7 @@ impl Kind {
 
 impl SettingsFile {
     pub(super) fn read(path: &Path) -> Result<Self, FileError> {
-        let read = fs::read_to_string(path);
+        let read = fs::read(path).and_then(|file| Ok(decode(&file)?));
         let text = read.map_err(|source| FileError::Read { path: path.to_owned(), source })?;
         Self::parse(path, &text)
     }
@@ -197,11 +199,12 @@ impl SettingsFile {
             let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
             Place { path: path.to_owned(), line }
         };
-        let table = DeTable::parse(text).map_err(|error| FileError::Syntax {
-            place: place(error.span().map_or(0, |span| span.start)),
-            reason: error.message().to_owned(),
+        let table = DeTable::parse(text).map_err(|error| {
+            let place = place(error.span().map_or(0, |span| span.start));
+            let hint = lookalike(text.lines().nth(place.line - 1).unwrap_or_default());
+            FileError::Syntax { place, reason: format!("{}{hint}", error.message()) }
         })?;
-        let definitions = Settings::definitions();
+        let definitions = lenient(Settings::definitions());
         let mut found: Vec<_> = table.get_ref().iter().collect();
         found.sort_by_key(|(name, _)| name.span().start);
         let mut entries = Vec::new();
@@ -255,6 +258,17 @@ impl Entry {
             }
         }
         Ok(Self { place, name, values })
+    }
+}
+
+/// Names the characters of web pages and word processors that look like those of TOML, if a line has any.
+fn lookalike(line: &str) -> &'static str {
+    if line.contains(|character: char| character.is_whitespace() && !character.is_ascii()) {
+        "; the line contains a no-break space: replace it with a normal space"
+    } else if line.contains(['“', '”', '„', '‘', '’']) {
+        "; the line contains typographic quotes: replace them with \""
+    } else {
+        ""
     }
 }
 

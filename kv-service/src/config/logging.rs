@@ -1,10 +1,16 @@
 //! Writes the log messages of `kvd` to standard error, one line for each event.
 
-use std::io::{IsTerminal, stderr};
+use std::fmt;
+use std::io::{self, IsTerminal, Write, stderr};
 
 use clap::ValueEnum;
+use kv_client::escape::{printable, printable_json};
+use kv_client::input::arguments::items;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
+use tracing_subscriber::fmt::FormatFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -21,17 +27,48 @@ pub enum LogFormat {
 /// Fails if `filter` is invalid.
 pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     let filter = EnvFilter::try_new(filter)?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match format {
-        LogFormat::Human => builder.with_ansi(stderr().is_terminal()).init(),
-        LogFormat::Json => builder.json().flatten_event(true).init(),
+        LogFormat::Human => {
+            builder.fmt_fields(PrintableFields).with_writer(stderr).with_ansi(stderr().is_terminal()).init()
+        }
+        LogFormat::Json => builder.json().flatten_event(true).with_writer(|| PrintableJson).init(),
     }
     Ok(())
 }
 
-/// Checks the value of `--log`. Without this check, [`EnvFilter`] would take a misspelt level for a
-/// module name, and log nothing.
+/// Formats the message and the fields of an event. Escapes control characters, so that a name cannot add a
+/// line to the log or control a terminal.
+struct PrintableFields;
+
+impl<'a> FormatFields<'a> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'a>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable(&text))
+    }
+}
+
+/// Writes JSON lines to standard error, and escapes the control characters that JSON allows. The subscriber
+/// writes each event with one call.
+struct PrintableJson;
+
+impl Write for PrintableJson {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(event);
+        let lines: Vec<_> = text.split('\n').map(printable_json).collect();
+        stderr().write_all(lines.join("\n").as_bytes()).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        stderr().flush()
+    }
+}
+
+/// Checks the value of `--log`, and removes the white space around its parts. Without this check,
+/// [`EnvFilter`] would take a misspelt level for a module name, and log nothing.
 pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
+    let filter = &items(filter.split(',')).join(",");
     for level in filter.split(',').filter(|part| !part.contains('=') && !is_target(part)) {
         level.parse::<LevelFilter>().map_err(|error| error.to_string())?;
     }

@@ -11,16 +11,19 @@ mod cli;
 mod compat;
 mod file;
 pub(crate) mod logging;
+mod plausibility;
 mod settings;
 mod size;
 mod sources;
 #[cfg(test)]
 mod tests;
+mod values;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kv_client::escape::shell_option;
 use raft_core::driver::SnapshotPolicy;
 use raft_core::{Lease, Options, OptionsError};
 use raft_log::LogOptions;
@@ -174,7 +177,8 @@ pub enum ConfigError {
     /// There is no `--join` list, but other machines can reach this node.
     #[error(
         "--join is missing (expected the peer addresses of all nodes that form the cluster): if this node forms it alone, \
-         use --join {own}"
+         use {}",
+        shell_option("--join", .own.as_str())
     )]
     NoJoinList {
         /// The peer address of this node.

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
+use kv_client::input::arguments::trim;
 
 use super::logging::{LogFormat, check_filter};
 use super::{Address, ByteSize};
@@ -164,7 +165,7 @@ impl Default for Settings {
 }
 
 fn age(text: &str) -> Result<Duration, humantime::DurationError> {
-    if text == UNLIMITED { Ok(Duration::MAX) } else { humantime::parse_duration(text) }
+    if trim(text) == UNLIMITED { Ok(Duration::MAX) } else { humantime::parse_duration(text) }
 }
 
 /// Returns the default data folder, as the XDG Base Directory Specification defines it. Relative paths in the

@@ -11,9 +11,11 @@ use std::path::PathBuf;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
+use kv_client::escape::{printable, printable_json};
+use kv_client::input::arguments::{innermost, printable_error};
 
 use super::file::{Kind, SettingsFile};
-use super::{Address, Cli, Command, Config, Settings};
+use super::{Address, Cli, Command, Config, Settings, SnapshotCommand, plausibility, values};
 
 /// The column at which [`Invocation::effective`] prints where each value comes from.
 const ORIGIN_COLUMN: usize = 40;
@@ -36,8 +38,8 @@ impl Invocation {
     /// the text that the program prints for the user.
     pub fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
         let words: Vec<_> = words.into_iter().collect();
-        let mut cli = Cli::command();
-        let mut matches = cli.clone().try_get_matches_from(&words)?;
+        let mut cli = values::lenient(Cli::command());
+        let mut matches = cli.clone().try_get_matches_from(&words).map_err(printable_error)?;
         let mut file = None;
         let (mut names, mut args) = (Vec::new(), &matches);
         while let Some((name, inner)) = args.subcommand() {
@@ -46,14 +48,23 @@ impl Invocation {
         }
         if let Ok(Some(path)) = args.try_get_one::<PathBuf>("config") {
             let read = SettingsFile::read(path);
-            let read = read.map_err(|error| cli.error(ErrorKind::ValueValidation, error))?;
+            let read =
+                read.map_err(|error| cli.error(ErrorKind::ValueValidation, printable(&error.to_string())))?;
             cli = with_defaults(cli, &names, &read);
-            matches = cli.try_get_matches_from(&words)?;
+            matches = cli.try_get_matches_from(&words).map_err(printable_error)?;
             file = Some(read);
         }
-        let Cli { command } = Cli::from_arg_matches(&matches)?;
+        let Cli { mut command } = Cli::from_arg_matches(&matches)?;
+        remove_blank_items(&mut command)?;
         let (_name, matches) = matches.remove_subcommand().expect("the command line has a subcommand");
         Ok(Self { command, matches, file })
+    }
+
+    /// Returns a warning for each setting whose value is probably a mistake, such as a size without a unit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        plausibility::warnings(innermost(&self.matches))
     }
 
     /// Returns the settings of `kvd run` or `kvd config` as the text of a settings file. A comment
@@ -74,16 +85,15 @@ impl Invocation {
 
     fn line(&self, setting: &Arg, config: Option<&Config>) -> String {
         let name = setting.get_long().expect("each setting is a flag");
-        let Some(values) = self.matches.get_raw(setting.get_id().as_str()) else {
+        let Some(values) = values::clean(&self.matches, setting) else {
             return match config.and_then(|config| following(name, config)) {
                 Some(value) => {
-                    let setting = format!("# {name} = {value}");
+                    let setting = format!("# {name} = {}", one_line(&value));
                     format!("{setting:<ORIGIN_COLUMN$}  # follows from other settings\n")
                 }
                 None => format!("# {name} is not set\n"),
             };
         };
-        let values = values.map(|value| value.to_string_lossy().into_owned()).collect();
         let origin = match self.matches.value_source(setting.get_id().as_str()) {
             Some(ValueSource::CommandLine) => format!("flag --{name}"),
             Some(ValueSource::EnvVariable) => {
@@ -91,13 +101,40 @@ impl Invocation {
                 format!("environment variable {}", variable.display())
             }
             _ => match self.file.as_ref().and_then(|file| file.place(setting)) {
-                Some(place) => place.to_string(),
+                Some(place) => printable(&place.to_string()).into_owned(),
                 None => "default".to_owned(),
             },
         };
-        let setting = format!("{name} = {}", Kind::of(setting).toml(values));
+        let setting = format!("{name} = {}", one_line(&Kind::of(setting).toml(values)));
         format!("{setting:<ORIGIN_COLUMN$}  # {origin}\n")
     }
+}
+
+/// Removes the empty items of `--join`, which a comma at the end of the list causes.
+fn remove_blank_items(command: &mut Command) -> Result<(), clap::Error> {
+    let (Command::Run(args)
+    | Command::Config(args)
+    | Command::Snapshot(SnapshotCommand::Restore { args, .. })) = command
+    else {
+        return Ok(());
+    };
+    let join = &mut args.settings.join;
+    // Without a list, the node could create a cluster of its own.
+    if !join.is_empty() && join.iter().all(|address| *address == Address::BLANK) {
+        return Err(Cli::command().error(ErrorKind::ValueValidation, "--join is empty (expected HOST:PORT)"));
+    }
+    join.retain(|address| *address != Address::BLANK);
+    Ok(())
+}
+
+/// Formats a value as TOML, on one line and without control characters.
+fn one_line(value: &toml::Value) -> String {
+    let text = value.to_string();
+    if printable(&text) == text {
+        return text;
+    }
+    // The strings and arrays of JSON are valid TOML.
+    printable_json(&serde_json::to_string(value).expect("JSON can represent each setting")).into_owned()
 }
 
 /// Replaces the defaults of a subcommand by the settings of the file. `names` selects the subcommand, for

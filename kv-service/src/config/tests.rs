@@ -87,6 +87,8 @@ fn a_wrong_type_or_value_in_the_file_is_refused_with_its_line() {
         ("log-format = \"xml\"", &["kvd.toml:1", "expected one of human, json"]),
         ("name = \"a\"\nname = \"b\"", &["kvd.toml:2", "duplicate"]),
         ("name = \"a\"\n= 3", &["kvd.toml:2"]),
+        ("name =\u{a0}\"a\"", &["kvd.toml:1", "no-break space"]),
+        ("name = “a”", &["kvd.toml:1", "typographic quotes"]),
     ] {
         file_refused(text, words);
     }

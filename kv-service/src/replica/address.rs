@@ -17,6 +17,9 @@ pub struct AddressError {
 }
 
 impl Address {
+    /// An empty item of a list on the command line. The parser of the command line removes these items.
+    pub(crate) const BLANK: Self = Self(String::new());
+
     /// Returns the address as text, in the form `host:port`.
     #[must_use]
     pub fn as_str(&self) -> &str {

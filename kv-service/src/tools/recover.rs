@@ -16,6 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
 
+use kv_client::escape::{printable, shell_operand, shell_option};
 use raft_core::configuration::{Member, MemberRole};
 use raft_core::fs::StdFs;
 use raft_core::lone_survivor::{Recovery, RecoveryError, Report, recover_alone};
@@ -161,7 +162,7 @@ impl fmt::Display for Prospect<'_> {
         let Report { survivor, dropped, last, known_committed, new_cluster, removed_by, .. } =
             self.0.report();
         let old = self.0.report().old_cluster.map_or_else(|| "none".to_owned(), |old| old.to_string());
-        writeln!(f, "Node {} ({}) would continue alone.\n", survivor.name, survivor.id)?;
+        writeln!(f, "Node {} ({}) would continue alone.\n", printable(&survivor.name), survivor.id)?;
         writeln!(f, "  cluster            {old}, would be {new_cluster}")?;
         writeln!(f, "  role               {}", role(self.0.role()))?;
         if let Some(index) = removed_by {
@@ -205,9 +206,10 @@ impl fmt::Display for Outlook<'_> {
              other nodes, one at a time: empty the data folder, start the node with the options below, and add it. Keep its \
              other options, except for --join. (Without --join-existing, nodes that list only each other would create a \
              cluster of their own.)",
-            survivor.name
+            printable(&survivor.name)
         )?;
-        let (join, to) = (&survivor.peer_address, &survivor.client_address);
+        let (join, to) =
+            (shell_option("--join", &survivor.peer_address), shell_option("-e", &survivor.client_address));
         // If a member was being replaced, `dropped` lists the new member and then the old one, with
         // the same address. Only the new member needs instructions, so `is_new` keeps the first
         // member with each address.
@@ -220,10 +222,12 @@ impl fmt::Display for Outlook<'_> {
                 MemberRole::Learner | MemberRole::Demoting | MemberRole::Leaving => " --learner",
                 _ => "",
             };
+            let (peer, client) = (shell_option("--peer", peer), shell_option("--client", client));
             writeln!(
                 f,
-                "\n  kvd run --name {name} --dir DIR --client {client} --peer {peer} --join {join} --join-existing\n  \
-                 kvctl -e {to} member add {name} --peer {peer} --client {client}{as_before}"
+                "\n  kvd run {} --dir DIR {client} {peer} {join} --join-existing\n  kvctl {to} member add {}",
+                shell_option("--name", name),
+                shell_operand(name, &format!(" {peer} {client}{as_before}"))
             )
         })
     }
@@ -245,7 +249,8 @@ fn role(role: MemberRole) -> &'static str {
 }
 
 fn names(members: &[Member]) -> String {
-    let names: Vec<_> = members.iter().map(|member| format!("{} ({})", member.name, member.id)).collect();
+    let names: Vec<_> =
+        members.iter().map(|member| format!("{} ({})", printable(&member.name), member.id)).collect();
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
@@ -266,19 +271,37 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_replaced_member_is_not_added_again() {
-        let report = Report {
+    fn report(dropped: Vec<Member>) -> Report {
+        Report {
             survivor: member(1, 1),
-            dropped: vec![member(9, 2), member(3, 3), member(2, 2)],
+            dropped,
             old_cluster: None,
             new_cluster: ClusterId(7),
             known_committed: EntryId::ZERO,
             last: EntryId::ZERO,
             configuration: EntryId::ZERO,
             removed_by: None,
-        };
-        let text = Outlook(&report).to_string();
+        }
+    }
+
+    #[test]
+    fn the_printed_commands_have_each_name_as_one_word() {
+        let named = |id, name: &str| Member { name: name.to_owned(), ..member(id, id) };
+        let text = Outlook(&report(vec![named(2, "it's $x"), named(3, "-a"), named(4, "a\nb")])).to_string();
+        for part in [
+            r"kvd run --name 'it'\''s $x' --dir",
+            r"member add 'it'\''s $x' --peer host2:7201 --client host2:7101",
+            "kvd run --name=-a --dir",
+            "member add --peer host3:7201 --client host3:7101 -- -a\n",
+            r"kvd run --name $'a\012b' --dir",
+        ] {
+            assert!(text.contains(part), "{part} is missing in {text}");
+        }
+    }
+
+    #[test]
+    fn a_replaced_member_is_not_added_again() {
+        let text = Outlook(&report(vec![member(9, 2), member(3, 3), member(2, 2)])).to_string();
         let added: Vec<_> = text.lines().filter(|line| line.contains("member add")).collect();
         assert!(added.len() == 2 && added[0].contains("add n2 ") && added[1].contains("add n3 "), "{text}");
     }

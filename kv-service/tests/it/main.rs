@@ -15,6 +15,7 @@ mod forming;
 mod full_disks;
 mod fuzz;
 mod http;
+mod input;
 mod inspect;
 mod leader_kills;
 mod leases;

@@ -1,6 +1,7 @@
 //! Reads and writes JSON messages in the format of etcd's HTTP gateway.
 
 use bytes::{Buf, BytesMut};
+use kv_client::input::text::{MARK, is_utf16, without_mark};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
@@ -13,6 +14,8 @@ const MOST_PARTS: usize = 50_000;
 
 /// Parses a text that contains exactly one message. An empty text is a message without fields.
 pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
+    check_encoding(text)?;
+    let text = without_mark(text);
     if text.trim_ascii().is_empty() {
         return Ok(M::default());
     }
@@ -44,7 +47,12 @@ fn remove_nulls(value: &mut Value) {
 /// Removes the next message of a stream from `text`, and returns it. Returns `None` if the message
 /// is incomplete.
 pub(crate) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> Result<Option<M>, Status> {
-    text.advance(text.len() - text.trim_ascii_start().len());
+    text.advance(text.len() - without_mark(text.trim_ascii_start()).trim_ascii_start().len());
+    check_encoding(text)?;
+    // A single byte does not show the encoding, and a byte order mark can arrive in pieces.
+    if matches!(text[..], [0 | 0xfe | 0xff]) || MARK.starts_with(text) {
+        return Ok(None);
+    }
     let mut messages = serde_json::Deserializer::from_slice(text).into_iter();
     match messages.next() {
         Some(Ok(IgnoredAny)) => {
@@ -56,6 +64,11 @@ pub(crate) fn read_next<M: DeserializeOwned + Default>(text: &mut BytesMut) -> R
         Some(Err(error)) if !error.is_eof() => Err(wrong(error)),
         _ => Ok(None),
     }
+}
+
+/// Refuses UTF-16, because JSON on a network is UTF-8. `[RFC 8259 §8.1]`
+fn check_encoding(text: &[u8]) -> Result<(), Status> {
+    if is_utf16(text) { Err(invalid("the request is in UTF-16 (expected UTF-8)")) } else { Ok(()) }
 }
 
 fn wrong(error: serde_json::Error) -> Status {
@@ -94,6 +107,19 @@ mod tests {
         assert_eq!(read::<PutRequest>(br#"{"lease": null}"#).unwrap(), PutRequest::default());
         assert_eq!(read::<PutRequest>(b" ").unwrap(), PutRequest::default());
         assert!(read::<PutRequest>(br#"{"key": 5}"#).is_err());
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_ignored_and_utf_16_is_named() {
+        assert_eq!(read::<PutRequest>("\u{feff}{\"lease\": 7}\r\n".as_bytes()).unwrap().lease, 7);
+        let mut stream = BytesMut::from(&MARK[..2]);
+        assert_eq!(read_next::<PutRequest>(&mut stream).unwrap(), None);
+        stream.extend_from_slice(b"\xbf{\"lease\": 7}");
+        assert_eq!(read_next::<PutRequest>(&mut stream).unwrap().unwrap().lease, 7);
+        for text in [&b"\xff\xfe{\0}\0"[..], b"{\0}\0", b"\0{\0}"] {
+            assert!(read::<PutRequest>(text).unwrap_err().text.contains("UTF-16"));
+            assert!(read_next::<PutRequest>(&mut text.into()).unwrap_err().text.contains("UTF-16"));
+        }
     }
 
     #[test]

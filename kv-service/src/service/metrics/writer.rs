@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use kv_client::escape::printable;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use raft_core::metrics::{Counter, Durations, Histogram};
@@ -25,7 +26,10 @@ impl Writer<'_> {
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (value, number) in values {
-            metric.encode_family(&[(label, value.as_ref())])?.encode_gauge(&number.into().0)?;
+            // The encoder escapes line ends, quotes and backslashes. The format has no escapes for other
+            // control characters.
+            let lines: Vec<_> = value.as_ref().split('\n').map(printable).collect();
+            metric.encode_family(&[(label, lines.join("\n"))])?.encode_gauge(&number.into().0)?;
         }
         Ok(())
     }

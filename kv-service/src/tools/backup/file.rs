@@ -5,6 +5,8 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use kv_client::escape::printable;
+
 use super::BackupError;
 use crate::store::backup::{self, ReadError};
 use crate::store::{SNAPSHOT_FORMAT, Store};
@@ -58,7 +60,7 @@ impl Backup {
 impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stats = self.store.stats();
-        writeln!(f, "{}: the backup is intact\n", self.path.display())?;
+        writeln!(f, "{}: the backup is intact\n", printable(&self.path.to_string_lossy()))?;
         writeln!(f, "  keys       {}", stats.keys)?;
         writeln!(f, "  size       {} bytes of keys and values", stats.bytes)?;
         writeln!(f, "  revisions  {} to {}", stats.oldest_revision, stats.revision)?;

@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use kv_client::escape::{printable, shell_option};
 use raft_core::configuration::{Configuration, Member, MemberRole};
 use raft_core::fs::{Fs, StdFs};
 use raft_core::snapshot::SnapshotMeta;
@@ -119,6 +120,8 @@ fn write(backup: Backup, node: &NewNode, dir: &Path) -> Result<Restored, BackupE
 impl fmt::Display for Restored {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { member: Member { name, peer_address, client_address, .. }, cluster, stats } = self;
+        let (join, to) = (shell_option("--join", peer_address), shell_option("-e", client_address));
+        let name = printable(name);
         let LogIndex(last) = stats.applied_index;
         writeln!(
             f,
@@ -128,8 +131,8 @@ impl fmt::Display for Restored {
              last entry {last}\n\n\
              Start it with kvd run and the same settings. Then add the other nodes, one at a time, with an empty data \
              folder each:\n\n  \
-             kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT --join {peer_address} --join-existing\n  \
-             kvctl -e {client_address} member add NAME --peer HOST:PORT --client HOST:PORT\n",
+             kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT {join} --join-existing\n  \
+             kvctl {to} member add NAME --peer HOST:PORT --client HOST:PORT\n",
             stats.keys, stats.revision
         )?;
         f.write_str("Make sure that no node of the old cluster runs. Its clients would still find it.")

@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use kv_client::command::{CommandError, Envelope};
+use kv_client::escape::printable;
 use kv_client::format::{self, Format};
 use kv_client::protocol::MemberStatus;
 use raft_core::block::{EntryKind, EntryRef};
@@ -54,13 +55,13 @@ pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool
         format::table(["SEGMENT", "BYTES", "ENTRIES", "TERMS"], log.segments.iter().map(row))
     )?;
     for damage in damage {
-        writeln!(out, "damaged: {damage}")?;
+        writeln!(out, "damaged: {}", printable(&damage))?;
     }
     if let Some(torn_tail) = torn_tail {
-        writeln!(out, "incomplete write: {torn_tail}")?;
+        writeln!(out, "incomplete write: {}", printable(&torn_tail))?;
     }
     for refusal in refusals {
-        writeln!(out, "kvd run refuses this log: {refusal}")?;
+        writeln!(out, "kvd run refuses this log: {}", printable(&refusal))?;
     }
     if log.refusals.iter().any(|refusal| matches!(refusal, raft_log::OpenError::Damaged(_))) {
         writeln!(out, "note: kvd run can skip a damaged batch if a snapshot covers its entries")?;
@@ -230,5 +231,5 @@ fn print_row(
     text: &str,
 ) -> Result<(), InspectError> {
     let line = format!("{index:<10}  {term:<6}  {kind:<13}  {text}");
-    Ok(writeln!(out, "{}", line.trim_end())?)
+    Ok(writeln!(out, "{}", printable(&line).trim_end())?)
 }

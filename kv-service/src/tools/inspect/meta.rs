@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
+use kv_client::escape::printable;
 use kv_client::format::{self, Format};
 use raft_core::configuration::Configuration;
 use raft_core::fs::StdFs;
@@ -45,7 +46,7 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
     }
     if let Some((node_id, state)) = state {
         let name = |id: NodeId| match configuration.and_then(|configuration| configuration.member(id)) {
-            Some(member) => format!("{id} ({})", member.name),
+            Some(member) => format!("{id} ({})", printable(&member.name)),
             None => id.to_string(),
         };
         writeln!(out, "node     {}", name(*node_id))?;
@@ -62,7 +63,7 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
         writeln!(out, "{slot}")?;
     }
     if let Some(refusal) = refusal {
-        writeln!(out, "kvd run refuses this node: {refusal}")?;
+        writeln!(out, "kvd run refuses this node: {}", printable(&refusal))?;
     }
     Ok(is_intact)
 }

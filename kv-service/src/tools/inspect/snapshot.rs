@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use kv_client::command::KeyValue;
+use kv_client::escape::printable;
 use kv_client::format::{self, Format};
 use kv_client::jsonl::Pair;
 use raft_core::fs::StdFs;
@@ -55,7 +56,7 @@ pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<boo
         }
     }
     if count == 0 && output != Format::Json {
-        writeln!(out, "There is no snapshot in {}", dir.join(SNAPSHOTS).display())?;
+        writeln!(out, "There is no snapshot in {}", printable(&dir.join(SNAPSHOTS).to_string_lossy()))?;
     }
     Ok(is_intact)
 }
@@ -63,10 +64,10 @@ pub fn snapshots(dir: &Path, output: Format, out: &mut impl Write) -> Result<boo
 fn print(Restored { path, contents }: &Restored, out: &mut impl Write) -> Result<(), InspectError> {
     let (info, store) = match contents {
         Ok(contents) => contents,
-        Err(damage) => return Ok(writeln!(out, "damaged: {damage}\n")?),
+        Err(damage) => return Ok(writeln!(out, "damaged: {}\n", printable(damage))?),
     };
     let stats = store.stats();
-    writeln!(out, "{}", path.display())?;
+    writeln!(out, "{}", printable(&path.to_string_lossy()))?;
     writeln!(out, "  last entry  {} in term {}", info.meta.last.index, info.meta.last.term)?;
     writeln!(out, "  size        {} bytes, with {} bytes of keys and values", info.length, stats.bytes)?;
     writeln!(out, "  digest      {}", hex(&info.digest))?;

@@ -1,0 +1,61 @@
+//! Accepts the values of settings as people write them, and shows them in their clean form.
+
+use std::any::TypeId;
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use clap::builder::EnumValueParser;
+use clap::{Arg, ArgMatches, Command, value_parser};
+use kv_client::input::arguments::{self, items, trimmed, without_return};
+
+use super::{Address, AddressError, ByteSize, LogFormat};
+
+/// Makes a command and its subcommands ignore white space around values, in addition to the rules that
+/// `kvctl` shares. An empty item of a list becomes [`Address::BLANK`].
+pub(super) fn lenient(command: Command) -> Command {
+    fn trimming(command: Command) -> Command {
+        command.mut_args(trim_value).mut_subcommands(trimming)
+    }
+    trimming(arguments::lenient(command))
+}
+
+fn trim_value(setting: Arg) -> Arg {
+    let parsed = setting.get_value_parser().type_id();
+    if parsed == TypeId::of::<Address>() && setting.get_value_delimiter().is_some() {
+        setting.value_parser(trimmed(item))
+    } else if parsed == TypeId::of::<Address>() {
+        setting.value_parser(trimmed(Address::from_str))
+    } else if parsed == TypeId::of::<ByteSize>() {
+        setting.value_parser(trimmed(ByteSize::from_str))
+    } else if parsed == TypeId::of::<u32>() {
+        setting.value_parser(trimmed(value_parser!(u32)))
+    } else if parsed == TypeId::of::<u64>() {
+        setting.value_parser(trimmed(value_parser!(u64)))
+    } else if parsed == TypeId::of::<LogFormat>() {
+        setting.value_parser(trimmed(EnumValueParser::<LogFormat>::new()))
+    } else if setting.get_id() == "name" {
+        setting.value_parser(|text: &str| Ok::<_, Infallible>(without_return(text)))
+    } else {
+        setting
+    }
+}
+
+fn item(text: &str) -> Result<Address, AddressError> {
+    if text.is_empty() { Ok(Address::BLANK) } else { text.parse() }
+}
+
+/// Returns the values of a setting in their clean form, or `None` if the setting is not set.
+pub(super) fn clean(settings: &ArgMatches, setting: &Arg) -> Option<Vec<String>> {
+    let id = setting.get_id().as_str();
+    let written = settings.get_raw(id)?.map(|value| value.to_string_lossy());
+    Some(if let Ok(Some(switch)) = settings.try_get_one::<bool>(id) {
+        vec![switch.to_string()]
+    } else if let Ok(Some(path)) = settings.try_get_one::<PathBuf>(id) {
+        vec![path.display().to_string()]
+    } else if let Ok(Some(text)) = settings.try_get_one::<String>(id) {
+        vec![text.clone()]
+    } else {
+        items(written)
+    })
+}
