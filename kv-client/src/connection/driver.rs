@@ -59,7 +59,7 @@ pub(super) struct Driver {
     writer: WriteHalf<BoxStream>,
     incoming: Incoming,
     out: WriteBuffer,
-    /// Whether `out` or the stream's own buffer may still contain buffered bytes.
+    /// Whether `out` or the stream's own buffer may still contain bytes to send.
     unflushed: bool,
     /// A scratch buffer for encoding requests, reused to avoid allocations.
     head: Vec<u8>,

@@ -116,8 +116,7 @@ pub enum PathError {
 /// [`PathError`]: the home folder is unknown.
 pub fn path(written: &Path) -> Result<PathBuf, PathError> {
     let bytes = written.as_os_str().as_bytes();
-    // A folder with the name `~` is always a mistake, so `~` alone never refers to it.
-    if !matches!(bytes, b"~" | b"~/") && written.exists() {
+    if written.exists() {
         return Ok(written.to_owned());
     }
     let home = || env::home_dir().filter(|home| home.is_absolute()).ok_or(PathError::NoHome);

@@ -119,6 +119,8 @@ fn a_tilde_means_the_home_folder_unless_the_path_exists() {
     fs::create_dir_all(home.path().join("~/data")).unwrap();
     let (text, warning) = run(&mut command, b"", 0);
     assert!(text.contains("dir = \"~/data\"") && warning.contains("not the home folder"), "{text}{warning}");
+    let (text, _) = run(config(home.path()).arg("--dir=~"), b"", 0);
+    assert!(text.contains("dir = \"~\""), "a node can have its data in the folder itself: {text}");
 }
 
 #[test]
@@ -205,6 +207,8 @@ async fn a_name_with_control_characters_is_escaped_in_each_output() {
     cluster.nodes[0].start();
     cluster.nodes[1].start_with(&["--log-format", "json"]);
     run(&mut at(&cluster, &["role", "add", NAME]), b"", 0);
+    run(&mut at(&cluster, &["role", "add", " spaced"]), b"", 0);
+    run(&mut at(&cluster, &["user", "add", "bob", "--role", " spaced"]), b"secret", 0);
     run(&mut at(&cluster, &["user", "add", NAME]), b"password", 0);
     let table = |arguments: &[&str]| run(at(&cluster, arguments).args(["-o", "table"]), b"", 0).0;
     let inspect =

@@ -36,7 +36,11 @@ fn sections(file: &[u8]) -> Result<String, String> {
     let (mut clean, mut open) = (String::new(), None);
     for (line, number) in text.lines().zip(1..) {
         let damaged = |what| format!("line {number}: a section {what}: copy the whole section again");
-        for piece in line.split('\r').flat_map(pieces) {
+        // Between the sections, a marker after other text is part of a comment. If only a BEGIN line is damaged
+        // in this way, its END line is refused.
+        let starts_with_marker = |part: &str| part.trim_start().starts_with(DASHES);
+        let parts = line.split('\r').skip_while(|part| open.is_none() && !starts_with_marker(part));
+        for piece in parts.flat_map(pieces).collect::<Vec<_>>() {
             let label = |marker| piece.strip_prefix(marker)?.strip_suffix(DASHES);
             match (label(BEGIN), label(END), open) {
                 (Some(label), ..) if OTHER_FORMS.contains(&label) => {
@@ -112,8 +116,11 @@ mod tests {
 
     #[test]
     fn a_certificate_in_a_comment_is_not_trusted() {
-        let disabled: String = A.lines().map(|line| format!("# {line}\n")).collect();
-        assert_eq!(sections(format!("{disabled}{B}").as_bytes()).unwrap(), B);
+        for comment in ["# ", "; ", "// ", "DISABLED "] {
+            let disabled: String = A.lines().map(|line| format!("{comment}{line}\n")).collect();
+            assert_eq!(sections(format!("{disabled}{B}").as_bytes()).unwrap(), B);
+        }
+        assert_eq!(sections(format!("Paste after {BEGIN}CERTIFICATE-----\n{B}").as_bytes()).unwrap(), B);
     }
 
     #[test]

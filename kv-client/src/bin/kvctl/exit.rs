@@ -120,9 +120,9 @@ impl From<Stopped> for Kind {
     }
 }
 
-/// Prints an error with hints for the operator, and returns the exit code. `advice` is based on the
+/// Prints an error with hints for the operator, and returns the exit code. `remedy` is based on the
 /// status of the nodes, or is `None` if the command has not requested their status.
-pub(crate) fn report(error: &anyhow::Error, advice: Option<&str>) -> u8 {
+pub(crate) fn report(error: &anyhow::Error, remedy: Option<&str>) -> u8 {
     if is_broken_pipe(error) {
         // A broken pipe is not an error: the reader of the output, such as `head`, has exited.
         return 0;
@@ -135,7 +135,7 @@ pub(crate) fn report(error: &anyhow::Error, advice: Option<&str>) -> u8 {
         text = text.replace(&format!("not applied: {}: ", refused.address), "");
     }
     eprintln!("error: {}", printable(&text));
-    for hint in advice.into_iter().chain(hint(error)) {
+    for hint in remedy.into_iter().chain(hint(error)) {
         eprintln!("hint: {}", printable(hint));
     }
     kind(error).into()

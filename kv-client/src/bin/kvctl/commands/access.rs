@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use kv_client::Client;
 use kv_client::command::{AccessChange, AccessList, Permission, prefix_end};
-use kv_client::input::arguments::items;
+use kv_client::input::arguments::{items, trim};
 use serde_json::json;
 
 use crate::format::{self, Format};
@@ -140,7 +140,13 @@ pub(crate) async fn user(client: &Client, output: Option<Format>, command: UserC
         UserCommand::Add { name, roles } => {
             let password = Some(password::new(&name).await?);
             client.change_access(AccessChange::AddUser { name: name.clone(), password }).await?;
-            for role in items(roles) {
+            // The name of an existing role can start or end with a space.
+            let has_spaces = roles.iter().any(|role| trim(role) != role);
+            let existing = if has_spaces { client.access().await?.roles } else { Vec::new() };
+            let exact = |role: String| {
+                if existing.iter().any(|(name, _)| *name == role) { vec![role] } else { items([role]) }
+            };
+            for role in roles.into_iter().flat_map(exact) {
                 client.change_access(AccessChange::GrantRole { user: name.clone(), role }).await?;
             }
             return Ok(());

@@ -87,11 +87,11 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let asked_at = now();
     let after = ask_all(client, &global.endpoints).await;
     let own_clock_ms = asked_at..now();
-    let advice = diagnosis::remedy(&after);
+    let remedy = diagnosis::remedy(&after);
     let mut findings = unreachable(&after);
     let nodes = pairs(before, after, &own_clock_ms);
     if !nodes.iter().any(|node| node.after.role == Role::Leader) {
-        println!("The cluster has no leader: {advice}\n");
+        println!("The cluster has no leader: {remedy}\n");
     }
     findings.extend(examine(&nodes));
     for finding in &findings {

@@ -40,7 +40,7 @@ struct Mismatch {
 pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let asked = ask_all(client, &global.endpoints).await;
     check_login(&asked)?;
-    let advice = diagnosis::remedy(&asked);
+    let remedy = diagnosis::remedy(&asked);
     let rows = rows(asked);
     let mismatches = mismatches(rows.iter().flat_map(|row| &row.status));
     let mut out = io::stdout().lock();
@@ -72,7 +72,7 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     } else {
         "no node answers"
     };
-    eprintln!("error: {error}\nhint: {advice}");
+    eprintln!("error: {error}\nhint: {remedy}");
     Ok(Kind::Unavailable.into())
 }
 

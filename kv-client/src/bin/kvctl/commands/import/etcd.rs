@@ -48,7 +48,7 @@ const SKIPPED: u64 = 1_000_000_000;
 /// The maximum number of attempts for a transaction that fails because a copied lease has expired.
 const ATTEMPTS: usize = 3;
 
-/// The advice for an import that cannot continue.
+/// The remedy for an import that cannot continue.
 const START_AGAIN: &str = "delete all keys of the new cluster, and start again";
 
 #[derive(Debug, Args)]

@@ -20,13 +20,13 @@ const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG
 pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     let asked = diagnosis::ask_all(client, &global.endpoints).await;
     diagnosis::check_login(&asked)?;
-    let advice = diagnosis::remedy(&asked);
+    let remedy = diagnosis::remedy(&asked);
     let statuses = asked.into_iter().filter_map(|node| node.status.ok());
     let best = statuses
         .filter(|status| !status.members.is_empty())
         .max_by_key(|status| (status.role == Role::Leader, status.term, status.log.last_index));
     let Some(mut best) = best else {
-        eprintln!("error: none of the nodes that answer knows the members\nhint: {advice}");
+        eprintln!("error: none of the nodes that answer knows the members\nhint: {remedy}");
         return Ok(Kind::Unavailable.into());
     };
     best.members.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
@@ -58,7 +58,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     if best.role == Role::Leader {
         return Ok(0);
     }
-    eprintln!("error: no leader: the list of {} may be outdated\nhint: {advice}", printable(&best.name));
+    eprintln!("error: no leader: the list of {} may be outdated\nhint: {remedy}", printable(&best.name));
     Ok(Kind::Unavailable.into())
 }
 
