@@ -26,7 +26,7 @@ pub enum LogFormat {
 /// # Errors
 /// Fails if `filter` is invalid.
 pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
-    let filter = EnvFilter::try_new(filter)?;
+    let filter = EnvFilter::try_new(with_current_targets(filter))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter);
     match format {
         LogFormat::Human => {
@@ -35,6 +35,47 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
         LogFormat::Json => builder.json().flatten_event(true).with_writer(|| PrintableJson).init(),
     }
     Ok(())
+}
+
+/// The targets of released programs, after `kv_service::`, with the modules that write their messages.
+const MOVED_TARGETS: [(&str, &str); 18] = [
+    ("backup", "tools::backup"),
+    ("bootstrap", "replica::bootstrap"),
+    ("clock", "tasks::clock"),
+    ("data_folder", "replica::data_folder"),
+    ("embedded", "daemon::embedded"),
+    ("etcd", "server"),
+    ("leases", "tasks::lease_expiry"),
+    ("recover", "tools::recover"),
+    ("retention", "tasks::retention"),
+    ("room", "replica::disk_space"),
+    ("server::connection", "server::native::connection"),
+    ("server::hello", "server::handshake"),
+    ("service::admin", "service::members"),
+    ("service::changes", "service::watch"),
+    ("service::comparison", "service::divergence"),
+    ("service::watches", "tasks::notifier"),
+    ("standing", "service::removal"),
+    ("upgrade", "service::upgrade"),
+];
+
+/// Replaces the targets of released programs in a filter.
+fn with_current_targets(filter: &str) -> String {
+    let current = |part: &str| {
+        let (target, rest) = part.split_at(part.find(['=', '[']).unwrap_or(part.len()));
+        let module = target.strip_prefix("kv_service::")?;
+        let is_inside =
+            |old: &str| module.strip_prefix(old).is_some_and(|end| end.is_empty() || end.starts_with("::"));
+        MOVED_TARGETS
+            .iter()
+            .find(|(old, _)| is_inside(old))
+            .map(|(_, new)| format!("kv_service::{new}{rest}"))
+    };
+    filter
+        .split(',')
+        .map(|part| current(part).unwrap_or_else(|| part.to_owned()))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Formats the message and the fields of an event. Escapes control characters, so that a name cannot add a
@@ -79,4 +120,17 @@ pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
 /// enables all levels.
 fn is_target(part: &str) -> bool {
     ["raft", "kv"].iter().any(|ours| part.starts_with(ours)) || part.contains("::") || part.contains('[')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_filter_with_released_targets_selects_the_moved_modules() {
+        let filter = "info,kv_service::room=debug,kv_service::etcd::watch,kv_service::service::watch=off";
+        let current =
+            "info,kv_service::replica::disk_space=debug,kv_service::server,kv_service::service::watch=off";
+        assert_eq!(with_current_targets(filter), current);
+    }
 }

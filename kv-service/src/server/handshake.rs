@@ -22,7 +22,7 @@ use crate::service::{self, Service};
 enum Protocol {
     /// The protocol of `kv_client::protocol`.
     Native,
-    /// The protocol of `crate::server::rpc`.
+    /// The protocol of `server::http`.
     Http(Version),
 }
 

@@ -1,5 +1,5 @@
 //! The part of a simulated node that depends on time. The type [`Server`] does the same as three parts of a
-//! real node: [`clock::keep`](crate::tasks::clock::keep), [`LeaseTimes::keep`](crate::tasks::lease_expiry::LeaseTimes::keep) and
+//! real node: [`clock::run`](crate::tasks::clock::run), [`LeaseTimes::run`](crate::tasks::lease_expiry::LeaseTimes::run) and
 //! the handler for lease renewals.
 
 use std::collections::BTreeMap;
