@@ -77,7 +77,11 @@ pub(crate) fn build(programs: &Path, compression: &str) -> Result<PathBuf> {
         copy(&file.path(), &tree.join(place_of_manual(&file.file_name().to_string_lossy())))?;
     }
     for (from, to) in FILES {
-        copy(&workspace::root().join(from), &tree.join(to))?;
+        let to = tree.join(to);
+        copy(&workspace::root().join(from), &to)?;
+        if from.ends_with(".md") {
+            fs::write(&to, without_outside_links(&fs::read_to_string(&to)?))?;
+        }
     }
     command::run(
         Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(tree.join("usr/share/man")),
@@ -89,6 +93,28 @@ pub(crate) fn build(programs: &Path, compression: &str) -> Result<PathBuf> {
     let options = ["--root-owner-group", "-Z", compression, "--build"];
     command::run(Command::new("dpkg-deb").args(options).args([&tree, &package]))?;
     Ok(package)
+}
+
+/// Turns each link to a file that the package lacks into text, which names the file in the source.
+fn without_outside_links(page: &str) -> String {
+    let mut parts = page.split("](");
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (target, rest) = part.split_once(')').unwrap_or((part, ""));
+        let file = target.split('#').next().unwrap_or_default();
+        let source = file.strip_prefix("../").map_or_else(|| format!("docs/{file}"), str::to_owned);
+        let is_shipped = file.is_empty()
+            || file.contains("://")
+            || FILES.iter().any(|(from, _)| *from == format!("docs/{file}"));
+        match text.rfind('[').filter(|_| !is_shipped) {
+            Some(start) => {
+                text.remove(start);
+                text += &format!(" (`{source}` in the source){rest}");
+            }
+            None => text += &format!("]({part}"),
+        }
+    }
+    text
 }
 
 /// Copies a file with its mode, and creates the missing folders.
@@ -142,4 +168,16 @@ fn output(command: &mut Command) -> Result<String> {
         output.with_context(|| format!("cannot start {program}: packages can be built only on Debian"))?;
     ensure!(output.status.success(), "{program}: {}", output.status);
     Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pages_of_the_package_link_only_to_its_files() {
+        let page = "[a](backup.md#x) [b](#y), [c](../CHANGELOG.md) (and [d](adr/1.md#z)).";
+        let shipped = "[a](backup.md#x) [b](#y), c (`CHANGELOG.md` in the source) (and d (`docs/adr/1.md` in the source)).";
+        assert_eq!(without_outside_links(page), shipped);
+    }
 }
