@@ -35,7 +35,7 @@ use crate::time::Time;
 use crate::transport::{Transport, TransportEvent};
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId};
 use applier::Applier;
-use effects::Unclaimed;
+use effects::Observers;
 use effects::{answer, refused};
 use proposals::Proposals;
 use schedule::Schedule;
@@ -196,7 +196,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     /// Reads that have a read index and wait until the entry at that index is applied, sorted by the index.
     reads: VecDeque<(LogIndex, Ticket)>,
     outcomes: Vec<Outcome<M::Reply>>,
-    unclaimed: Option<Unclaimed<M::Reply>>,
+    observers: Observers<M::Reply>,
     effects: Vec<Effect>,
     batch_bytes: usize,
     max_entry_bytes: usize,
@@ -267,7 +267,7 @@ where
             tickets: Vec::new(),
             reads: VecDeque::new(),
             outcomes: Vec::new(),
-            unclaimed: None,
+            observers: Observers { applied: None, unclaimed: None },
             effects: Vec::new(),
             batch_bytes,
             max_entry_bytes,
@@ -304,13 +304,7 @@ where
             Event::StateJobDone(done) => match self.applier.finished(done) {
                 Ok(None) => {}
                 Ok(Some((entry, mut replies))) => {
-                    answer(
-                        &mut self.proposals,
-                        &mut self.outcomes,
-                        self.unclaimed.as_ref(),
-                        &entry,
-                        &mut replies,
-                    );
+                    answer(&mut self.proposals, &mut self.outcomes, &self.observers, &entry, &mut replies);
                     self.raft.step(now, Input::Applied(self.applier.applied().index));
                 }
                 Err(halt) => drop(self.halt.get_or_insert(halt)),
@@ -477,7 +471,12 @@ where
 
     /// Passes the reply to each applied entry that is no proposal of this node to `sink`, instead of dropping it.
     pub fn report_unclaimed(&mut self, sink: Sink<Applied<M::Reply>>) {
-        self.unclaimed = Some(Unclaimed(sink));
+        self.observers.unclaimed = Some(sink);
+    }
+
+    /// Passes each applied block to `sink`, before the replies to its entries. A snapshot leaves a gap.
+    pub fn report_applied(&mut self, sink: Sink<crate::block::Block>) {
+        self.observers.applied = Some(sink);
     }
 
     /// Returns a job for a background thread, if there is one. The caller runs this job, and passes the

@@ -30,6 +30,7 @@ pub use handle::{Command, Consistency, NodeHandle, NodeStatus, Observation, Tran
 pub use metrics::Metrics;
 pub use submitted::Submitted;
 
+use crate::block::Block;
 use crate::driver::{Applied, Driver, Parts};
 use crate::error::{Halt, StartError};
 use crate::state_machine::StateMachine;
@@ -117,11 +118,14 @@ pub struct ExtraParts<M: StateMachine> {
     /// Gets the reply to each applied entry for which no caller of this node waits. The node calls it before
     /// [`NodeHandle::wait_applied`] returns for the entry. It must be fast, because the node's task waits for it.
     pub unclaimed: Option<Sink<Applied<M::Reply>>>,
+    /// Gets each applied block, before the replies to its entries. The entries that a snapshot covers are
+    /// missing. It must be fast, because the node's task waits for it.
+    pub applied: Option<Sink<Block>>,
 }
 
 impl<M: StateMachine> Default for ExtraParts<M> {
     fn default() -> Self {
-        Self { clock: Clock::new(), unclaimed: None }
+        Self { clock: Clock::new(), unclaimed: None, applied: None }
     }
 }
 

@@ -238,8 +238,8 @@ where
         let covered = self.raft.snapshot().last.index;
         applier.covered_through(LogIndex(covered.0.saturating_sub(self.unreadable.is_set().into())));
         applier.schedule.log_has_written(self.log.written_bytes(), self.raft.last_entry().index);
-        let unclaimed = self.unclaimed.as_ref();
-        let applied = applier.run(|blocks, replies| answer(proposals, outcomes, unclaimed, blocks, replies));
+        let observers = &self.observers;
+        let applied = applier.run(|blocks, replies| answer(proposals, outcomes, observers, blocks, replies));
         let is_urgent = self.applier.wants_snapshot() || self.log_is_full || self.is_low_on_room;
         if let Some((at, view)) = self.applier.freeze_if_due() {
             self.turns.wait(now, self.raft.id(), (self.raft.snapshot_meta(at), view));
@@ -316,12 +316,17 @@ where
     }
 }
 
-/// Gets the replies that belong to no proposal of this node.
-pub(super) struct Unclaimed<R>(pub(super) Sink<Applied<R>>);
+/// The receivers of what the state machine applies.
+pub(super) struct Observers<R> {
+    /// Gets each applied block.
+    pub(super) applied: Option<Sink<Block>>,
+    /// Gets the replies that belong to no proposal of this node.
+    pub(super) unclaimed: Option<Sink<Applied<R>>>,
+}
 
-impl<R> std::fmt::Debug for Unclaimed<R> {
+impl<R> std::fmt::Debug for Observers<R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Unclaimed")
+        f.write_str("Observers")
     }
 }
 
@@ -333,10 +338,14 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
 pub(super) fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
-    unclaimed: Option<&Unclaimed<R>>,
+    observers: &Observers<R>,
     blocks: &[Block],
     replies: &mut Vec<R>,
 ) {
+    if let Some(sink) = &observers.applied {
+        blocks.iter().for_each(|block| sink(block.clone()));
+    }
+    let unclaimed = observers.unclaimed.as_ref();
     if proposals.is_empty() && unclaimed.is_none() {
         return replies.clear();
     }
@@ -349,7 +358,7 @@ pub(super) fn answer<R>(
 fn decide<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
-    unclaimed: Option<&Unclaimed<R>>,
+    unclaimed: Option<&Sink<Applied<R>>>,
     id: EntryId,
     reply: R,
 ) {
@@ -366,7 +375,7 @@ fn decide<R>(
             }
         }
     }
-    if let Some((Unclaimed(sink), reply)) = unclaimed.zip(reply) {
+    if let Some((sink, reply)) = unclaimed.zip(reply) {
         sink(Applied { id, reply });
     }
 }

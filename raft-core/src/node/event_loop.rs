@@ -24,7 +24,7 @@ use crate::state_machine::StateMachine;
 use crate::storage::{LogStore, SnapshotStore};
 use crate::time::Time;
 use crate::transport::Transport;
-use crate::types::{LogIndex, NodeId};
+use crate::types::{LogIndex, NodeId, Term};
 
 /// The maximum number of inputs of each kind in one batch.
 const MAX_BATCH: usize = 4096;
@@ -67,7 +67,7 @@ where
 {
     pub(super) fn new(
         mut driver: Driver<L, T, S, M>,
-        ExtraParts { clock, unclaimed }: ExtraParts<M>,
+        ExtraParts { clock, unclaimed, applied: blocks }: ExtraParts<M>,
         (sender, requests): (mpsc::Sender<Request<M>>, mpsc::Receiver<Request<M>>),
         events: Events,
     ) -> (Self, NodeHandle<M>) {
@@ -78,6 +78,9 @@ where
         let metrics = Arc::<Metrics>::default();
         if let Some(sink) = unclaimed {
             driver.report_unclaimed(sink);
+        }
+        if let Some(sink) = blocks {
+            driver.report_applied(sink);
         }
         let event_loop = Self {
             driver,
@@ -160,9 +163,15 @@ where
         Ok(())
     }
 
-    fn measure(&mut self, now: Time) {
+    /// The term in which this node leads. A node cannot win another election before the batch of this turn is
+    /// appended, because its vote must become durable first.
+    fn leading_term(&self) -> Option<Term> {
         let raft = self.driver.raft();
-        let leads = (raft.role() == RoleName::Leader).then(|| raft.hard_state().current_term);
+        (raft.role() == RoleName::Leader).then(|| raft.hard_state().current_term)
+    }
+
+    fn measure(&mut self, now: Time) {
+        let (raft, leads) = (self.driver.raft(), self.leading_term());
         let positions = Positions {
             last: raft.last_entry().index,
             durable: raft.durable().1,
@@ -230,7 +239,10 @@ where
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
         match request {
-            Request::Propose(at, command, done) => {
+            Request::Propose(_, Some(term), _, done) if self.leading_term() != Some(term) => {
+                done(Err(ProposeError::NotLeader { leader: self.observed.borrow().leader }));
+            }
+            Request::Propose(at, _, command, done) => {
                 self.stopwatch.requested(at);
                 self.proposals.insert(ticket, done);
                 self.driver.propose(now, ticket, &[&command.head, &command.body]);

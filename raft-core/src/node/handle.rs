@@ -35,6 +35,12 @@ impl From<Bytes> for Command {
     }
 }
 
+impl From<Vec<u8>> for Command {
+    fn from(body: Vec<u8>) -> Self {
+        Bytes::from(body).into()
+    }
+}
+
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Consistency {
@@ -126,8 +132,8 @@ pub(super) type ReadDone<M> = Box<dyn FnOnce(Result<(&M, EntryId), ReadError>) +
 
 /// A request from a handle to the task of the node.
 pub(super) enum Request<M: StateMachine> {
-    /// A proposal, with the time at which the caller submitted it.
-    Propose(Time, Command, ProposalDone<M>),
+    /// A proposal, with the time at which the caller submitted it, and the only term in which it may be appended.
+    Propose(Time, Option<Term>, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
     Initialize(Configuration, ProposalDone<M>),
     ChangeMembers(Vec<MemberChange>, ProposalDone<M>),
@@ -283,7 +289,18 @@ impl<M: StateMachine> NodeHandle<M> {
         command: Command,
         done: impl FnOnce(Result<Applied<M::Reply>, ProposeError>) + Send + 'static,
     ) -> Submitted {
-        self.send(Request::Propose(self.clock.now(), command, Box::new(done)))
+        self.send(Request::Propose(self.clock.now(), None, command, Box::new(done)))
+    }
+
+    /// Like [`submit`](Self::submit), but fails with [`ProposeError::NotLeader`] unless this node leads in `term`.
+    /// So a node that has applied an entry of a later term has applied the command, or never will.
+    pub fn submit_in_term(
+        &self,
+        term: Term,
+        command: Command,
+        done: impl FnOnce(Result<Applied<M::Reply>, ProposeError>) + Send + 'static,
+    ) -> Submitted {
+        self.send(Request::Propose(self.clock.now(), Some(term), command, Box::new(done)))
     }
 
     fn send(&self, request: Request<M>) -> Submitted {
@@ -401,7 +418,7 @@ pub(super) fn answer<T>(asker: oneshot::Sender<T>, value: T) {
 /// Answers a request with an error, because the node has stopped.
 pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
     match request {
-        Request::Propose(_, _, done) | Request::Initialize(_, done) | Request::ChangeMembers(_, done) => {
+        Request::Propose(_, _, _, done) | Request::Initialize(_, done) | Request::ChangeMembers(_, done) => {
             done(Err(ProposeError::Stopped));
         }
         Request::Read(_, done) => done(Err(ReadError::Stopped)),
