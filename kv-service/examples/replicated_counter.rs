@@ -2,11 +2,8 @@
 //! Run it with `cargo run -p kv-service --example replicated_counter`
 
 use std::net::TcpListener;
-use std::time::Duration;
 
-use kv_service::replica::{Application, Options, Replica, Simple};
-use raft_core::error::ProposeError;
-use raft_core::node::Consistency;
+use kv_service::replica::{Application, Consistency, Options, Replica};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -36,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let mut sum = 0;
     for number in 1..=100 {
-        sum = add(&replicas, number).await?;
+        sum = replicas[number as usize % 3].execute(&number).await?;
     }
     println!("1 + 2 + … + 100 = {sum}");
     for (number, replica) in (1..).zip(&replicas) {
@@ -44,17 +41,4 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("replica {number} reads {sum}");
     }
     Ok(())
-}
-
-/// Sends the command to one replica after the other until the leader has executed the command.
-async fn add(replicas: &[Replica<Simple<Counter>>], delta: i64) -> Result<i64, ProposeError> {
-    loop {
-        for replica in replicas {
-            match replica.execute(&delta).await {
-                Err(ProposeError::NotLeader { .. }) => {}
-                done => return done,
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }

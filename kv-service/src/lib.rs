@@ -5,26 +5,38 @@
 //! * [`replica`] runs any state machine on a cluster. [`store`] is the state machine of `kvd`.
 //! * [`backup`], [`inspect`] and [`recover`] work on the files of a node.
 
+#[cfg(feature = "server")]
 pub mod config;
+#[cfg(feature = "server")]
 pub mod daemon;
 pub mod replica;
+#[cfg(feature = "server")]
 mod server;
+#[cfg(feature = "server")]
 mod service;
 #[cfg(test)]
+#[cfg(feature = "server")]
 mod simulation;
+#[cfg(feature = "server")]
 pub mod store;
+#[cfg(feature = "server")]
 mod tasks;
+#[cfg(feature = "server")]
 mod tools;
 
+#[cfg(feature = "server")]
 pub use tasks::{clock, retention};
+#[cfg(feature = "server")]
 pub use tools::{backup, inspect, recover};
 
+#[cfg(feature = "server")]
 pub mod embedded {
     //! Runs a node of the key-value store inside a program, for example in a test. See [`Node`].
 
     pub use crate::daemon::embedded::Node;
 }
 
+#[cfg(feature = "server")]
 pub mod logging {
     //! Writes the log messages of `kvd` to standard error, one line for each event.
 

@@ -24,7 +24,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::RoleName;
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::{self, NodeHandle, NodeTask, Sinks};
 use raft_core::types::{ClusterId, NodeId};
@@ -34,7 +33,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Builder;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
 
 pub use crate::replica::StartError;
 pub use crate::replica::data_folder::FolderError;
@@ -44,7 +42,8 @@ use crate::CLUSTER_VERSION;
 use crate::config::{Address, Config};
 use crate::replica::data_folder::{DataFolder, Opened, Peers};
 use crate::replica::network::Network;
-use crate::replica::{Connected, Host, Os, Wired, calls};
+use crate::replica::wiring::{Connected, Wired, transfer_leadership};
+use crate::replica::{Host, Os, calls};
 use crate::server::{OPEN_BYTES, Server, ServerContext};
 use crate::service::{self, Budget, Service, Shared};
 use crate::store::Store;
@@ -207,7 +206,7 @@ impl<F: Fs> Daemon<F> {
         };
         let store = Store::sharing(shared.access.clone()).with_backlog(shared.watches.backlog());
         let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
-            connected.start(host, store, None)?;
+            connected.start(host, store, node::ExtraParts::default())?;
 
         let (stopping, stop) = watch::channel(false);
         let (note, noted) = watch::channel(None);
@@ -279,24 +278,6 @@ impl<F: Fs> Daemon<F> {
                 Ok(())
             }
             failed => Err(RunError::of(failed)),
-        }
-    }
-}
-
-/// If this node leads, transfers leadership to another member before the node stops. The cluster
-/// then has a new leader without waiting for an election timeout.
-async fn transfer_leadership(node: &NodeHandle<Store>, limit: Duration) {
-    if node.observe().borrow().role != RoleName::Leader {
-        return;
-    }
-    let began = Instant::now();
-    match timeout(limit, node.transfer_leadership(None)).await {
-        Ok(Ok(to)) => tracing::info!(%to, took = ?began.elapsed(), "leadership transferred"),
-        Ok(Err(error)) => {
-            tracing::info!(%error, "leadership was not transferred; the other members will elect a leader")
-        }
-        Err(_elapsed) => {
-            tracing::warn!("no node took over leadership in time; the other members will elect a leader")
         }
     }
 }

@@ -62,14 +62,14 @@ impl<A: Application> StateMachine for Simple<A> {
 
 /// Encodes a value, and checks that the bytes can be decoded. Bytes that cannot be decoded would stop all
 /// replicas permanently, once they are in the log or in a snapshot.
-fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Result<Vec<u8>> {
+pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> postcard::Result<Vec<u8>> {
     let bytes = postcard::to_stdvec(value)?;
     postcard::from_bytes::<T>(&bytes)?;
     Ok(bytes)
 }
 
-pub(super) fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> bytes::Bytes {
-    encode(command).expect("postcard must be able to encode and decode the command").into()
+pub(super) fn encode_command<T: Serialize + DeserializeOwned>(command: &T) -> Vec<u8> {
+    encode(command).expect("postcard must be able to encode and decode the command")
 }
 
 struct Frozen<A>(A);

@@ -160,6 +160,16 @@ async fn greet_until_joined(
     }
 }
 
+/// Asks the node at `address` to describe itself.
+pub(super) async fn ask(
+    connector: &dyn Connector,
+    address: &str,
+    local: &Local,
+) -> Result<Introduction, String> {
+    let greeting = greet(connector, address, local, GREETING_TIMEOUT).await;
+    greeting.map(|greeting| said(&greeting.hello)).map_err(|error| error.to_string())
+}
+
 fn introduction(local: &Local) -> Introduction {
     let mut join = local.join.clone();
     join.sort();

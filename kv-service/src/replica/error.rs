@@ -4,7 +4,6 @@ use std::io;
 use std::path::PathBuf;
 
 use raft_core::types::{ClusterId, NodeId};
-use raft_net::tls::TlsError;
 
 use super::address::Address;
 use crate::replica::data_folder::FolderError;
@@ -41,8 +40,9 @@ pub enum StartError {
         source: io::Error,
     },
     /// The certificates cannot be used.
+    #[cfg(feature = "tls")]
     #[error(transparent)]
-    Tls(#[from] TlsError),
+    Tls(#[from] raft_net::tls::TlsError),
     /// The data folder cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),

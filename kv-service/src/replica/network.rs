@@ -4,12 +4,15 @@ use std::io;
 use std::sync::Arc;
 
 use raft_net::connector::{Connector, Listener, PeerConnector, TcpListener};
+#[cfg(feature = "tls")]
 use raft_net::tls::{Callers, Tls, TlsConnector, TlsError, TlsFiles, TlsListener};
 
 use super::address::Address;
 
 /// How connections are encrypted.
+#[cfg(feature = "tls")]
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "server"), allow(unreachable_pub, reason = "`config` exports it"))]
 pub struct Encryption {
     /// The certificates and the key.
     pub files: TlsFiles,
@@ -21,9 +24,42 @@ pub struct Encryption {
 #[derive(Clone)]
 pub(crate) struct Network {
     connector: Arc<dyn Connector>,
+    #[cfg(feature = "tls")]
     encryption: Option<(Arc<Tls>, Callers)>,
 }
 
+impl Network {
+    /// Uses TCP without encryption.
+    pub(crate) fn plain() -> Self {
+        Self::over(Arc::new(PeerConnector))
+    }
+
+    /// Opens connections with `connector`, without encryption.
+    pub(crate) const fn over(connector: Arc<dyn Connector>) -> Self {
+        Self {
+            connector,
+            #[cfg(feature = "tls")]
+            encryption: None,
+        }
+    }
+
+    /// Returns the connector that dials the peer port or the client port of a node.
+    pub(crate) fn connector(&self) -> Arc<dyn Connector> {
+        Arc::clone(&self.connector)
+    }
+
+    /// Listens for other nodes only.
+    pub(crate) async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
+        let listener = Box::new(TcpListener::bind_for_peers(address.as_str()).await?);
+        #[cfg(feature = "tls")]
+        if let Some((tls, _)) = &self.encryption {
+            return Ok(Box::new(TlsListener::new(listener, Arc::clone(tls), Callers::Nodes)));
+        }
+        Ok(listener)
+    }
+}
+
+#[cfg(feature = "tls")]
 impl Network {
     /// Reads the certificates, if the node uses TLS.
     pub(crate) fn new(encryption: Option<&Encryption>) -> Result<Self, TlsError> {
@@ -38,40 +74,16 @@ impl Network {
         self.encryption.as_ref().map(|(tls, _)| Arc::clone(tls))
     }
 
-    /// Uses TCP without encryption.
-    pub(crate) fn plain() -> Self {
-        Self::over(Arc::new(PeerConnector))
-    }
-
-    /// Opens connections with `connector`, without encryption.
-    pub(crate) const fn over(connector: Arc<dyn Connector>) -> Self {
-        Self { connector, encryption: None }
-    }
-
-    /// Returns the connector that dials the peer port or the client port of a node.
-    pub(crate) fn connector(&self) -> Arc<dyn Connector> {
-        Arc::clone(&self.connector)
+    /// The network of a node without a client port.
+    pub(super) fn for_peers(files: Option<TlsFiles>) -> Result<Self, TlsError> {
+        Self::new(files.map(|files| Encryption { files, clients: Callers::Nodes }).as_ref())
     }
 
     /// Listens on the client port.
     pub(crate) async fn listen_for_clients(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
-        self.protect(TcpListener::bind(address.as_str()).await?, |clients| clients)
-    }
-
-    /// Listens for other nodes only.
-    pub(crate) async fn listen_for_peers(&self, address: &Address) -> io::Result<Box<dyn Listener>> {
-        self.protect(TcpListener::bind_for_peers(address.as_str()).await?, |_clients| Callers::Nodes)
-    }
-
-    /// Adds TLS to a listener, if the node uses TLS.
-    fn protect(
-        &self,
-        listener: TcpListener,
-        callers: impl FnOnce(Callers) -> Callers,
-    ) -> io::Result<Box<dyn Listener>> {
-        let listener = Box::new(listener);
+        let listener = Box::new(TcpListener::bind(address.as_str()).await?);
         Ok(match &self.encryption {
-            Some((tls, clients)) => Box::new(TlsListener::new(listener, Arc::clone(tls), callers(*clients))),
+            Some((tls, clients)) => Box::new(TlsListener::new(listener, Arc::clone(tls), *clients)),
             None => listener,
         })
     }

@@ -1,134 +1,217 @@
-//! Proposes the commands of any state machine on any replica.
+//! Proposes commands and reads on any replica, and retries them while the leader changes.
 //!
-//! A follower forwards the command, and the leader answers with the id of the committed entry. The follower
-//! takes the reply from its own state machine, so replies need no encoding.
-//!
-//! Invariant (reply is kept): the follower can apply the entry before the leader's answer arrives. So it keeps
-//! the replies to all entries that it applies while a forwarded command waits.
+//! A follower forwards a command, and the leader answers with the id of the committed entry. If the answer is lost,
+//! the tag of the command shows whether a retry is safe, see `tags`.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::driver::Applied;
-use raft_core::error::ProposeError;
-use raft_core::node::{NodeHandle, Submitted};
+use raft_core::error::{ProposeError, ReadError};
+use raft_core::node::{Consistency, NodeHandle};
 use raft_core::state_machine::StateMachine;
-use raft_core::types::EntryId;
-use tokio::time::{Instant, timeout_at};
+use raft_core::types::{EntryId, LogIndex, Term};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::replica::calls::forward::{Forwarded, Forwarder, Repeat};
-use crate::replica::calls::{Handler, Message, Origin, Responder, Verdict};
+use super::calls::forward::{Forwarded, Forwarder, Repeat};
+use super::replies::Replies;
+use super::requests::Request;
+use super::tags::{TAG_BYTES, Tag, Tags};
 
-/// The time limit of a forwarded command. It bounds the number of kept replies.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest pause between two attempts. A change of the leader ends the pause.
+const PAUSE: Duration = Duration::from_millis(20);
 
-/// The replies that a forwarded command may need.
-pub(super) struct Replies<R>(Mutex<State<R>>);
+/// The longest time limit, so that each deadline is a valid instant.
+const NO_LIMIT: Duration = Duration::from_hours(24 * 365);
 
-struct State<R> {
-    /// The number of replies that were ever kept.
-    count: u64,
-    /// The newest replies, in the order of their entries. A reply that was taken is `None`.
-    kept: VecDeque<(EntryId, Option<R>)>,
-    /// The number of waiting commands, by the value of `count` at which they began.
-    waiting: BTreeMap<u64, usize>,
+pub(super) struct Proposer<M: StateMachine> {
+    pub(super) node: NodeHandle<M>,
+    pub(super) forwarder: Forwarder,
+    pub(super) replies: Arc<Replies<M::Reply>>,
+    pub(super) tags: Arc<Tags>,
+    pub(super) max_entry_bytes: usize,
+    pub(super) timeout: Duration,
 }
 
-/// Keeps the replies from its creation until it is dropped.
-struct Hold<'a, R> {
-    replies: &'a Replies<R>,
-    from: u64,
+/// An attempt that may have been appended.
+#[derive(Clone, Copy)]
+struct Doubt {
+    term: Term,
+    /// The entry of the attempt is after this index.
+    after: LogIndex,
 }
 
-impl<R> Replies<R> {
-    pub(super) const fn new() -> Self {
-        Self(Mutex::new(State { count: 0, kept: VecDeque::new(), waiting: BTreeMap::new() }))
+/// The result of one attempt.
+enum Attempted<R> {
+    Applied(Applied<R>),
+    Committed(EntryId),
+    Refused(ProposeError),
+    Unknown,
+}
+
+impl<M: StateMachine> Proposer<M> {
+    pub(super) fn deadline(&self) -> Instant {
+        Instant::now() + self.timeout.min(NO_LIMIT)
     }
 
-    fn state(&self) -> MutexGuard<'_, State<R>> {
-        // A panic never leaves the state invalid, so a poisoned lock is safe to use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Proposes a command whose decoder ignores further bytes, and retries it even after a lost answer.
+    pub(super) async fn execute(&self, mut command: Vec<u8>) -> Result<Applied<M::Reply>, ProposeError> {
+        let tag = (command.len() + TAG_BYTES <= self.max_entry_bytes).then(|| self.tags.next());
+        tag.iter().for_each(|tag| tag.append_to(&mut command));
+        self.propose(command.into(), tag.as_ref()).await
     }
 
-    /// Keeps a reply if a forwarded command waits.
-    pub(super) fn offer(&self, Applied { id, reply }: Applied<R>) {
-        let mut state = self.state();
-        if !state.waiting.is_empty() {
-            state.count += 1;
-            state.kept.push_back((id, Some(reply)));
+    /// Proposes a command. Without a tag, an attempt with an unknown outcome is the last one.
+    pub(super) async fn propose(
+        &self,
+        command: Bytes,
+        tag: Option<&Tag<'_>>,
+    ) -> Result<Applied<M::Reply>, ProposeError> {
+        if command.len() > self.max_entry_bytes {
+            return Err(ProposeError::TooLarge { found: command.len(), limit: self.max_entry_bytes });
         }
-    }
-
-    fn hold(&self) -> Hold<'_, R> {
-        let mut state = self.state();
-        let from = state.count;
-        *state.waiting.entry(from).or_default() += 1;
-        Hold { replies: self, from }
-    }
-
-    fn take(&self, id: EntryId) -> Option<Applied<R>> {
-        let mut state = self.state();
-        let at = state.kept.binary_search_by_key(&id.index, |(kept, _)| kept.index).ok()?;
-        state.kept[at].1.take().map(|reply| Applied { id, reply })
-    }
-}
-
-impl<R> Drop for Hold<'_, R> {
-    fn drop(&mut self) {
-        let State { count, kept, waiting } = &mut *self.replies.state();
-        if let Some(others @ 1..) = waiting.remove(&self.from).map(|holds| holds - 1) {
-            waiting.insert(self.from, others);
-        }
-        let needed = waiting.first_key_value().map_or(0, |(from, _)| *count - from);
-        kept.drain(..kept.len() - needed as usize);
-    }
-}
-
-/// Proposes a command on this node if it leads, and otherwise on the leader.
-pub(super) async fn propose<M: StateMachine>(
-    node: &NodeHandle<M>,
-    forwarder: &Forwarder,
-    replies: &Replies<M::Reply>,
-    command: Bytes,
-) -> Result<Applied<M::Reply>, ProposeError> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let not_leader = match node.propose(command.clone()).await {
-            Err(error @ ProposeError::NotLeader { .. }) => error,
-            outcome => return outcome,
-        };
-        let _hold = replies.hold();
-        match forwarder
-            .forward(Message { head: Bytes::new(), tail: command.clone() }, Repeat::Never, deadline)
-            .await
-        {
-            Forwarded::Leads => {}
-            Forwarded::OldLeader | Forwarded::NotApplied => return Err(not_leader),
-            Forwarded::Done(_, Some(id)) => {
-                drop(timeout_at(deadline, node.wait_applied(id.index)).await);
-                // The reply is missing if the node lags, or has skipped the entry with a snapshot.
-                return replies.take(id).ok_or(ProposeError::Unknown);
+        let (deadline, _hold, observed) = (self.deadline(), self.replies.hold(), self.node.observe());
+        let (mut doubt, mut refusal) = (None::<Doubt>, ProposeError::NotLeader { leader: None });
+        loop {
+            if let Some(id) = tag.and_then(Tag::entry) {
+                return self.reply(id, deadline).await;
             }
-            Forwarded::Done(_, None) | Forwarded::Unknown => return Err(ProposeError::Unknown),
+            if observed.has_changed().is_err() {
+                refusal = ProposeError::Stopped;
+            }
+            if !is_temporary(&refusal) || Instant::now() >= deadline {
+                return Err(doubt.map_or(refusal, |_| ProposeError::Unknown));
+            }
+            let (term, leader) = {
+                let seen = observed.borrow();
+                (seen.term, seen.leader)
+            };
+            if let Some(earlier) = doubt.filter(|doubt| doubt.term < term) {
+                if let Some(applied) = self.applied_after(earlier.term, deadline).await {
+                    if tag.and_then(Tag::entry).is_none() {
+                        if !self.tags.has_seen(earlier.after, applied) {
+                            return Err(ProposeError::Unknown);
+                        }
+                        doubt = None;
+                    }
+                    continue;
+                }
+            } else if let Some(leader) = leader {
+                let after = self.tags.last_seen();
+                let attempted = match leader == self.forwarder.id {
+                    true => self.submit(command.clone(), term).await,
+                    false => self.forward(command.clone(), tag, term, deadline).await,
+                };
+                match attempted {
+                    Attempted::Applied(applied) => return Ok(applied),
+                    Attempted::Committed(id) => return self.reply(id, deadline).await,
+                    Attempted::Refused(error) => refusal = error,
+                    Attempted::Unknown if tag.is_none() => return Err(ProposeError::Unknown),
+                    Attempted::Unknown => _ = doubt.get_or_insert(Doubt { term, after }),
+                }
+            }
+            self.pause().await;
         }
+    }
+
+    async fn submit(&self, command: Bytes, term: Term) -> Attempted<M::Reply> {
+        let (done, outcome) = oneshot::channel();
+        self.node.submit_in_term(term, command.into(), move |result| drop(done.send(result))).await;
+        match outcome.await {
+            Ok(Ok(applied)) => Attempted::Applied(applied),
+            Ok(Err(ProposeError::Unknown)) | Err(_) => Attempted::Unknown,
+            Ok(Err(error)) => Attempted::Refused(error),
+        }
+    }
+
+    async fn forward(
+        &self,
+        command: Bytes,
+        tag: Option<&Tag<'_>>,
+        term: Term,
+        deadline: Instant,
+    ) -> Attempted<M::Reply> {
+        let request = Request::Propose(tag.map(|tag| tag.attempt(term))).encode(command);
+        let mut observed = self.node.observe();
+        let forwarded = tokio::select! {
+            biased;
+            forwarded = self.forwarder.forward(request, Repeat::Never, deadline) => forwarded,
+            // Later leaders refuse the attempt, and the log shows its outcome.
+            _ = observed.wait_for(|seen| seen.term != term), if tag.is_some() => Forwarded::Unknown,
+        };
+        match forwarded {
+            Forwarded::Done(_, Some(id)) => Attempted::Committed(id),
+            Forwarded::Done(_, None) | Forwarded::Unknown => Attempted::Unknown,
+            Forwarded::Leads | Forwarded::OldLeader | Forwarded::NotApplied => {
+                Attempted::Refused(ProposeError::NotLeader { leader: observed.borrow().leader })
+            }
+        }
+    }
+
+    /// Returns the last applied index, if the entry there has a term after `term`.
+    async fn applied_after(&self, term: Term, deadline: Instant) -> Option<LogIndex> {
+        let read = self.try_read(Consistency::Linearizable, |_, applied| applied);
+        let applied = timeout_at(deadline, read).await.ok()?.ok()?;
+        (applied.term > term).then_some(applied.index)
+    }
+
+    async fn reply(&self, id: EntryId, deadline: Instant) -> Result<Applied<M::Reply>, ProposeError> {
+        drop(timeout_at(deadline, self.node.wait_applied(id.index)).await);
+        // The reply is missing if the node lags, or has skipped the entry with a snapshot.
+        self.replies.take(id).ok_or(ProposeError::Unknown)
+    }
+
+    /// Calls `look` with the state and its last entry. Retries until the time limit.
+    pub(super) async fn read<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
+        &self,
+        consistency: Consistency,
+        mut look: F,
+    ) -> Result<R, ReadError> {
+        let deadline = self.deadline();
+        loop {
+            match self.try_read(consistency, look).await {
+                Ok(result) => return Ok(result),
+                Err((error, Some(unused))) if error != ReadError::Stopped && Instant::now() < deadline => {
+                    look = unused
+                }
+                Err((error, _)) => return Err(error),
+            }
+            self.pause().await;
+        }
+    }
+
+    /// A failed read returns `look` for the next attempt.
+    async fn try_read<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
+        &self,
+        consistency: Consistency,
+        look: F,
+    ) -> Result<R, (ReadError, Option<F>)> {
+        let (done, outcome) = oneshot::channel();
+        let answer = move |state: Result<(&M, EntryId), ReadError>| {
+            drop(done.send(match state {
+                Ok((state, applied)) => Ok(look(state, applied)),
+                Err(error) => Err((error, Some(look))),
+            }));
+        };
+        self.node.submit_read(consistency, answer).await;
+        outcome.await.unwrap_or(Err((ReadError::Stopped, None)))
+    }
+
+    pub(super) async fn pause(&self) {
+        let mut observed = self.node.observe();
+        observed.mark_unchanged();
+        drop(timeout(PAUSE, observed.changed()).await);
     }
 }
 
-impl<M: StateMachine> Handler for NodeHandle<M> {
-    fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
-        if !origin.is_member(&self.observe().borrow()) {
-            responder.send(Verdict::Retry, Message::default());
-            return Submitted::done();
-        }
-        self.submit(request.tail.into(), move |outcome| {
-            let verdict = match outcome {
-                Ok(applied) => Verdict::Done { committed: Some(applied.id) },
-                Err(ProposeError::Unknown) => Verdict::Unknown,
-                Err(_not_applied) => Verdict::Retry,
-            };
-            responder.send(verdict, Message::default());
-        })
-    }
+const fn is_temporary(error: &ProposeError) -> bool {
+    matches!(
+        error,
+        ProposeError::NotLeader { .. }
+            | ProposeError::Transferring { .. }
+            | ProposeError::Busy { .. }
+            | ProposeError::NotApplied { .. }
+    )
 }

@@ -1,11 +1,5 @@
 //! Requests to change the members or the leader.
-//!
-//! The consensus module checks whether a change is valid. This module also checks whether enough
-//! voters would be reachable after the change. Without enough reachable voters, the cluster could
-//! no longer commit entries, and could not undo the change. The server refuses such a change unless
-//! the client forces it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,14 +8,15 @@ use kv_client::protocol::{
     self, Answer, ChangeRefusal, MoveRefusal, Reason, Refusal, WishedMember, WishedRole,
 };
 use raft_core::RoleName;
-use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
+use raft_core::configuration::{ChangeError, Member, MemberChange, MemberRole};
 use raft_core::error::{ProposeError, TransferError};
-use raft_core::node::{Consistency, Observation, TransferLeadershipError};
+use raft_core::node::{Consistency, TransferLeadershipError};
 use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::Service;
 use super::reply::{Answered, Reply};
+use crate::replica::reconfiguration::{self, Unchanged};
 use crate::store::Rights;
 
 /// A request of an operator.
@@ -89,54 +84,18 @@ impl Service {
         let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
         tracing::info!(?changes, force, "a client requests a change of the members");
-        if !force {
-            self.check_quorum(&changes).await?;
-        }
-        match self.parts.node.change_members(changes).await {
-            Ok(id) => {
-                tracing::info!(entry = %id, "the members have changed");
-                self.left_if_removed().await;
-                Ok(id)
+        let silence = (!force).then_some(self.parts.election_timeout);
+        let changed = reconfiguration::change_members(&self.parts.node, changes, silence).await;
+        let id = changed.map_err(|error| match error {
+            Unchanged::QuorumAtRisk { voters, needed, reachable, silent } => {
+                let (voters, needed, reachable) = (count(voters), count(needed), count(reachable));
+                Refusal::MembersUnchanged(ChangeRefusal::QuorumAtRisk { voters, needed, reachable, silent })
             }
-            Err(ProposeError::Change(error)) => {
-                // The request may be a retry whose first attempt has already removed this leader.
-                // If so, the answer must wait until the leader has stepped down.
-                self.left_if_removed().await;
-                Err(Refusal::MembersUnchanged(unchanged(error)))
-            }
-            Err(error) => Err(self.write_refusal(error)),
-        }
-    }
-
-    /// If this node is the leader but no longer a voter, waits until it has transferred leadership
-    /// and stepped down. Without this wait, the operator could get the answer and stop the node
-    /// before the transfer, which would force an election.
-    async fn left_if_removed(&self) {
-        let votes = |members: &Arc<Configuration>| members.quorum().contains(self.parts.local.node_id);
-        let has_left = |seen: &Observation| {
-            seen.role != RoleName::Leader || seen.configuration.as_ref().is_none_or(votes)
-        };
-        // The wait fails only if the node has stopped.
-        drop(self.parts.node.observe().wait_for(has_left).await);
-    }
-
-    /// Checks whether enough voters are reachable to commit the change and later entries.
-    async fn check_quorum(&self, changes: &[MemberChange]) -> Result<(), Refusal> {
-        let status = self.parts.node.status().await.ok_or(Refusal::NotApplied(Reason::Stopping))?;
-        let configuration = self.observed.borrow().configuration.clone();
-        // An invalid change is not refused here, because the consensus module refuses it later.
-        let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(changes)) else {
-            return Ok(());
-        };
-        let heard = status.raft.peers.iter().filter(|peer| peer.silent_for < self.parts.election_timeout);
-        let own = [self.parts.local.node_id];
-        // New members have not sent anything yet, so they count as unreachable.
-        let reachable: BTreeSet<_> = heard.map(|peer| peer.id).chain(own).collect();
-        let quorum = next.quorum();
-        // Without a joint configuration, the list of outgoing voters is empty.
-        let mut halves = [&quorum.incoming, &quorum.outgoing].into_iter().filter(|voters| !voters.is_empty());
-        let at_risk = halves.find_map(|voters| at_risk(&next, voters, &reachable));
-        at_risk.map_or(Ok(()), |risk| Err(Refusal::MembersUnchanged(risk)))
+            Unchanged::Propose(ProposeError::Change(error)) => Refusal::MembersUnchanged(unchanged(error)),
+            Unchanged::Propose(error) => self.write_refusal(error),
+        })?;
+        tracing::info!(entry = %id, "the members have changed");
+        Ok(id)
     }
 
     async fn move_leader(&self, to: Option<u64>) -> Result<Answer, Refusal> {
@@ -169,20 +128,6 @@ impl Service {
 
 const fn not_moved(refusal: MoveRefusal) -> Refusal {
     Refusal::LeaderNotMoved(refusal)
-}
-
-/// Returns an error if fewer than a majority of `voters` are reachable.
-fn at_risk(next: &Configuration, voters: &[NodeId], reachable: &BTreeSet<NodeId>) -> Option<ChangeRefusal> {
-    let silent: Vec<_> = voters.iter().filter(|voter| !reachable.contains(voter)).collect();
-    let answering = voters.len() - silent.len();
-    let needed = voters.len() / 2 + 1;
-    let name = |id: &&NodeId| next.member(**id).map_or_else(|| id.to_string(), |member| member.name.clone());
-    (answering < needed).then(|| ChangeRefusal::QuorumAtRisk {
-        voters: count(voters.len()),
-        needed: count(needed),
-        reachable: count(answering),
-        silent: silent.iter().map(name).collect(),
-    })
 }
 
 /// Converts a number of members, which is always less than 2¹⁶.

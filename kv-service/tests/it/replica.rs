@@ -1,13 +1,24 @@
 //! Tests replicas of an application's own state machine.
 
-use kv_service::replica::{Application, Options, Replica};
-use raft_core::RoleName;
-use raft_core::node::Consistency;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_service::replica::{
+    Application, Consistency, Event, ExtraOptions, MemberError, MemberRole, Options, ProposeError, Replica,
+    Simple, TlsFiles,
+};
 use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
-use crate::cluster::{eventually, free_addresses};
+use crate::cluster::{PATIENCE, eventually, free_addresses};
+use crate::encryption::Certificates;
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Counter(i64);
 
 impl Application for Counter {
@@ -20,32 +31,229 @@ impl Application for Counter {
     }
 }
 
-#[tokio::test]
-async fn a_follower_forwards_each_command_once_and_returns_its_reply() {
-    let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(3));
-    let mut replicas = Vec::new();
-    for (number, address) in addresses.iter().enumerate() {
-        let options = Options::new(dir.path().join(number.to_string()), address.parse().unwrap(), &addresses);
-        replicas.push(Replica::start(options, Counter::default()).await.unwrap());
+type Node = Replica<Simple<Counter>>;
+
+/// The first three addresses create a cluster.
+struct Site {
+    dir: TempDir,
+    addresses: Vec<String>,
+}
+
+impl Site {
+    fn new(count: usize) -> Self {
+        Self { dir: tempfile::tempdir().expect("a temporary folder"), addresses: free_addresses(count) }
     }
-    let follower = eventually("a follower that knows its leader", async || {
-        replicas.iter().find(|replica| {
-            let observed = replica.node().observe();
-            let seen = observed.borrow();
-            seen.leader.is_some() && seen.role != RoleName::Leader
-        })
+
+    async fn start(
+        &self,
+        at: usize,
+        folder: &str,
+        adjust: impl FnOnce(&mut Options, &mut ExtraOptions),
+    ) -> Node {
+        let (dir, address) = (self.dir.path().join(format!("{folder}{at}")), &self.addresses[at]);
+        let mut options = Options::new(dir, address.parse().expect("an address"), &self.addresses[..3]);
+        let mut extra = ExtraOptions::default();
+        (extra.timeout, extra.log.segment_bytes) = (PATIENCE, 1 << 20);
+        adjust(&mut options, &mut extra);
+        Replica::start_with_extra(options, extra, Simple(Counter::default()))
+            .await
+            .expect("the replica starts")
+    }
+
+    async fn start_three(&self) -> Vec<Node> {
+        join_all((0..3).map(|at| self.start(at, "", |_, _| {}))).await
+    }
+}
+
+async fn leader(replicas: &[Node]) -> usize {
+    eventually("a leader", async || {
+        let known = join_all(replicas.iter().map(async |replica| replica.leaders().next().await)).await;
+        known.iter().position(|now| now.as_ref().is_some_and(|now| now.is_leader))
     })
-    .await;
-    for (delta, sum) in [(5, 5), (-2, 3), (10, 13)] {
-        assert_eq!(follower.forward(&delta).await.unwrap(), sum);
-        let applied = follower.read(Consistency::Serializable, |counter| counter.0).await.unwrap();
-        assert_eq!(applied, sum, "the follower applies the command before it returns the reply");
+    .await
+}
+
+async fn sum(replica: &Node) -> i64 {
+    replica.read(Consistency::Linearizable, |counter| counter.0).await.expect("the read succeeds")
+}
+
+#[tokio::test]
+async fn each_replica_executes_and_reads_from_its_start_on() {
+    let site = Site::new(3);
+    let replicas = site.start_three().await;
+    for (replica, (delta, expected)) in replicas.iter().zip([(5, 5), (-2, 3), (10, 13)]) {
+        assert_eq!(replica.execute(&delta).await, Ok(expected));
+        assert_eq!(replica.read(Consistency::Serializable, |counter| counter.0).await, Ok(expected));
     }
     for replica in &replicas {
-        let read = async || replica.read(Consistency::Linearizable, |counter| counter.0).await.ok();
-        assert_eq!(eventually("a read", read).await, 13);
+        let encoded = postcard::to_stdvec(&0_i64).unwrap();
+        assert_eq!(replica.propose(encoded.clone()).await.unwrap().reply, Some(13));
+        let too_long = replica.propose(vec![0; 100 << 20]).await;
+        assert!(matches!(too_long, Err(ProposeError::TooLarge { .. })), "{too_long:?}");
+        let metrics = replica.metrics();
+        assert!(metrics.log.entries.get() >= 3 && metrics.network.bytes_sent.get() > 0);
     }
-    for replica in replicas {
-        replica.stop().await.unwrap();
+    let node = replicas[leader(&replicas).await].node();
+    assert_eq!(node.propose(postcard::to_stdvec(&1_i64).unwrap()).await.unwrap().reply, Some(14));
+    let (done, outcome) = tokio::sync::oneshot::channel();
+    let term = node.observe().borrow().term;
+    node.submit_in_term(term.next(), vec![0].into(), |result| drop(done.send(result))).await;
+    assert!(
+        matches!(outcome.await, Ok(Err(ProposeError::NotLeader { .. }))),
+        "the node leads in another term"
+    );
+}
+
+/// Passes connections to `to`, and ends all of them at each notification.
+async fn proxy(listener: TcpListener, to: String, cut: Arc<Notify>) {
+    while let Ok((mut client, _)) = listener.accept().await {
+        let (to, cut) = (to.clone(), Arc::clone(&cut));
+        tokio::spawn(async move {
+            let Ok(mut server) = TcpStream::connect(to).await else { return };
+            drop(client.set_nodelay(true).and(server.set_nodelay(true)));
+            tokio::select! {
+                _ = copy_bidirectional(&mut client, &mut server) => {}
+                () = cut.notified() => {}
+            }
+        });
     }
+}
+
+#[tokio::test]
+async fn commands_apply_once_although_answers_are_lost_and_the_leader_dies() {
+    const CALLERS: i64 = 16;
+    const EACH: i64 = 40;
+    let (site, cut, mut replicas) = (Site::new(6), Arc::new(Notify::new()), Vec::new());
+    for at in 0..3 {
+        let (listener, hidden) =
+            (TcpListener::bind(&site.addresses[at]).await.unwrap(), &site.addresses[3 + at]);
+        tokio::spawn(proxy(listener, hidden.clone(), Arc::clone(&cut)));
+        replicas.push(site.start(at, "", |_, extra| extra.listen = hidden.parse().ok()).await);
+    }
+    let old_leader = std::sync::Mutex::new(Some(replicas.remove(leader(&replicas).await)));
+    let caller = async |number: i64| {
+        let mut sums = Vec::new();
+        for _ in 0..EACH {
+            let sum = replicas[number as usize % 2].execute(&1).await.unwrap();
+            if sum % 50 == 0 {
+                cut.notify_waiters();
+            }
+            drop(old_leader.lock().unwrap().take_if(|_| sum > CALLERS * EACH / 2));
+            sums.push(sum);
+        }
+        sums
+    };
+    let mut sums = join_all((0..CALLERS).map(caller)).await.concat();
+    sums.sort_unstable();
+    assert_eq!(sums, Vec::from_iter(1..=CALLERS * EACH));
+    assert_eq!(sum(&replicas[0]).await, CALLERS * EACH);
+}
+
+#[tokio::test]
+async fn without_a_majority_a_command_ends_at_its_time_limit() {
+    let site = Site::new(3);
+    let alone = site.start(0, "", |_, extra| extra.timeout = Duration::from_millis(100)).await;
+    assert_eq!(alone.execute(&1).await, Err(ProposeError::NotLeader { leader: None }));
+    assert!(matches!(alone.members().await, Err(MemberError::Unavailable(_))));
+    alone.node().shutdown().await;
+    eventually("the replica stops", async || {
+        (alone.execute(&1).await == Err(ProposeError::Stopped)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_follower_adds_replaces_and_removes_members() {
+    let site = Site::new(4);
+    let mut replicas = site.start_three().await;
+    replicas[0].execute(&7).await.unwrap();
+    let at = leader(&replicas).await;
+    let (lost, follower) = ((at + 1) % 3, (at + 2) % 3);
+    let mut replicas: Vec<_> = replicas.drain(..).map(Some).collect();
+    let (follower, address) = (replicas[follower].take().unwrap(), &site.addresses[lost]);
+    replicas[lost].take().unwrap().stop().await.unwrap();
+
+    let emptied = site.start(lost, "empty", |_, _| {}).await;
+    let refused = follower.add_member(address).await.unwrap_err();
+    assert!(refused.to_string().contains("use replace_member"), "{refused}");
+    follower.replace_member(address, address).await.unwrap();
+    assert_eq!(sum(&emptied).await, 7);
+
+    let fourth = site.start(3, "", |_, _| {}).await;
+    for _twice in 0..2 {
+        follower.add_member(&site.addresses[3]).await.unwrap();
+    }
+    follower.remove_member(&site.addresses[at]).await.unwrap();
+    assert_eq!(fourth.execute(&1).await, Ok(8));
+    let members = fourth.members().await.unwrap();
+    assert!(
+        members.len() == 3 && members.iter().all(|member| member.role == MemberRole::Voter),
+        "{members:?}"
+    );
+    assert!(matches!(fourth.remove_member(&site.addresses[at]).await, Err(MemberError::Refused(_))));
+
+    emptied.stop().await.unwrap();
+    let silent = |status: raft_core::node::NodeStatus| {
+        status.raft.peers.iter().any(|peer| peer.silent_for > Duration::from_secs(1))
+    };
+    eventually("the leader misses a member", async || {
+        let statuses = [follower.node().status().await?, fourth.node().status().await?];
+        statuses.into_iter().any(silent).then_some(())
+    })
+    .await;
+    let refused = follower.remove_member(&site.addresses[3]).await.unwrap_err();
+    assert!(refused.to_string().contains("only 1 of 2 voters would be reachable"), "{refused}");
+}
+
+#[tokio::test]
+async fn the_streams_show_each_command_and_each_leader() {
+    let site = Site::new(3);
+    let mut replicas = site.start_three().await;
+    replicas[0].execute(&100).await.unwrap();
+    let old = replicas.remove(leader(&replicas).await);
+    assert_eq!(sum(&replicas[0]).await, 100);
+    let (mut events, mut leaders) = (replicas[0].events(), replicas[0].leaders());
+    assert!(matches!(events.next().await, Some(Event::State(_, Counter(100)))));
+    let first = leaders.next().await.unwrap();
+    old.execute(&1).await.unwrap();
+    old.stop().await.unwrap();
+    replicas[1].execute(&2).await.unwrap();
+    for expected in [1, 2] {
+        let event = timeout(PATIENCE, events.next()).await.unwrap();
+        assert!(matches!(event, Some(Event::Command(_, delta)) if delta == expected), "{event:?}");
+    }
+    let second =
+        eventually("the next leader", async || leaders.next().await.filter(|now| now.leader.is_some())).await;
+    assert!(second.term > first.term && second.leader != first.leader, "{first:?} {second:?}");
+
+    // The stream falls behind by more blocks than the replica keeps.
+    for _ in 0..1100 {
+        replicas[0].execute(&1).await.unwrap();
+    }
+    assert!(matches!(events.next().await, Some(Event::State(_, Counter(1203)))));
+    replicas.remove(0).stop().await.unwrap();
+    assert!(events.next().await.is_none());
+}
+
+#[tokio::test]
+async fn replicas_with_certificates_refuse_one_without() {
+    let site = Site::new(4);
+    let folder = site.dir.path().join("certificates");
+    Certificates::new(folder.clone());
+    let identity = Some((folder.join("node1.pem"), folder.join("node1-key.pem")));
+    let files = TlsFiles { authority: folder.join("ca.pem"), identity };
+    let replicas =
+        join_all((0..3).map(|at| site.start(at, "", |_, extra| extra.tls = Some(files.clone())))).await;
+    for (replica, expected) in replicas.iter().zip(1..) {
+        assert_eq!(replica.execute(&1).await, Ok(expected));
+    }
+    let local = raft_net::Local {
+        node_id: raft_core::NodeId::new(1).unwrap(),
+        name: "caller".to_owned(),
+        peer_address: site.addresses[3].clone(),
+        client_address: site.addresses[3].clone(),
+        cluster_id: None,
+        join: Vec::new(),
+    };
+    assert!(raft_net::greet(&kv_client::TcpConnector, &site.addresses[0], &local, PATIENCE).await.is_err());
 }

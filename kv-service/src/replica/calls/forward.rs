@@ -108,6 +108,6 @@ impl Forwarder {
     }
 }
 
-fn leader(seen: &Observation) -> Option<&Member> {
+pub(crate) fn leader(seen: &Observation) -> Option<&Member> {
     seen.configuration.as_ref()?.member(seen.leader?)
 }

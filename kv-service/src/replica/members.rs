@@ -1,0 +1,166 @@
+//! Lists, adds, removes and replaces the members, on any replica.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_core::configuration::{Configuration, Member, MemberRole};
+use raft_core::error::ReadError;
+use raft_core::node::{Consistency, Observation};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::NodeId;
+use raft_net::Local;
+use tokio::time::{Instant, timeout_at};
+
+use super::calls::forward::{Forwarded, Repeat};
+use super::reconfiguration::{Change, NewMember};
+use super::requests::Request;
+use super::{Replica, bootstrap};
+
+/// Why a change of the members is not complete.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MemberError {
+    /// Nothing has changed, because this replica cannot learn the current members.
+    #[error("members: {0}; check that a majority of the replicas runs")]
+    Unavailable(#[source] ReadError),
+    /// Nothing has changed, and a retry would fail too. The text names the cause.
+    #[error("members: nothing has changed: {0}")]
+    Refused(String),
+    /// The change may still take effect. It is safe to repeat it.
+    #[error("members: no leader has confirmed the change in time; check the members, and repeat the change")]
+    Unknown,
+    /// The new member with this name is added, and becomes a voter by itself when it has caught up.
+    #[error("members: {0} is added, but has not caught up yet; it then becomes a voter by itself")]
+    CatchingUp(String),
+}
+
+impl<M: StateMachine> Replica<M> {
+    /// Returns the members, including the result of each change that was complete before the call.
+    ///
+    /// # Errors
+    /// [`MemberError::Unavailable`]
+    pub async fn members(&self) -> Result<Vec<Member>, MemberError> {
+        Ok(self.configuration().await?.members().to_vec())
+    }
+
+    /// Adds the replica that runs at `address`, and returns when it votes. Start that replica with an empty
+    /// folder, and with a list of replicas that does not contain its own address.
+    ///
+    /// # Errors
+    /// [`MemberError`] states whether the members may have changed.
+    pub async fn add_member(&self, address: &str) -> Result<(), MemberError> {
+        let members = self.configuration().await?;
+        self.put_member(&members, None, address).await
+    }
+
+    /// Replaces the member with this name by the replica that runs at `address`. Use it after a member has lost
+    /// its folder: the replica with the empty folder is a new node, even under the old name and address.
+    ///
+    /// # Errors
+    /// [`MemberError`] states whether the members may have changed.
+    pub async fn replace_member(&self, name: &str, address: &str) -> Result<(), MemberError> {
+        let members = self.configuration().await?;
+        self.put_member(&members, Some(id_of(&members, name)?), address).await
+    }
+
+    /// Removes the member with this name, which is its address by default. The leader refuses a removal after
+    /// which fewer than a majority of the voters would be reachable. Stop the removed replica afterwards.
+    ///
+    /// # Errors
+    /// [`MemberError`] states whether the members may have changed.
+    pub async fn remove_member(&self, name: &str) -> Result<(), MemberError> {
+        let id = id_of(&*self.configuration().await?, name)?;
+        self.change(Change { remove: Some(id), add: None }).await
+    }
+
+    async fn configuration(&self) -> Result<Arc<Configuration>, MemberError> {
+        self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(MemberError::Unavailable)?;
+        let configuration = self.node().observe().borrow().configuration.clone();
+        configuration.ok_or(MemberError::Unavailable(ReadError::StateLost))
+    }
+
+    async fn put_member(
+        &self,
+        members: &Configuration,
+        old: Option<NodeId>,
+        address: &str,
+    ) -> Result<(), MemberError> {
+        let new = self.new_member(address).await?;
+        let (id, name) = (new.id, new.name.clone());
+        if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
+            let reason = format!(
+                "{name} is the name of another member; if it has lost its folder, use replace_member"
+            );
+            return Err(MemberError::Refused(reason));
+        }
+        self.change(Change { remove: old.filter(|old| *old != id), add: Some(new) }).await?;
+        let votes = |seen: &Observation| {
+            let member = seen.configuration.as_ref().and_then(|members| members.member(id));
+            seen.configuration_committed && member.is_some_and(|member| member.role == MemberRole::Voter)
+        };
+        let mut observed = self.node().observe();
+        // A replica that has replaced itself learns nothing after its removal.
+        let is_voter = old == Some(self.local.node_id)
+            || matches!(timeout_at(self.proposer.deadline(), observed.wait_for(votes)).await, Ok(Ok(_)));
+        is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
+    }
+
+    /// Asks the replica at `address` for its identity. Waits for a replica that is still starting.
+    async fn new_member(&self, address: &str) -> Result<NewMember, MemberError> {
+        let cluster_id = self.node().observe().borrow().cluster_id;
+        let (local, deadline) = (Local { cluster_id, ..self.local.clone() }, self.proposer.deadline());
+        let new = loop {
+            match bootstrap::ask(&*self.connector, address, &local).await {
+                Ok(new) => break new,
+                Err(_) if Instant::now() < deadline => self.proposer.pause().await,
+                Err(why) => {
+                    return Err(MemberError::Refused(format!(
+                        "no replica answers at {address} ({why}); start it"
+                    )));
+                }
+            }
+        };
+        if new.cluster_id.is_some_and(|theirs| Some(theirs) != cluster_id) {
+            return Err(MemberError::Refused(format!(
+                "the replica at {address} belongs to another cluster; start it with an empty folder, and with a list \
+                 of replicas that does not contain its own address"
+            )));
+        }
+        Ok(NewMember {
+            id: new.id,
+            name: new.name,
+            address: new.peer_address,
+            newest_version: new.newest_version,
+        })
+    }
+
+    async fn change(&self, change: Change) -> Result<(), MemberError> {
+        let (forwarder, deadline) = (&self.proposer.forwarder, self.proposer.deadline());
+        let request = Request::ChangeMembers(change.clone()).encode(Bytes::new());
+        loop {
+            match forwarder.forward(request.clone(), Repeat::IsHarmless, deadline).await {
+                Forwarded::Done(answer, _) if answer.head.is_empty() => return Ok(()),
+                Forwarded::Done(answer, _) => {
+                    return Err(MemberError::Refused(String::from_utf8_lossy(&answer.head).into_owned()));
+                }
+                Forwarded::Leads => {
+                    let performed = change.clone().perform(self.node(), forwarder.election_timeout);
+                    if let Ok(Some(result)) = timeout_at(deadline, performed).await {
+                        return result.map_err(MemberError::Refused);
+                    }
+                    self.proposer.pause().await;
+                }
+                Forwarded::OldLeader | Forwarded::NotApplied | Forwarded::Unknown => {
+                    return Err(MemberError::Unknown);
+                }
+            }
+        }
+    }
+}
+
+fn id_of(members: &Configuration, name: &str) -> Result<NodeId, MemberError> {
+    members.member_named(name).map(|member| member.id).ok_or_else(|| {
+        let names: Vec<_> = members.members().iter().map(|member| member.name.as_str()).collect();
+        MemberError::Refused(format!("no member has the name {name} (expected one of {})", names.join(", ")))
+    })
+}

@@ -1,0 +1,76 @@
+//! The options of a replica.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raft_core::driver::SnapshotPolicy;
+use raft_log::LogOptions;
+
+use super::address::Address;
+
+/// The options of a [`Replica`](super::Replica). [`ExtraOptions`] has further ones.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The folder for the log and the snapshots. Each replica needs its own folder.
+    pub dir: PathBuf,
+    /// The name of the replica, which must be unique in the cluster. The function
+    /// [`new`](Self::new) uses the address as the name.
+    pub name: String,
+    /// The address at which the other replicas reach this replica. The replica also listens on it, unless
+    /// [`ExtraOptions::listen`] is set.
+    pub address: Address,
+    /// The addresses of the replicas that create the cluster, including this replica. The replicas
+    /// create the cluster when all of them have started. Replicas that already belong to a cluster
+    /// ignore this list. If the list lacks this replica, the replica waits until a member adds it.
+    pub replicas: Vec<String>,
+    /// The options of the consensus module, which must be the same on all replicas.
+    pub raft: raft_core::Options,
+    /// Determines when the replica takes snapshots.
+    pub snapshots: SnapshotPolicy,
+}
+
+impl Options {
+    /// Creates the default options.
+    pub fn new(
+        dir: impl Into<PathBuf>,
+        address: Address,
+        replicas: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        Self {
+            dir: dir.into(),
+            name: address.to_string(),
+            address,
+            replicas: replicas.into_iter().map(Into::into).collect(),
+            raft: raft_core::Options::default(),
+            snapshots: SnapshotPolicy::default(),
+        }
+    }
+}
+
+/// Further [`Options`]. Start with the default, and set the fields that you need.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ExtraOptions {
+    /// The address on which to listen, such as `0.0.0.0:7200`, if it differs from [`Options::address`].
+    pub listen: Option<Address>,
+    /// The certificates with which the replicas encrypt their connections and identify each other. The
+    /// certificate of each replica must contain the DNS name `node.kvd`.
+    #[cfg(feature = "tls")]
+    pub tls: Option<raft_net::tls::TlsFiles>,
+    /// The options of the log.
+    pub log: LogOptions,
+    /// How long a command, a read or a change of the members waits for a leader. The default is 10 seconds.
+    pub timeout: Duration,
+}
+
+impl Default for ExtraOptions {
+    fn default() -> Self {
+        Self {
+            listen: None,
+            #[cfg(feature = "tls")]
+            tls: None,
+            log: LogOptions::default(),
+            timeout: Duration::from_secs(10),
+        }
+    }
+}

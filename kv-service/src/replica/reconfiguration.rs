@@ -1,0 +1,129 @@
+//! Changes the members on the leader, for `kvd` and for each `Replica`.
+//!
+//! The consensus module checks whether a change is valid. This module also checks whether enough voters would be
+//! reachable after the change. Otherwise the cluster could no longer commit entries, and could not undo the change.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raft_core::RoleName;
+use raft_core::configuration::{ChangeError, Configuration, Member, MemberChange, MemberRole};
+use raft_core::error::ProposeError;
+use raft_core::node::{NodeHandle, Observation};
+use raft_core::state_machine::StateMachine;
+use raft_core::types::{EntryId, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// Why the members have not changed, or may not have changed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unchanged {
+    #[error(
+        "only {reachable} of {voters} voters would be reachable (expected at least {needed}): first start or replace {}",
+        .silent.join(", ")
+    )]
+    QuorumAtRisk { voters: usize, needed: usize, reachable: usize, silent: Vec<String> },
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+/// Changes the members. A voter counts as reachable if it was silent for less than `silence`. `None` skips the check.
+pub(crate) async fn change_members<M: StateMachine>(
+    node: &NodeHandle<M>,
+    changes: Vec<MemberChange>,
+    silence: Option<Duration>,
+) -> Result<EntryId, Unchanged> {
+    let status = node.status().await.ok_or(ProposeError::Stopped)?.raft;
+    let Observation { role, leader, configuration, .. } = node.observe().borrow().clone();
+    if role != RoleName::Leader {
+        return Err(ProposeError::NotLeader { leader }.into());
+    }
+    // An invalid change is not refused here, because the consensus module refuses it later.
+    if let Some(silence) = silence
+        && let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(&changes))
+    {
+        // New members have not sent anything yet, so they count as unreachable.
+        let heard = status.peers.iter().filter(|peer| peer.silent_for < silence);
+        let reachable: BTreeSet<_> = heard.map(|peer| peer.id).chain([status.id]).collect();
+        check_quorum(&next, &next.quorum().incoming, &reachable)?;
+        check_quorum(&next, &next.quorum().outgoing, &reachable)?;
+    }
+    let changed = node.change_members(changes).await;
+    // A refused change may be a retry whose first attempt has already removed this leader.
+    if matches!(changed, Ok(_) | Err(ProposeError::Change(_))) {
+        left_if_removed(node, status.id).await;
+    }
+    Ok(changed?)
+}
+
+/// Fails if fewer than a majority of `voters` are reachable. Without a joint configuration, the list of outgoing
+/// voters is empty.
+fn check_quorum(
+    next: &Configuration,
+    voters: &[NodeId],
+    reachable: &BTreeSet<NodeId>,
+) -> Result<(), Unchanged> {
+    let name = |id: &NodeId| next.member(*id).map_or_else(|| id.to_string(), |member| member.name.clone());
+    let silent: Vec<_> = voters.iter().filter(|voter| !reachable.contains(voter)).map(name).collect();
+    let (reachable, needed) = (voters.len() - silent.len(), voters.len() / 2 + 1);
+    match voters.is_empty() || reachable >= needed {
+        true => Ok(()),
+        false => Err(Unchanged::QuorumAtRisk { voters: voters.len(), needed, reachable, silent }),
+    }
+}
+
+/// If this node is the leader but no longer a voter, waits until it has transferred leadership and stepped down.
+/// Otherwise the operator could get the answer and stop the node before the transfer, which would force an election.
+async fn left_if_removed<M: StateMachine>(node: &NodeHandle<M>, id: NodeId) {
+    let has_left = |seen: &Observation| {
+        seen.role != RoleName::Leader
+            || seen.configuration.as_ref().is_none_or(|members| members.quorum().contains(id))
+    };
+    // The wait fails only if the node has stopped.
+    drop(node.observe().wait_for(has_left).await);
+}
+
+/// A change that a `Replica` requests. It names ids, so a repetition is harmless. The order of the fields is part
+/// of the protocol.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Change {
+    pub(super) remove: Option<NodeId>,
+    pub(super) add: Option<NewMember>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct NewMember {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    pub(super) address: String,
+    pub(super) newest_version: u32,
+}
+
+impl Change {
+    /// Performs what is left of the change. Returns `None` if the caller must retry, or else the text of a refusal.
+    pub(super) async fn perform<M: StateMachine>(
+        self,
+        node: &NodeHandle<M>,
+        election_timeout: Duration,
+    ) -> Option<Result<(), String>> {
+        let seen = node.observe().borrow().clone();
+        let is_settled = seen.own_term_committed && seen.configuration_committed;
+        let members = seen.configuration.filter(|members| is_settled && !members.is_joint())?;
+        let remove = self.remove.filter(|id| members.member(*id).is_some()).map(MemberChange::Remove);
+        let add = self.add.map(|NewMember { id, name, address, newest_version }| {
+            // A new member votes only after it has caught up, so it never delays a commit. `[Ongaro §4.2.1]`
+            let role = if members.quorum().contains(id) { MemberRole::Voter } else { MemberRole::Promotable };
+            let (peer_address, client_address) = (address.clone(), address);
+            MemberChange::Put(Member { id, role, newest_version, name, peer_address, client_address })
+        });
+        let changes = remove.into_iter().chain(add).collect();
+        match change_members(node, changes, Some(election_timeout)).await {
+            Ok(_) | Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => Some(Ok(())),
+            Err(Unchanged::Propose(ProposeError::Change(
+                ChangeError::InProgress { .. } | ChangeError::TooEarly | ChangeError::Role { .. },
+            ))) => None,
+            Err(Unchanged::Propose(ProposeError::Change(error))) => Some(Err(error.to_string())),
+            Err(Unchanged::Propose(_)) => None,
+            Err(refusal) => Some(Err(refusal.to_string())),
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The requests that a replica forwards to its leader, and the leader's answers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_core::driver::Applied;
+use raft_core::error::ProposeError;
+use raft_core::node::{NodeHandle, Submitted};
+use raft_core::state_machine::StateMachine;
+use serde::{Deserialize, Serialize};
+
+use super::calls::{Handler, Message, Origin, Responder, Verdict};
+use super::reconfiguration::Change;
+use super::tags::{Admissions, Attempt};
+
+/// The head of a request. The order of the variants is part of the protocol.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// The tail is the command.
+    Propose(Option<Attempt>),
+    /// The head of a final answer is empty, or the text of a refusal.
+    ChangeMembers(Change),
+}
+
+impl Request {
+    pub(super) fn encode(&self, tail: Bytes) -> Message {
+        Message {
+            head: postcard::to_stdvec(self).expect("plain data written to memory cannot fail").into(),
+            tail,
+        }
+    }
+}
+
+/// Executes the requests of other replicas.
+pub(super) struct Requests<M: StateMachine> {
+    pub(super) node: NodeHandle<M>,
+    pub(super) admissions: Admissions,
+    pub(super) election_timeout: Duration,
+}
+
+impl<M: StateMachine> Handler for Requests<M> {
+    fn call(self: &Arc<Self>, origin: Origin, request: Message, responder: Responder) -> Submitted {
+        let is_member = origin.is_member(&self.node.observe().borrow());
+        let this = Arc::clone(self);
+        match postcard::from_bytes(&request.head).ok().filter(|_| is_member) {
+            None => responder.send(Verdict::Retry, Message::default()),
+            Some(Request::Propose(None)) => {
+                let done = move |outcome| responder.send(verdict(&outcome), Message::default());
+                return self.node.submit(request.tail.into(), done);
+            }
+            Some(Request::Propose(Some(attempt))) if self.admissions.admit(attempt) => {
+                return self.node.submit_in_term(attempt.term, request.tail.into(), move |outcome| {
+                    let verdict = verdict(&outcome);
+                    if verdict == Verdict::Retry {
+                        this.admissions.withdraw(attempt);
+                    }
+                    responder.send(verdict, Message::default());
+                });
+            }
+            Some(Request::Propose(Some(_repeated))) => responder.send(Verdict::Unknown, Message::default()),
+            Some(Request::ChangeMembers(change)) => drop(tokio::spawn(async move {
+                let (verdict, head) = match change.perform(&this.node, this.election_timeout).await {
+                    Some(result) => {
+                        (Verdict::Done { committed: None }, result.err().unwrap_or_default().into())
+                    }
+                    None => (Verdict::Unknown, Bytes::new()),
+                };
+                responder.send(verdict, Message { head, tail: Bytes::new() });
+            })),
+        }
+        Submitted::done()
+    }
+}
+
+const fn verdict<R>(outcome: &Result<Applied<R>, ProposeError>) -> Verdict {
+    match outcome {
+        Ok(applied) => Verdict::Done { committed: Some(applied.id) },
+        Err(ProposeError::Unknown) => Verdict::Unknown,
+        Err(_not_applied) => Verdict::Retry,
+    }
+}

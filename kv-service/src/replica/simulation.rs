@@ -1,0 +1,212 @@
+//! Runs an [`Application`] in simulated clusters, through crashes, partitions, disk faults and member changes.
+//!
+//! The simulation needs no runtime, socket or file, and a seed determines each run. It reports an application that
+//! is not deterministic, whose snapshots lose state, that panics, or that breaks an invariant of yours.
+//!
+//! ```
+//! use kv_service::replica::Application;
+//! use kv_service::replica::simulation::Simulation;
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+//! struct Highest(u64);
+//!
+//! impl Application for Highest {
+//!     type Command = u64;
+//!     type Reply = u64;
+//!
+//!     fn apply(&mut self, bid: u64) -> u64 {
+//!         self.0 = self.0.max(bid);
+//!         self.0
+//!     }
+//! }
+//!
+//! Simulation::new(Highest::default, |dice| dice.below(1000))
+//!     .invariant("no bid reaches 1000", |highest| highest.0 < 1000)
+//!     .seeds(0..3)
+//!     .run()
+//!     .unwrap();
+//! ```
+
+mod node;
+#[cfg(test)]
+mod tests;
+mod witness;
+
+use std::fmt::{self, Debug};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{env, fs, process, thread};
+
+use raft_core::testing::chart::draw;
+use raft_core::testing::cluster::{Rule, Violation};
+pub use raft_core::testing::dice::Dice;
+use raft_core::testing::world::{Plan, RecordedRun, record_seed};
+
+use super::Application;
+use node::Nodes;
+use witness::{Finding, Subject, Witness};
+
+/// The time after which the first run is repeated, so that a clock with whole seconds shows another value.
+const CLOCK_STEP: Duration = Duration::from_millis(1100);
+
+/// A test of an application. The simulation copies and compares the state after each command, so generate
+/// commands that keep the state small: a few keys also make the commands conflict more often.
+#[must_use = "call `run`"]
+pub struct Simulation<A: Application> {
+    subject: Subject<A>,
+    seeds: Range<u64>,
+    chart: Option<PathBuf>,
+}
+
+/// The totals of all runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The commands that the clusters have applied.
+    pub commands: u64,
+    /// The terms that had a leader.
+    pub elections: u64,
+    /// The crashes of nodes.
+    pub crashes: u64,
+    /// How often a node has loaded a snapshot.
+    pub restores: u64,
+}
+
+/// The kind of a [`Failure`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The same commands have led to different replies or states.
+    Nondeterminism,
+    /// A state differs after it is encoded and decoded, or cannot be encoded or decoded.
+    Snapshot,
+    /// A command cannot be encoded or decoded.
+    Encoding,
+    /// An invariant of [`Simulation::invariant`] does not hold.
+    Invariant,
+    /// The application has panicked. In a cluster, that command would stop every replica, also after a restart.
+    Panic,
+    /// The Raft library has broken one of its own rules.
+    Library,
+}
+
+/// A failed run. `Debug` prints the same text as `Display`, so that `unwrap` shows it.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Failure {
+    /// The seed of the run.
+    pub seed: u64,
+    /// The kind of the failure.
+    pub cause: Cause,
+    /// What has happened, and what to do.
+    pub description: String,
+    /// The HTML page that shows the last steps of the run. `None` if the page could not be written.
+    pub chart: Option<PathBuf>,
+}
+
+impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq> Simulation<A> {
+    /// Creates a simulation with the seeds 0 to 19. `initial` creates the state of a starting node, and `command`
+    /// generates each command of the clients.
+    pub fn new(
+        initial: impl Fn() -> A + Send + Sync + 'static,
+        command: impl Fn(&mut Dice) -> A::Command + Send + Sync + 'static,
+    ) -> Self {
+        let subject =
+            Subject { initial: Box::new(initial), command: Box::new(command), invariants: Vec::new() };
+        Self { subject, seeds: 0..20, chart: None }
+    }
+
+    /// Sets the seeds. Each seed is one cluster with its own size, options and faults.
+    pub const fn seeds(mut self, seeds: Range<u64>) -> Self {
+        self.seeds = seeds;
+        self
+    }
+
+    /// Adds a condition that must hold after each command.
+    pub fn invariant(mut self, name: &str, holds: impl Fn(&A) -> bool + Send + Sync + 'static) -> Self {
+        self.subject.invariants.push((name.to_owned(), Box::new(holds)));
+        self
+    }
+
+    /// Sets the file for the chart of a failed run. The default is a file in the temporary folder.
+    pub fn chart(mut self, path: impl Into<PathBuf>) -> Self {
+        self.chart = Some(path.into());
+        self
+    }
+
+    /// Runs each seed. Takes at least a second, because it repeats the first run at a later time.
+    ///
+    /// # Errors
+    /// The first run that fails.
+    pub fn run(self) -> Result<Report, Failure> {
+        let (subject, mut report, mut first) = (Arc::new(self.subject), Report::default(), None);
+        for seed in self.seeds {
+            let witness = Arc::new(Witness::new(Arc::clone(&subject), seed));
+            let mut plan = Plan::draw(seed);
+            plan.setup.application = Some(Arc::new(Nodes::checked_by(Arc::clone(&witness))));
+            let RecordedRun { outcome, recording } = record_seed(seed, &plan);
+            let finding = match (witness.finding(), outcome) {
+                (Some(finding), _) => finding,
+                (None, Err(violation)) if violation.rule == Rule::NoPanic => Finding::panic(&violation.what),
+                (None, Err(violation)) => {
+                    Finding { cause: Cause::Library, description: violation.to_string() }
+                }
+                (None, Ok(run)) => {
+                    report.elections += run.tally.elections;
+                    report.crashes += run.tally.crashes;
+                    witness.add_to(&mut report);
+                    first.get_or_insert((seed, witness, recording, Instant::now()));
+                    continue;
+                }
+            };
+            return Err(failure(seed, finding, &recording, self.chart.as_deref()));
+        }
+        let Some((seed, witness, recording, ended)) = first else { return Ok(report) };
+        thread::sleep(CLOCK_STEP.saturating_sub(ended.elapsed()));
+        witness.repeat().map_err(|finding| failure(seed, finding, &recording, self.chart.as_deref()))?;
+        Ok(report)
+    }
+}
+
+/// Draws the run. The steps do not depend on the application, so the drawing does not run it.
+fn failure(
+    seed: u64,
+    finding: Finding,
+    recording: &raft_core::testing::world::Recording,
+    chart: Option<&Path>,
+) -> Failure {
+    let Finding { cause, description } = finding;
+    let mut setup = Plan::draw(seed).setup;
+    setup.application = Some(Arc::new(Nodes::unchecked()));
+    let violation = Violation { rule: Rule::Application, what: description.clone() };
+    let page = draw(&format!("Simulation of seed {seed}: {cause:?}"), &setup, recording, Some(&violation));
+    let name = format!("simulation-{}-{cause:?}-seed-{seed}.html", process::id()).to_lowercase();
+    let path = chart.map_or_else(|| env::temp_dir().join(name), Path::to_owned);
+    Failure { seed, cause, description, chart: fs::write(&path, page).is_ok().then_some(path) }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { seed, description, chart, .. } = self;
+        write!(
+            f,
+            "seed {seed}: {description}\nRepeat the run with .seeds({seed}..{}).",
+            seed.saturating_add(1)
+        )?;
+        match chart {
+            Some(chart) => write!(f, " Its chart is in {}", chart.display()),
+            None => f.write_str(" Its chart could not be written: choose another file with .chart(path)"),
+        }
+    }
+}
+
+impl Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Failure {}

@@ -1,0 +1,138 @@
+//! Runs the application in the nodes of raft-core's simulator.
+//!
+//! The simulated entries contain only the number of a command, and the simulated snapshots only the number of
+//! applied commands. The witness has the real bytes. So a run does not depend on the application: not on the length
+//! of its commands, and not on the order in which a hash map is encoded.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use raft_core::block::{Block, EntryKind};
+use raft_core::snapshot::SnapshotView;
+use raft_core::state_machine::{ApplyError, StateMachine};
+use raft_core::testing::cluster::{self, Command, REFUSED, Request, Service, Started, View};
+use raft_core::types::LogIndex;
+
+/// What the nodes of one run share.
+pub(super) trait Observer: Send + Sync {
+    /// Generates a command, and returns its number.
+    fn generate(&self) -> u64;
+
+    /// Starts the application of a new process.
+    fn start(self: Arc<Self>) -> Box<dyn Process>;
+}
+
+/// The application in one process. `position` is the number of commands that its state contains.
+pub(super) trait Process: Send {
+    fn apply(&mut self, position: usize, command: usize, index: LogIndex) -> Result<(), ApplyError>;
+    fn freeze(&self, position: usize);
+    fn restore(&mut self, position: usize) -> Result<(), ApplyError>;
+}
+
+pub(super) struct Nodes(Arc<dyn Observer>);
+
+impl Nodes {
+    pub(super) fn checked_by(observer: Arc<impl Observer + 'static>) -> Self {
+        Self(observer)
+    }
+
+    /// Nodes that exchange the same bytes as those of a checked run, but run no application.
+    pub(super) fn unchecked() -> Self {
+        Self(Arc::new(Unchecked::default()))
+    }
+}
+
+impl fmt::Debug for Nodes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Nodes")
+    }
+}
+
+impl cluster::Application for Nodes {
+    fn start(&self) -> Started {
+        let machine = Machine { process: Arc::clone(&self.0).start(), position: 0 };
+        // Each proposal is a new command, so the simulator's own check for repeated commands does not apply.
+        Started::new(machine, |()| REFUSED, Box::new(Self(Arc::clone(&self.0))))
+    }
+}
+
+impl Service for Nodes {
+    fn encode(&mut self, _: View, command: Command, _: Option<LogIndex>) -> Vec<u8> {
+        let mut bytes = self.0.generate().to_le_bytes().to_vec();
+        bytes.resize(bytes.len() + usize::from(command.padding), 0);
+        bytes
+    }
+
+    fn step(&mut self, _: View, _: Vec<(u64, bool)>, _: &mut Vec<Request>) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn is_idle(&self) -> bool {
+        true
+    }
+}
+
+struct Machine {
+    process: Box<dyn Process>,
+    position: usize,
+}
+
+impl StateMachine for Machine {
+    type Reply = ();
+
+    fn apply(&mut self, batch: &[Block], replies: &mut Vec<()>) -> Result<(), ApplyError> {
+        for entry in batch.iter().flat_map(Block::entries) {
+            if let (EntryKind::Normal, Some(number)) = (entry.kind, entry.payload.first_chunk()) {
+                self.process.apply(self.position, u64::from_le_bytes(*number).try_into()?, entry.id.index)?;
+                self.position += 1;
+            }
+            replies.push(());
+        }
+        Ok(())
+    }
+
+    fn freeze(&self) -> Box<dyn SnapshotView> {
+        self.process.freeze(self.position);
+        Box::new(Position(self.position as u64))
+    }
+
+    fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError> {
+        let mut bytes = [0; 8];
+        reader.read_exact(&mut bytes)?;
+        self.position = u64::from_le_bytes(bytes).try_into()?;
+        self.process.restore(self.position)
+    }
+}
+
+struct Position(u64);
+
+impl SnapshotView for Position {
+    fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()> {
+        out.write_all(&self.0.to_le_bytes())
+    }
+}
+
+#[derive(Default)]
+struct Unchecked(std::sync::atomic::AtomicU64);
+
+impl Observer for Unchecked {
+    fn generate(&self) -> u64 {
+        self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
+    }
+
+    fn start(self: Arc<Self>) -> Box<dyn Process> {
+        Box::new(Self::default())
+    }
+}
+
+impl Process for Unchecked {
+    fn apply(&mut self, _: usize, _: usize, _: LogIndex) -> Result<(), ApplyError> {
+        Ok(())
+    }
+
+    fn freeze(&self, _: usize) {}
+
+    fn restore(&mut self, _: usize) -> Result<(), ApplyError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,93 @@
+use std::collections::HashMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use super::*;
+
+const CORRECT: u8 = 0;
+const ITERATES: u8 = 1;
+const READS_NANOSECONDS: u8 = 2;
+const READS_SECONDS: u8 = 3;
+const SKIPS_A_FIELD: u8 = 4;
+const SKIPS_AN_UNCOMPARED_FIELD: u8 = 5;
+const PANICS: u8 = 6;
+
+/// Counts visits, with one planted fault.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Visits<const FAULT: u8> {
+    counts: HashMap<u64, u64>,
+    #[serde(skip)]
+    total: u64,
+}
+
+impl<const FAULT: u8> PartialEq for Visits<FAULT> {
+    fn eq(&self, other: &Self) -> bool {
+        self.counts == other.counts && (FAULT != SKIPS_A_FIELD || self.total == other.total)
+    }
+}
+
+impl<const FAULT: u8> Application for Visits<FAULT> {
+    type Command = u64;
+    type Reply = u64;
+
+    fn apply(&mut self, page: u64) -> u64 {
+        *self.counts.entry(page).or_default() += 1;
+        self.total += 1;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        match FAULT {
+            ITERATES => *self.counts.keys().next().unwrap(),
+            READS_NANOSECONDS => now.subsec_nanos().into(),
+            READS_SECONDS => now.as_secs(),
+            SKIPS_AN_UNCOMPARED_FIELD => self.total,
+            PANICS if self.counts[&page] == 3 => panic!("the third visit"),
+            _ => self.counts[&page],
+        }
+    }
+}
+
+fn simulation<const FAULT: u8>() -> Simulation<Visits<FAULT>> {
+    Simulation::new(Visits::default, |dice| dice.below(8))
+}
+
+/// Checks the cause, the text and the chart of a failure.
+fn fails<const FAULT: u8>(simulation: Simulation<Visits<FAULT>>, cause: Cause, words: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("chart.html");
+    let failure = simulation.chart(&path).run().unwrap_err();
+    assert!(failure.cause == cause && failure.to_string().contains(words), "{failure}");
+    assert_eq!(failure.chart.as_ref(), Some(&path));
+    let chart = fs::read_to_string(path).unwrap();
+    assert!(chart.contains("class=\"leader\"") && chart.contains("class=\"violation\""), "{chart}");
+}
+
+#[test]
+fn a_hash_map_that_is_not_iterated_passes_under_faults_and_a_seed_repeats_its_run() {
+    let report = simulation::<CORRECT>().seeds(0..10).run().unwrap();
+    assert!(report.commands > 1000 && report.crashes > 0 && report.restores > 0, "{report:?}");
+    assert_eq!(simulation::<CORRECT>().seeds(0..10).run(), Ok(report));
+}
+
+#[test]
+fn the_order_of_a_hash_map_and_a_clock_are_nondeterminism() {
+    fails(
+        simulation::<ITERATES>(),
+        Cause::Nondeterminism,
+        "not deterministic: two replicas have different replies",
+    );
+    fails(simulation::<READS_NANOSECONDS>(), Cause::Nondeterminism, "do not read a clock");
+    fails(simulation::<READS_SECONDS>().seeds(0..1), Cause::Nondeterminism, "not deterministic");
+}
+
+#[test]
+fn a_field_that_snapshots_lack_is_a_wrong_snapshot() {
+    fails(simulation::<SKIPS_A_FIELD>(), Cause::Snapshot, "the snapshot is wrong: a loaded state differs");
+    fails(simulation::<SKIPS_AN_UNCOMPARED_FIELD>(), Cause::Snapshot, "has loaded a snapshot");
+}
+
+#[test]
+fn a_panic_and_a_broken_invariant_name_their_command() {
+    fails(simulation::<PANICS>(), Cause::Panic, "the third visit");
+    let few = simulation::<CORRECT>().invariant("few pages", |visits| visits.counts.len() < 8);
+    fails(few, Cause::Invariant, "the invariant \"few pages\" does not hold after entry");
+}

@@ -1,0 +1,217 @@
+//! Recognises the commands of this process in the log, so that a retry applies a command at most once.
+//!
+//! ```text
+//! entry   command (postcard) | process u64 | sequence u64
+//! ```
+//! postcard ignores the bytes after a value, so the state machine does not see the tag.
+//!
+//! Invariant (once in a term): each attempt names a term, and only the leader of that term appends it. That leader
+//! remembers its attempts in [`Admissions`], and appends each command once. It needs no disk for this, because a
+//! restarted node never leads in the same term again. `[Raft §5.2]`
+//!
+//! Invariant (settled term): a command moves to a later term only after its replica has applied an entry of a later
+//! term, and has seen each entry before it without finding the tag. Terms never fall along a log, so no earlier
+//! attempt can be applied any more. `[Raft §5.3]`
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use raft_core::block::Block;
+use raft_core::types::{EntryId, LogIndex, Term};
+use serde::{Deserialize, Serialize};
+
+/// The length of a tag in bytes.
+pub(super) const TAG_BYTES: usize = 16;
+
+/// The commands of this process that wait for their entries.
+pub(super) struct Tags {
+    /// A random number that identifies this start of the replica.
+    process: u64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    last_sequence: u64,
+    /// The entry of each waiting command, once it is applied.
+    waiting: BTreeMap<u64, Option<EntryId>>,
+    /// The replica has seen all entries after `gap_end` through `last`. A snapshot moves `gap_end`.
+    gap_end: LogIndex,
+    last: LogIndex,
+}
+
+/// The tag of one command. The command waits until this value is dropped.
+pub(super) struct Tag<'a> {
+    tags: &'a Tags,
+    sequence: u64,
+}
+
+/// One attempt to append a command. The order of the fields is part of the protocol.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Attempt {
+    pub(super) term: Term,
+    process: u64,
+    sequence: u64,
+    /// No command of the process with a lower sequence number still waits.
+    floor: u64,
+}
+
+impl Tags {
+    pub(super) fn new(process: u64) -> Self {
+        Self { process, state: Mutex::default() }
+    }
+
+    pub(super) fn next(&self) -> Tag<'_> {
+        let mut state = lock(&self.state);
+        state.last_sequence += 1;
+        let sequence = state.last_sequence;
+        state.waiting.insert(sequence, None);
+        Tag { tags: self, sequence }
+    }
+
+    /// Searches an applied block for the waiting commands.
+    pub(super) fn observe(&self, block: &Block) {
+        let mut state = lock(&self.state);
+        if block.first_index() != state.last.next() {
+            state.gap_end = block.first_index().prev();
+        }
+        state.last = block.last_index();
+        if state.waiting.is_empty() {
+            return;
+        }
+        for entry in block.entries() {
+            if let Some((rest, sequence)) = entry.payload.split_last_chunk()
+                && rest.ends_with(&self.process.to_le_bytes())
+                && let Some(found) = state.waiting.get_mut(&u64::from_le_bytes(*sequence))
+            {
+                *found = Some(entry.id);
+            }
+        }
+    }
+
+    /// The last entry that the replica has seen.
+    pub(super) fn last_seen(&self) -> LogIndex {
+        lock(&self.state).last
+    }
+
+    /// Whether the replica has seen each entry after `after` through `through`.
+    pub(super) fn has_seen(&self, after: LogIndex, through: LogIndex) -> bool {
+        let state = lock(&self.state);
+        state.gap_end <= after && through <= state.last
+    }
+}
+
+impl Tag<'_> {
+    pub(super) fn append_to(&self, command: &mut Vec<u8>) {
+        command.extend(self.tags.process.to_le_bytes());
+        command.extend(self.sequence.to_le_bytes());
+    }
+
+    /// The entry of the command, if this replica has applied it.
+    pub(super) fn entry(&self) -> Option<EntryId> {
+        lock(&self.tags.state).waiting.get(&self.sequence).copied().flatten()
+    }
+
+    pub(super) fn attempt(&self, term: Term) -> Attempt {
+        let floor = lock(&self.tags.state).waiting.keys().next().copied().unwrap_or(self.sequence);
+        Attempt { term, process: self.tags.process, sequence: self.sequence, floor }
+    }
+}
+
+impl Drop for Tag<'_> {
+    fn drop(&mut self) {
+        lock(&self.tags.state).waiting.remove(&self.sequence);
+    }
+}
+
+/// The forwarded commands that this replica has admitted in the newest term in which it has led.
+#[derive(Default)]
+pub(super) struct Admissions(Mutex<(Term, BTreeMap<u64, Window>)>);
+
+/// The admitted commands of one process, from its floor on.
+#[derive(Default)]
+struct Window {
+    floor: u64,
+    admitted: BTreeSet<u64>,
+}
+
+impl Admissions {
+    /// Returns `false` if the leader may already have appended the command.
+    pub(super) fn admit(&self, attempt: Attempt) -> bool {
+        let (term, windows) = &mut *lock(&self.0);
+        if attempt.term > *term {
+            *term = attempt.term;
+            windows.clear();
+        }
+        if attempt.term < *term {
+            return false;
+        }
+        let window = windows.entry(attempt.process).or_default();
+        window.floor = window.floor.max(attempt.floor);
+        while window.admitted.first().is_some_and(|first| *first < window.floor) {
+            window.admitted.pop_first();
+        }
+        attempt.sequence >= window.floor && window.admitted.insert(attempt.sequence)
+    }
+
+    /// Forgets an admitted attempt that the node has refused.
+    pub(super) fn withdraw(&self, attempt: Attempt) {
+        let (term, windows) = &mut *lock(&self.0);
+        if let Some(window) = windows.get_mut(&attempt.process).filter(|_| *term == attempt.term) {
+            window.admitted.remove(&attempt.sequence);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // A panic never leaves the state invalid, so a poisoned lock is safe to use.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::block::{BlockBuilder, EntryKind};
+
+    use super::*;
+
+    fn block(index: u64, payload: &[u8]) -> Block {
+        let mut builder = BlockBuilder::new();
+        builder.push(EntryKind::Normal, &[payload]);
+        builder.finish(LogIndex(index), Term(1)).unwrap()
+    }
+
+    #[test]
+    fn a_tag_follows_the_command_and_is_found_only_by_its_process() {
+        let (own, other) = (Tags::new(7), Tags::new(8));
+        let (tag, foreign, mut command) = (own.next(), other.next(), vec![5]);
+        tag.append_to(&mut command);
+        assert_eq!(command, [5, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(postcard::from_bytes::<u8>(&command), Ok(5));
+        own.observe(&block(1, &command));
+        other.observe(&block(1, &command));
+        assert_eq!((tag.entry().map(|id| id.index), foreign.entry()), (Some(LogIndex(1)), None));
+    }
+
+    #[test]
+    fn entries_that_a_snapshot_covers_count_as_unseen() {
+        let tags = Tags::new(7);
+        tags.observe(&block(1, b""));
+        tags.observe(&block(2, b""));
+        assert!(tags.has_seen(LogIndex(1), LogIndex(2)) && !tags.has_seen(LogIndex(1), LogIndex(8)));
+        tags.observe(&block(9, b""));
+        assert!(!tags.has_seen(LogIndex(2), LogIndex(9)) && tags.has_seen(LogIndex(8), LogIndex(9)));
+    }
+
+    #[test]
+    fn a_leader_admits_a_command_once_in_its_term() {
+        let (tags, leader) = (Tags::new(7), Admissions::default());
+        let (first, second) = (tags.next(), tags.next());
+        let (early, late) = (first.attempt(Term(2)), second.attempt(Term(2)));
+        assert!(leader.admit(early) && leader.admit(late) && !leader.admit(early));
+        leader.withdraw(late);
+        drop(first);
+        assert!(leader.admit(second.attempt(Term(2))), "the node has refused the earlier attempt");
+        assert!(!leader.admit(early), "a delayed copy arrives after its caller has left");
+        assert!(leader.admit(second.attempt(Term(3))) && !leader.admit(late));
+    }
+}

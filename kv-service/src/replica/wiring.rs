@@ -1,0 +1,97 @@
+//! Connects the log, the snapshots, the transport and the consensus module, for `kvd` and for each `Replica`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::RoleName;
+use raft_core::driver::{Parts, SnapshotPolicy};
+use raft_core::fs::Fs;
+use raft_core::node::{self, Events, ExtraParts, NodeHandle, NodeTask, Sinks};
+use raft_core::state_machine::StateMachine;
+use raft_log::{LogStats, Reserve};
+use raft_net::connector::{Connector, Listener};
+use raft_net::{Local, NetTransport, PeerStream, Statistics};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use super::calls::Calls;
+use super::calls::forward::Forwarder;
+use super::data_folder::Opened;
+use super::error::StartError;
+use super::host::Host;
+
+/// The parts of a node before its threads and tasks start.
+pub(crate) struct Connected<F: Fs> {
+    pub(crate) opened: Opened<F>,
+    pub(crate) local: Local,
+    pub(crate) connector: Arc<dyn Connector>,
+    pub(crate) listener: Box<dyn Listener>,
+    pub(crate) transport: raft_net::ExtraOptions,
+    pub(crate) channels: (Sinks, Events),
+    pub(crate) raft: raft_core::Options,
+    pub(crate) snapshots: SnapshotPolicy,
+}
+
+/// A running node.
+pub(crate) struct Wired<M: StateMachine> {
+    pub(crate) node: NodeHandle<M>,
+    pub(crate) task: NodeTask,
+    pub(crate) log_stats: Arc<LogStats>,
+    pub(crate) log_reserve: Reserve,
+    pub(crate) traffic: Arc<Statistics>,
+    pub(crate) forwarder: Forwarder,
+    /// The streams on which other nodes call this one, see `calls::serve`.
+    pub(crate) streams: mpsc::Receiver<PeerStream>,
+}
+
+/// The maximum number of accepted streams that wait for `calls::serve`.
+const WAITING_STREAMS: usize = 64;
+
+impl<F: Fs> Connected<F> {
+    /// Starts the log and the snapshot store, then the transport and the node's task. The host sets the
+    /// clock of `extra`.
+    pub(crate) fn start<M: StateMachine>(
+        self,
+        host: &impl Host<Fs = F>,
+        state_machine: M,
+        mut extra: ExtraParts<M>,
+    ) -> Result<Wired<M>, StartError> {
+        let Self { opened, local, connector, listener, mut transport, channels, raft, snapshots: policy } =
+            self;
+        let ((sinks, events), id, election_timeout) = (channels, opened.node_id, raft.election_timeout);
+        let (recovered, log, snapshots) = opened.into_stores();
+        let (log_stats, log_reserve) = (log.stats(), log.reserve());
+        let (log, snapshots) = host.run(log, snapshots).map_err(StartError::Threads)?;
+        let (calls, inbox) = (Calls::new(local.clone(), Arc::clone(&connector)), sinks.transport.clone());
+        let (accepted, streams) = mpsc::channel(WAITING_STREAMS);
+        transport.streams = Some(accepted);
+        let options = raft_net::Options { jitter_seed: host.seed(), ..raft_net::Options::default() };
+        let transport =
+            NetTransport::start_with(local, options, transport, connector, listener, sinks.transport);
+        let (seed, traffic) = (host.seed(), transport.statistics());
+        let parts =
+            Parts { id, options: raft, policy, seed, recovered, log, transport, snapshots, state_machine };
+        extra.clock = host.clock();
+        let (node, task) = node::start_with(parts, extra, events)?;
+        let forwarder = Forwarder { id, calls, observed: node.observe(), inbox, election_timeout };
+        Ok(Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams })
+    }
+}
+
+/// If this node leads, transfers leadership to another member before the node stops. The cluster
+/// then has a new leader without waiting for an election timeout.
+pub(crate) async fn transfer_leadership<M: StateMachine>(node: &NodeHandle<M>, limit: Duration) {
+    if node.observe().borrow().role != RoleName::Leader {
+        return;
+    }
+    let began = Instant::now();
+    match timeout(limit, node.transfer_leadership(None)).await {
+        Ok(Ok(to)) => tracing::info!(%to, took = ?began.elapsed(), "leadership transferred"),
+        Ok(Err(error)) => {
+            tracing::info!(%error, "leadership was not transferred; the other members will elect a leader")
+        }
+        Err(_elapsed) => {
+            tracing::warn!("no node took over leadership in time; the other members will elect a leader")
+        }
+    }
+}
