@@ -11,6 +11,7 @@ pub(crate) mod cluster_up;
 pub(crate) mod cont;
 pub(crate) mod env;
 pub(crate) mod kill;
+pub(crate) mod library;
 pub(crate) mod lint;
 pub(crate) mod outages;
 pub(crate) mod package;

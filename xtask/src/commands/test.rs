@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 
 use crate::command;
-use crate::commands::{bugs, clients, package, sim, upgrade};
+use crate::commands::{bugs, clients, library, package, sim, upgrade};
 use crate::workspace;
 
 #[derive(Debug, clap::Args)]
@@ -22,6 +22,9 @@ pub(crate) struct Args {
     clients: clients::ClientArgs,
     #[command(flatten)]
     upgrade: upgrade::UpgradeArgs,
+    /// Build and run the program of docs/library.md instead, from the last commit
+    #[arg(long)]
+    library: bool,
     /// Arguments for cargo test, for example: cargo xtask test -- --test it some_name
     #[arg(last = true)]
     arguments: Vec<String>,
@@ -47,6 +50,9 @@ struct Count {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if args.upgrade.upgrade {
         return upgrade::run(&args.upgrade);
+    }
+    if args.library {
+        return library::run();
     }
     let begin = Instant::now();
     // Build programs and tests together, with cargo's `test` profile. The tests can then start any program,
@@ -172,6 +178,7 @@ mod tests {
         let args = |packages: &[&str], arguments: &[&str]| Args {
             clients: clients::ClientArgs::default(),
             upgrade: upgrade::UpgradeArgs::default(),
+            library: false,
             packages: packages.iter().map(|&package| package.to_owned()).collect(),
             arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
         };

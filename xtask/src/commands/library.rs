@@ -1,0 +1,166 @@
+//! `test --library`: builds the program of docs/library.md outside the repository, and runs it as the guide does.
+//!
+//! The crate depends on this repository through a git URL, so it uses the last commit and not the working tree.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+use std::{env, fs, process, thread};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{command, workspace};
+
+const MOST_LINES: usize = 50;
+const MOST_CRATES: usize = 60;
+/// The number of payments. The leader is killed after a third of them.
+const PAYMENTS: u64 = 900;
+/// The time limit for each answer of the program.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn run() -> Result<ExitCode> {
+    let root = workspace::root();
+    let guide = fs::read_to_string(root.join("docs/library.md")).context("cannot read docs/library.md")?;
+    let dependencies = blocks(&guide, "toml Cargo.toml").concat();
+    let code = blocks(&guide, "rust src/main.rs");
+    let program = code.first().context("docs/library.md has no program")?;
+    let lines = program.lines().count();
+    ensure!(lines <= MOST_LINES, "the program has {lines} lines (expected at most {MOST_LINES})");
+
+    let bank = Crate::new(&dependencies.replace("REPOSITORY", &format!("file://{}", root.display())))?;
+    fs::write(bank.dir.join("src/main.rs"), program)?;
+    command::run(&mut bank.cargo(["build"]))?;
+    let crates = bank.count_dependencies()?;
+    ensure!(crates <= MOST_CRATES, "the program builds {crates} crates (expected at most {MOST_CRATES})");
+    survive_a_killed_leader(&bank)?;
+
+    fs::write(bank.dir.join("src/main.rs"), code.join("\n"))?;
+    command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
+    println!(
+        "library: {lines} lines, {crates} crates; {PAYMENTS} payments applied once each across a killed leader"
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The code blocks of a Markdown text that have this label.
+fn blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
+    let blocks = text.split("```").skip(1).step_by(2);
+    blocks.filter_map(|block| block.strip_prefix(label)?.strip_prefix('\n')).collect()
+}
+
+/// A crate in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
+struct Crate {
+    dir: PathBuf,
+    target: PathBuf,
+}
+
+impl Crate {
+    fn new(dependencies: &str) -> Result<Self> {
+        let dir = env::temp_dir().join(format!("kvd-library-{}", process::id()));
+        let new =
+            Self { dir, target: workspace::metadata(workspace::root())?.target_directory.join("library") };
+        fs::create_dir_all(new.dir.join("src"))
+            .with_context(|| format!("cannot create {}", new.dir.display()))?;
+        let package = "[package]\nname = \"bank\"\nversion = \"0.1.0\"\nedition = \"2024\"\n";
+        fs::write(new.dir.join("Cargo.toml"), format!("{package}\n{dependencies}"))?;
+        // The lock file keeps a new version of a dependency from changing the result.
+        fs::copy(workspace::root().join("Cargo.lock"), new.dir.join("Cargo.lock"))?;
+        Ok(new)
+    }
+
+    fn cargo<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Command {
+        let mut cargo = workspace::cargo(arguments);
+        cargo.current_dir(&self.dir).env("CARGO_TARGET_DIR", &self.target);
+        cargo
+    }
+
+    /// Counts the crates that `cargo build` builds, with the program itself.
+    fn count_dependencies(&self) -> Result<usize> {
+        let tree = self.cargo(["tree", "--edges", "normal,build", "--prefix", "none"]).output()?;
+        ensure!(tree.status.success(), "cargo tree: {}", String::from_utf8_lossy(&tree.stderr));
+        let tree = String::from_utf8_lossy(&tree.stdout);
+        Ok(tree.lines().map(|line| line.trim_end_matches(" (*)")).collect::<BTreeSet<_>>().len())
+    }
+}
+
+impl Drop for Crate {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(&self.dir));
+    }
+}
+
+fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
+    let ports = (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+    let addresses =
+        ports.into_iter().map(|port| Ok(port.local_addr()?.to_string())).collect::<Result<Vec<_>>>()?;
+    let (program, founders) = (bank.target.join("debug/bank"), addresses[..3].join(","));
+    let start =
+        |at: usize| Replica::start(&program, &bank.dir.join(format!("data/{at}")), &addresses[at], &founders);
+    let mut replicas = (0..3).map(start).collect::<Result<Vec<_>>>()?;
+    replicas[0].expect("pay bob 7", "Ok(Some(7))")?;
+    let leads = replicas.iter_mut().map(|replica| replica.ask("leads")).collect::<Result<Vec<_>>>()?;
+    let at = leads.iter().position(|leads| leads == "Some(true)").context("no replica leads")?;
+    let mut leader = Some(replicas.remove(at));
+    // The program has all payments in its input, so one of them is in flight when the leader dies.
+    replicas[0].send(&"pay ann 1\n".repeat(PAYMENTS as usize))?;
+    for balance in 1..=PAYMENTS {
+        let answer = replicas[0].answer()?;
+        ensure!(answer == format!("Ok(Some({balance}))"), "payment {balance} has the answer {answer}");
+        drop(leader.take_if(|_| balance == PAYMENTS / 3));
+    }
+    replicas.push(start(3)?);
+    replicas[1].expect(&format!("add {}", addresses[3]), "Ok(())")?;
+    replicas[0].expect(&format!("remove {}", addresses[at]), "Ok(())")?;
+    // Two of three members remain, so the answer needs the new one.
+    drop(replicas.remove(0));
+    replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
+}
+
+/// A process of the program. Dropping it kills the process.
+struct Replica {
+    child: Child,
+    answers: Receiver<String>,
+}
+
+impl Replica {
+    fn start(program: &Path, dir: &Path, address: &str, founders: &str) -> Result<Self> {
+        let mut command = Command::new(program);
+        command.arg(dir).args([address, founders]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.spawn().with_context(|| format!("cannot start {}", program.display()))?;
+        let (output, (sender, answers)) =
+            (child.stdout.take().context("the program has no output")?, channel());
+        thread::spawn(move || {
+            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
+        });
+        Ok(Self { child, answers })
+    }
+
+    fn send(&mut self, lines: &str) -> Result<()> {
+        Ok(self.child.stdin.as_mut().context("the program has no input")?.write_all(lines.as_bytes())?)
+    }
+
+    fn answer(&self) -> Result<String> {
+        self.answers.recv_timeout(ANSWER_TIMEOUT).context("the program does not answer")
+    }
+
+    fn ask(&mut self, line: &str) -> Result<String> {
+        self.send(&format!("{line}\n"))?;
+        self.answer().with_context(|| line.to_owned())
+    }
+
+    fn expect(&mut self, line: &str, expected: &str) -> Result<()> {
+        let found = self.ask(line)?;
+        ensure!(found == expected, "{line}: found {found}, expected {expected}");
+        Ok(())
+    }
+}
+
+impl Drop for Replica {
+    fn drop(&mut self) {
+        drop(self.child.kill().and_then(|()| self.child.wait()));
+    }
+}
