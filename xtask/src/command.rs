@@ -26,14 +26,14 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Builds kvd and kvctl. Returns their folder. `profile` is `debug` or `release`.
+/// Builds kvd and kvctl. Returns their folder. `profile` is `debug`, `quick` or `release`.
 ///
 /// # Errors
 /// The programs cannot be built.
 pub(crate) fn build_programs(profile: &str) -> Result<PathBuf> {
     let mut build = cargo(["build"]);
-    if profile == "release" {
-        build.arg("--release");
+    if profile != "debug" {
+        build.args(["--profile", profile]);
     }
     build.args(["-p", "kv-service", "--bin", "kvd", "-p", "kv-client", "--bin", "kvctl"]);
     run(build.args(["--features", "kv-client/cli"]))?;

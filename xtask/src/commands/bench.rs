@@ -89,6 +89,7 @@ struct Report {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    super::cluster_up::optimise(&args.location)?;
     let cluster = args.location.cluster()?;
     Counters::read(&cluster)?;
     let mut measurements = Vec::new();

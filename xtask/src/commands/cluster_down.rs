@@ -41,7 +41,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 }
 
 /// Stops all followers at once, then the leader.
-fn stop(cluster: &mut Cluster, lock: &Lock) -> Result<()> {
+pub(super) fn stop(cluster: &mut Cluster, lock: &Lock) -> Result<()> {
     let leader = leader(cluster);
     let running: Vec<_> =
         (0..cluster.nodes.len()).filter(|&position| cluster.nodes[position].is_running()).collect();

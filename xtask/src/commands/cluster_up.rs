@@ -7,16 +7,19 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 
 use crate::cluster::{
     Cluster, ClusterStatus, Failure, Goal, LOOK_LIMIT, Launch, Location, Lock, PEER_PORT_OFFSET, render,
 };
 use crate::command;
+use crate::commands::cluster_down;
 
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7101;
 const MOST_NODES: u16 = 9;
+/// The default profile, which is made for a short build.
+const QUICK: &str = "quick";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -30,7 +33,11 @@ pub(crate) struct Args {
     base_port: Option<u16>,
     #[command(flatten)]
     location: Location,
-    /// Build and run without optimisation
+    /// Build with all optimisations, for measurements. The build takes several times as long. Restarts the nodes
+    /// of a cluster that runs the default build
+    #[arg(long, conflicts_with_all = ["debug", "bin_dir"])]
+    release: bool,
+    /// Build with debug information and assertions
     #[arg(long)]
     debug: bool,
     /// Use the kvd and kvctl in this folder and build nothing
@@ -41,12 +48,16 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let lock = args.location.lock()?;
     let mut cluster = plan(args, &lock)?;
-    if let Some(status) = serving(&cluster) {
+    let changes_build = args.release && is_quick(&cluster);
+    if let Some(status) = serving(&cluster).filter(|_| !changes_build) {
         println!("The cluster is already running.\n");
         present(&cluster, &status, &args.location);
         return Ok(ExitCode::SUCCESS);
     }
     cluster.bin_dir = programs(args)?;
+    if changes_build {
+        cluster_down::stop(&mut cluster, &lock)?;
+    }
     let mut launch = Launch::new(&mut cluster, &lock);
     match bring_up(&mut launch, &lock) {
         Ok(status) => {
@@ -59,6 +70,23 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             Ok(ExitCode::FAILURE)
         }
     }
+}
+
+/// Makes a cluster that runs the default build run the optimised one. Measurements call this function first.
+pub(crate) fn optimise(location: &Location) -> Result<()> {
+    let cluster = location.cluster()?;
+    if is_quick(&cluster) && cluster.any_running() {
+        eprintln!("the cluster runs a build without optimisation; switching to the release build");
+        let location = Location::at(&location.path()?);
+        let args =
+            Args { nodes: None, base_port: None, location, release: true, debug: false, bin_dir: None };
+        ensure!(run(&args)? == ExitCode::SUCCESS, "the cluster does not start with the release build");
+    }
+    Ok(())
+}
+
+fn is_quick(cluster: &Cluster) -> bool {
+    cluster.bin_dir.ends_with(QUICK)
 }
 
 /// Returns the existing cluster in the folder, or describes a new one with the requested nodes.
@@ -103,7 +131,11 @@ fn programs(args: &Args) -> Result<PathBuf> {
     if let Some(bin_dir) = &args.bin_dir {
         return Ok(std::path::absolute(bin_dir)?);
     }
-    command::build_programs(if args.debug { "debug" } else { "release" })
+    command::build_programs(match args {
+        Args { release: true, .. } => "release",
+        Args { debug: true, .. } => "debug",
+        _ => QUICK,
+    })
 }
 
 /// Starts the nodes that are not running, waits for a leader, and checks that the cluster works.
@@ -162,5 +194,10 @@ fn present(cluster: &Cluster, status: &ClusterStatus, location: &Location) {
     let width = lines.iter().map(|(line, _)| line.len()).max().unwrap_or(0);
     for (line, what) in lines {
         println!("  {line:<width$}  # {what}");
+    }
+    if is_quick(cluster) {
+        println!(
+            "\nThis build is not optimised. Before you measure it, run cargo xtask cluster-up --release{flag}"
+        );
     }
 }

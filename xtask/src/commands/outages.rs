@@ -57,6 +57,7 @@ struct Load {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
+    super::cluster_up::optimise(&args.location)?;
     let (lock, mut cluster) = args.location.change()?;
     let mut rows = Vec::new();
     for &fault in &args.faults {
