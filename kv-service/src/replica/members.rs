@@ -23,10 +23,10 @@ pub enum MemberError {
     /// Nothing has changed, because this replica cannot learn the current members.
     #[error("members: {0}; check that a majority of the replicas runs")]
     Unavailable(#[source] ReadError),
-    /// Nothing has changed, and a retry would fail too. The text names the cause.
+    /// Nothing has changed. The text names the cause, and what to do before the next attempt.
     #[error("members: nothing has changed: {0}")]
     Refused(String),
-    /// The change may still take effect. It is safe to repeat it.
+    /// The change may still take effect. A repetition is safe, and is refused if it names a member that is gone.
     #[error("members: no leader has confirmed the change in time; check the members, and repeat the change")]
     Unknown,
     /// The new member with this name is added, and becomes a voter by itself when it has caught up.
@@ -64,7 +64,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Removes the member with this name, which is its address by default. The leader refuses a removal after
-    /// which fewer than a majority of the voters would be reachable. Stop the removed replica afterwards.
+    /// which fewer than a majority of the voters have answered it within the election timeout. Stop the removed replica afterwards.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -150,7 +150,12 @@ impl<M: StateMachine> Replica<M> {
                     }
                     self.proposer.pause().await;
                 }
-                Forwarded::OldLeader | Forwarded::NotApplied | Forwarded::Unknown => {
+                Forwarded::OldLeader => {
+                    return Err(MemberError::Refused(
+                        "the leader runs an older program; upgrade it first".to_owned(),
+                    ));
+                }
+                Forwarded::NotApplied | Forwarded::Unknown => {
                     return Err(MemberError::Unknown);
                 }
             }

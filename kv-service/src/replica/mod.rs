@@ -60,7 +60,6 @@ pub(crate) mod wiring;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_core::block::Block;
 use raft_core::fs::StdFs;
 use raft_core::node::{self, ExtraParts, NodeHandle, NodeTask};
 use raft_log::LogStats;
@@ -76,11 +75,13 @@ pub use error::StartError;
 pub(crate) use host::{Host, Os};
 pub use members::MemberError;
 pub use options::{ExtraOptions, Options};
+pub use raft_core::block::{Block, EntryKind};
 pub use raft_core::configuration::{Member, MemberRole};
 pub use raft_core::driver::Applied;
 pub use raft_core::error::{Halt, ProposeError, ReadError};
 pub use raft_core::node::Consistency;
-pub use raft_core::state_machine::StateMachine;
+pub use raft_core::snapshot::SnapshotView;
+pub use raft_core::state_machine::{ApplyError, StateMachine};
 pub use raft_core::types::{LogIndex, Term};
 #[cfg(feature = "tls")]
 pub use raft_net::tls::TlsFiles;
@@ -219,7 +220,7 @@ impl<M: StateMachine> Replica<M> {
             tasks.spawn(async move { bootstrap::join_cluster(local, connector, node, &note).await });
         }
         let proposer = Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout };
-        Ok(Self {
+        let replica = Self {
             proposer,
             task,
             local,
@@ -229,7 +230,11 @@ impl<M: StateMachine> Replica<M> {
             traffic,
             _tasks: tasks,
             _folder: folder,
-        })
+        };
+        if let Some(status) = replica.node().status().await {
+            replica.proposer.tags.start_after(status.applied.index);
+        }
+        Ok(replica)
     }
 
     /// Replicates an encoded command, and returns its reply when this replica has applied it. The call works on

@@ -13,7 +13,7 @@ use raft_core::node::{Consistency, NodeHandle};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, LogIndex, Term};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::calls::forward::{Forwarded, Forwarder, Repeat};
 use super::replies::Replies;
@@ -48,6 +48,8 @@ enum Attempted<R> {
     Applied(Applied<R>),
     Committed(EntryId),
     Refused(ProposeError),
+    /// The program of the leader accepts no forwarded commands.
+    OldLeader,
     Unknown,
 }
 
@@ -101,13 +103,20 @@ impl<M: StateMachine> Proposer<M> {
             } else if let Some(leader) = leader {
                 let after = self.tags.last_seen();
                 let attempted = match leader == self.forwarder.id {
-                    true => self.submit(command.clone(), term).await,
+                    true => timeout_at(deadline, self.submit(command.clone(), term))
+                        .await
+                        .unwrap_or(Attempted::Unknown),
                     false => self.forward(command.clone(), tag, term, deadline).await,
                 };
                 match attempted {
                     Attempted::Applied(applied) => return Ok(applied),
                     Attempted::Committed(id) => return self.reply(id, deadline).await,
                     Attempted::Refused(error) => refusal = error,
+                    Attempted::OldLeader => {
+                        return Err(doubt.map_or(ProposeError::NotLeader { leader: Some(leader) }, |_| {
+                            ProposeError::Unknown
+                        }));
+                    }
                     Attempted::Unknown if tag.is_none() => return Err(ProposeError::Unknown),
                     Attempted::Unknown => _ = doubt.get_or_insert(Doubt { term, after }),
                 }
@@ -144,7 +153,8 @@ impl<M: StateMachine> Proposer<M> {
         match forwarded {
             Forwarded::Done(_, Some(id)) => Attempted::Committed(id),
             Forwarded::Done(_, None) | Forwarded::Unknown => Attempted::Unknown,
-            Forwarded::Leads | Forwarded::OldLeader | Forwarded::NotApplied => {
+            Forwarded::OldLeader => Attempted::OldLeader,
+            Forwarded::Leads | Forwarded::NotApplied => {
                 Attempted::Refused(ProposeError::NotLeader { leader: observed.borrow().leader })
             }
         }
@@ -171,7 +181,12 @@ impl<M: StateMachine> Proposer<M> {
     ) -> Result<R, ReadError> {
         let deadline = self.deadline();
         loop {
-            match self.try_read(consistency, look).await {
+            let Ok(tried) = timeout_at(deadline, self.try_read(consistency, look)).await else {
+                let leader = self.node.observe().borrow().leader;
+                return Err(leader
+                    .map_or(ReadError::NotLeader { leader }, |leader| ReadError::Unconfirmed { leader }));
+            };
+            match tried {
                 Ok(result) => return Ok(result),
                 Err((error, Some(unused))) if error != ReadError::Stopped && Instant::now() < deadline => {
                     look = unused
@@ -202,7 +217,9 @@ impl<M: StateMachine> Proposer<M> {
     pub(super) async fn pause(&self) {
         let mut observed = self.node.observe();
         observed.mark_unchanged();
-        drop(timeout(PAUSE, observed.changed()).await);
+        if let Ok(Err(_stopped)) = timeout(PAUSE, observed.changed()).await {
+            sleep(PAUSE).await;
+        }
     }
 }
 

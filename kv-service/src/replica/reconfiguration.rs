@@ -13,6 +13,7 @@ use raft_core::node::{NodeHandle, Observation};
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, NodeId};
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
 /// Why the members have not changed, or may not have changed.
 #[derive(Debug, thiserror::Error)]
@@ -26,31 +27,41 @@ pub(crate) enum Unchanged {
     Propose(#[from] ProposeError),
 }
 
-/// Changes the members. A voter counts as reachable if it was silent for less than `silence`. `None` skips the check.
+/// The interval at which a new leader checks whether its peers have answered.
+const FIRST_ANSWERS_PAUSE: Duration = Duration::from_millis(10);
+
+/// Changes the members. A voter counts as reachable if it has answered this leader within `silence`, even if it
+/// has failed since. `None` skips the check.
 pub(crate) async fn change_members<M: StateMachine>(
     node: &NodeHandle<M>,
     changes: Vec<MemberChange>,
     silence: Option<Duration>,
 ) -> Result<EntryId, Unchanged> {
-    let status = node.status().await.ok_or(ProposeError::Stopped)?.raft;
-    let Observation { role, leader, configuration, .. } = node.observe().borrow().clone();
-    if role != RoleName::Leader {
-        return Err(ProposeError::NotLeader { leader }.into());
-    }
-    // An invalid change is not refused here, because the consensus module refuses it later.
-    if let Some(silence) = silence
-        && let Some(Ok(next)) = configuration.map(|configuration| configuration.changed(&changes))
-    {
+    let id = loop {
+        let status = node.status().await.ok_or(ProposeError::Stopped)?.raft;
+        if status.role != RoleName::Leader {
+            return Err(ProposeError::NotLeader { leader: status.leader }.into());
+        }
+        let configuration = node.observe().borrow().configuration.clone();
+        // An invalid change is not refused here, because the consensus module refuses it later.
+        let next = configuration.and_then(|configuration| configuration.changed(&changes).ok());
+        let Some((silence, next)) = silence.zip(next) else { break status.id };
         // New members have not sent anything yet, so they count as unreachable.
-        let heard = status.peers.iter().filter(|peer| peer.silent_for < silence);
-        let reachable: BTreeSet<_> = heard.map(|peer| peer.id).chain([status.id]).collect();
-        check_quorum(&next, &next.quorum().incoming, &reachable)?;
-        check_quorum(&next, &next.quorum().outgoing, &reachable)?;
-    }
+        let recent = || status.peers.iter().filter(|peer| peer.silent_for < silence);
+        let reachable =
+            recent().filter(|peer| peer.was_heard).map(|peer| peer.id).chain([status.id]).collect();
+        let halves = [&next.quorum().incoming, &next.quorum().outgoing];
+        match halves.into_iter().try_for_each(|voters| check_quorum(&next, voters, &reachable)) {
+            Ok(()) => break status.id,
+            // A new leader does not know yet which of its peers run.
+            Err(_) if recent().any(|peer| !peer.was_heard) => sleep(FIRST_ANSWERS_PAUSE).await,
+            Err(at_risk) => return Err(at_risk),
+        }
+    };
     let changed = node.change_members(changes).await;
     // A refused change may be a retry whose first attempt has already removed this leader.
     if matches!(changed, Ok(_) | Err(ProposeError::Change(_))) {
-        left_if_removed(node, status.id).await;
+        left_if_removed(node, id).await;
     }
     Ok(changed?)
 }

@@ -49,7 +49,10 @@ use super::Application;
 use node::Nodes;
 use witness::{Finding, Subject, Witness};
 
-/// The time after which the first run is repeated, so that a clock with whole seconds shows another value.
+/// The number of runs whose commands are applied again at the end. Each one keeps all its states in memory.
+const REPEATED_RUNS: usize = 20;
+
+/// The time after which a run is repeated, so that a clock with whole seconds shows another value.
 const CLOCK_STEP: Duration = Duration::from_millis(1100);
 
 /// A test of an application. The simulation copies and compares the state after each command, so generate
@@ -87,7 +90,7 @@ pub enum Cause {
     Encoding,
     /// An invariant of [`Simulation::invariant`] does not hold.
     Invariant,
-    /// The application has panicked. In a cluster, that command would stop every replica, also after a restart.
+    /// Some code has panicked, and the description says which. A panic in `apply` would stop every replica.
     Panic,
     /// The Raft library has broken one of its own rules.
     Library,
@@ -137,12 +140,12 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
         self
     }
 
-    /// Runs each seed. Takes at least a second, because it repeats the first run at a later time.
+    /// Runs each seed. Takes at least a second, because it repeats the first runs at a later time.
     ///
     /// # Errors
     /// The first run that fails.
     pub fn run(self) -> Result<Report, Failure> {
-        let (subject, mut report, mut first) = (Arc::new(self.subject), Report::default(), None);
+        let (subject, mut report, mut passed) = (Arc::new(self.subject), Report::default(), Vec::new());
         for seed in self.seeds {
             let witness = Arc::new(Witness::new(Arc::clone(&subject), seed));
             let mut plan = Plan::draw(seed);
@@ -158,15 +161,18 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
                     report.elections += run.tally.elections;
                     report.crashes += run.tally.crashes;
                     witness.add_to(&mut report);
-                    first.get_or_insert((seed, witness, recording, Instant::now()));
+                    if passed.len() < REPEATED_RUNS {
+                        passed.push((seed, witness, recording, Instant::now()));
+                    }
                     continue;
                 }
             };
             return Err(failure(seed, finding, &recording, self.chart.as_deref()));
         }
-        let Some((seed, witness, recording, ended)) = first else { return Ok(report) };
-        thread::sleep(CLOCK_STEP.saturating_sub(ended.elapsed()));
-        witness.repeat().map_err(|finding| failure(seed, finding, &recording, self.chart.as_deref()))?;
+        for (seed, witness, recording, ended) in passed {
+            thread::sleep(CLOCK_STEP.saturating_sub(ended.elapsed()));
+            witness.repeat().map_err(|finding| failure(seed, finding, &recording, self.chart.as_deref()))?;
+        }
         Ok(report)
     }
 }

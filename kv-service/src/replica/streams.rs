@@ -35,6 +35,7 @@ impl<A: Application<Command: fmt::Debug> + fmt::Debug> fmt::Debug for Event<A> {
 }
 
 /// The commands that a replica applies, in the order of the log. The replica never waits for the consumer.
+/// An unread stream keeps up to 1024 batches of commands in memory, so drop a stream that you do not read.
 pub struct Events<A: Application> {
     node: NodeHandle<Simple<A>>,
     blocks: broadcast::Receiver<Block>,
@@ -128,6 +129,8 @@ impl Leaders {
     /// Returns the current leader at the first call, and then waits for each change. Returns `None` when the
     /// replica has stopped.
     pub async fn next(&mut self) -> Option<Leadership> {
+        // The last observation of a stopped replica can still name it as the leader.
+        self.observed.has_changed().ok()?;
         let key = |seen: &Observation| leader(seen).map(|leader| (seen.term, leader.id));
         let seen = self.observed.wait_for(|seen| self.told != Some(key(seen))).await.ok()?;
         self.told = Some(key(&seen));

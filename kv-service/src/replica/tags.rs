@@ -69,6 +69,14 @@ impl Tags {
         Tag { tags: self, sequence }
     }
 
+    /// Records the last entry of the snapshot with which the replica has started.
+    pub(super) fn start_after(&self, applied: LogIndex) {
+        let mut state = lock(&self.state);
+        if state.last == LogIndex::ZERO {
+            (state.gap_end, state.last) = (applied, applied);
+        }
+    }
+
     /// Searches an applied block for the waiting commands.
     pub(super) fn observe(&self, block: &Block) {
         let mut state = lock(&self.state);
@@ -200,6 +208,15 @@ mod tests {
         assert!(tags.has_seen(LogIndex(1), LogIndex(2)) && !tags.has_seen(LogIndex(1), LogIndex(8)));
         tags.observe(&block(9, b""));
         assert!(!tags.has_seen(LogIndex(2), LogIndex(9)) && tags.has_seen(LogIndex(8), LogIndex(9)));
+    }
+
+    #[test]
+    fn the_snapshot_of_the_start_is_no_gap() {
+        let tags = Tags::new(7);
+        tags.start_after(LogIndex(8));
+        let after = tags.last_seen();
+        tags.observe(&block(9, b""));
+        assert!(tags.has_seen(after, LogIndex(9)));
     }
 
     #[test]

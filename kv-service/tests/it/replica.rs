@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_service::replica::{
-    Application, Consistency, Event, ExtraOptions, MemberError, MemberRole, Options, ProposeError, Replica,
-    Simple, TlsFiles,
+    Application, Consistency, Event, ExtraOptions, MemberError, MemberRole, Options, ProposeError, ReadError,
+    Replica, Simple, TlsFiles,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
@@ -160,6 +160,34 @@ async fn without_a_majority_a_command_ends_at_its_time_limit() {
         (alone.execute(&1).await == Err(ProposeError::Stopped)).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_leader_without_followers_keeps_its_time_limit_and_does_not_lead_after_its_stop() {
+    let site = Site::new(3);
+    let slow = |options: &mut Options, extra: &mut ExtraOptions| {
+        (options.raft.election_timeout, extra.timeout) = (Duration::from_secs(3), Duration::from_millis(100));
+    };
+    let mut replicas = join_all((0..3).map(|at| site.start(at, "", slow))).await;
+    let alone = replicas.remove(leader(&replicas).await);
+    drop(replicas);
+    assert_eq!(alone.execute(&1).await, Err(ProposeError::Unknown));
+    let read = alone.read(Consistency::Linearizable, |counter| counter.0).await;
+    assert!(matches!(read, Err(ReadError::Unconfirmed { .. })), "the replica still leads: {read:?}");
+    alone.node().shutdown().await;
+    eventually("the stream ends", async || alone.leaders().next().await.is_none().then_some(())).await;
+}
+
+#[tokio::test]
+async fn a_new_leader_does_not_count_on_its_dead_predecessor() {
+    let site = Site::new(3);
+    let mut replicas = site.start_three().await;
+    replicas[0].execute(&1).await.unwrap();
+    let at = leader(&replicas).await;
+    drop(replicas.remove(at));
+    let refused = replicas[0].remove_member(&site.addresses[(at + 1) % 3]).await.unwrap_err();
+    assert!(refused.to_string().contains("only 1 of 2 voters would be reachable"), "{refused}");
+    assert_eq!(replicas[1].execute(&1).await, Ok(2));
 }
 
 #[tokio::test]

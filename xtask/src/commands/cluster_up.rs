@@ -34,7 +34,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     location: Location,
     /// Build with all optimisations, for measurements. The build takes several times as long. Restarts the nodes
-    /// of a cluster that runs the default build
+    /// of a cluster that runs another build
     #[arg(long, conflicts_with_all = ["debug", "bin_dir"])]
     release: bool,
     /// Build with debug information and assertions
@@ -48,13 +48,13 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let lock = args.location.lock()?;
     let mut cluster = plan(args, &lock)?;
-    let changes_build = args.release && is_quick(&cluster);
+    let changes_build = args.release && !cluster.bin_dir.ends_with("release");
     if let Some(status) = serving(&cluster).filter(|_| !changes_build) {
         println!("The cluster is already running.\n");
         present(&cluster, &status, &args.location);
         return Ok(ExitCode::SUCCESS);
     }
-    cluster.bin_dir = programs(args)?;
+    cluster.bin_dir = programs(args, &cluster)?;
     if changes_build {
         cluster_down::stop(&mut cluster, &lock)?;
     }
@@ -127,13 +127,16 @@ fn serving(cluster: &Cluster) -> Option<ClusterStatus> {
 }
 
 /// Builds kvd and kvctl. Returns their folder.
-fn programs(args: &Args) -> Result<PathBuf> {
+fn programs(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
     if let Some(bin_dir) = &args.bin_dir {
         return Ok(std::path::absolute(bin_dir)?);
     }
     command::build_programs(match args {
         Args { release: true, .. } => "release",
         Args { debug: true, .. } => "debug",
+        // A restarted node gets the same build as the nodes that still run.
+        _ if cluster.any_running() && cluster.bin_dir.ends_with("release") => "release",
+        _ if cluster.any_running() && cluster.bin_dir.ends_with("debug") => "debug",
         _ => QUICK,
     })
 }

@@ -17,7 +17,7 @@ use crate::{command, workspace};
 
 const MOST_LINES: usize = 50;
 const MOST_CRATES: usize = 60;
-/// The number of payments. The leader is killed after a third of them.
+/// The number of payments. The leader is killed after a tenth of them.
 const PAYMENTS: u64 = 900;
 /// The time limit for each answer of the program.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,6 +38,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     ensure!(crates <= MOST_CRATES, "the program builds {crates} crates (expected at most {MOST_CRATES})");
     survive_a_killed_leader(&bank)?;
 
+    ensure!(code.iter().any(|block| block.contains("#[test]")), "docs/library.md has no simulation");
     fs::write(bank.dir.join("src/main.rs"), code.join("\n"))?;
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
     println!(
@@ -105,12 +106,16 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     let leads = replicas.iter_mut().map(|replica| replica.ask("leads")).collect::<Result<Vec<_>>>()?;
     let at = leads.iter().position(|leads| leads == "Some(true)").context("no replica leads")?;
     let mut leader = Some(replicas.remove(at));
-    // The program has all payments in its input, so one of them is in flight when the leader dies.
-    replicas[0].send(&"pay ann 1\n".repeat(PAYMENTS as usize))?;
+    // The leader dies while the program works on one half of the payments. The other half certainly comes later.
+    let half = "pay ann 1\n".repeat(PAYMENTS as usize / 2);
+    replicas[0].send(&half)?;
     for balance in 1..=PAYMENTS {
         let answer = replicas[0].answer()?;
         ensure!(answer == format!("Ok(Some({balance}))"), "payment {balance} has the answer {answer}");
-        drop(leader.take_if(|_| balance == PAYMENTS / 3));
+        if balance == PAYMENTS / 10 {
+            drop(leader.take());
+            replicas[0].send(&half)?;
+        }
     }
     replicas.push(start(3)?);
     replicas[1].expect(&format!("add {}", addresses[3]), "Ok(())")?;

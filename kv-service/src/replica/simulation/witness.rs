@@ -50,7 +50,12 @@ pub(super) struct Finding {
 
 impl Finding {
     pub(super) fn panic(text: &str) -> Self {
-        Self { cause: Cause::Panic, description: format!("the run panics: {text}") }
+        Self {
+            cause: Cause::Panic,
+            description: format!(
+                "code outside `apply` panics, such as a generator, an invariant or serde: {text}"
+            ),
+        }
     }
 }
 
